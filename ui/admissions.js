@@ -1,4 +1,4 @@
-// The invitations and expulsions of the cluster, below the hosts. They are loaded while that section is open.
+// The guests, invitations and expulsions of the cluster, below the hosts. They are loaded while that section is open.
 
 import { make, moment, place, when } from "./dom.js";
 import { ask } from "./feed.js";
@@ -35,6 +35,8 @@ export class AdmissionsView {
   constructor() {
     const named = host => `${host.name} (${shortFingerprint(host.fingerprint)})`;
     this.lists = {
+      guests: new Listing("Guests", ["Guest", "Services", "Until", "State", "By", "Fingerprint"], guest => [
+        guest.name, guest.only.join(", ") || "all", when(guest.until), guest.state, guest.by, shortFingerprint(guest.fingerprint)]),
       invitations: new Listing("Invitations", ["By", "Made", "Until", "State", "Used", "Admitted"], invitation => [
         invitation.by, moment(invitation.at), when(invitation.until), invitation.state,
         `${invitation.admitted.length} of ${invitation.uses}`, invitation.admitted.map(named).join(", ") || "–"]),

@@ -5,7 +5,9 @@ import { ask } from "./feed.js";
 
 const ROWS = 100;
 const HOST_STATES = { alive: "host joined", dead: "host died", left: "host left" };
-const ROSTER_ACTIONS = { invited: "invitation made", admitted: "host admitted", expelled: "host expelled" };
+const ROSTER_ACTIONS = {
+  invited: "invitation made", admitted: "host admitted", expelled: "host expelled", guest_invited: "guest invited", guest_expelled: "guest expelled",
+};
 
 export class ServiceHistory {
   revision = null;

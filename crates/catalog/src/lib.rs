@@ -16,6 +16,7 @@ mod departed;
 mod digest;
 mod entry;
 mod fingerprint;
+mod guest;
 mod host_digest;
 pub mod json;
 mod load;
@@ -43,6 +44,7 @@ pub use digest::{
 };
 pub use entry::{DRAINING_LIFESPAN, LIFESPAN, TOMBSTONE_LIFESPAN};
 pub use fingerprint::Fingerprint;
+pub use guest::{GuestAccess, Scope};
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;

@@ -208,6 +208,18 @@ impl State {
         })))
     }
 
+    /// Adds a record as the readers of another agent see it. That agent has applied its view of dead hosts, so the record's
+    /// host counts as a member here. The clock is that of the record, so that no record is from the future.
+    pub fn add_mirrored(&mut self, record: Arc<Service>, monotonic: Instant) {
+        let now = Now {
+            wall: record.updated,
+            monotonic,
+        };
+        self.member_up(&record.hostname, Upkeep::Membership, now);
+        // A duplicate that is not newer leaves the state unchanged.
+        let _ = self.apply(record, Author::Own, now);
+    }
+
     /// Marks a member as up after it has joined, returned or changed its upkeep: readers see its records again as
     /// they are.
     pub fn member_up(&mut self, name: &str, upkeep: Upkeep, now: Now) -> Vec<Change> {

@@ -39,6 +39,15 @@ impl Traits {
         self.add(PROJECT, services);
     }
 
+    /// Removes the names of [`Self::project_services`].
+    pub fn hide_project_services(&mut self) {
+        let words = self.0.split(' ').map(|word| match word.split_once('=') {
+            Some((PROJECT, _)) => PROJECT,
+            _ => word,
+        });
+        self.0 = Vec::from_iter(words).join(" ").into();
+    }
+
     /// Whether it stores data that an instance on another host would not have.
     pub fn has_data(&self) -> bool {
         self.value(DATA).is_some()

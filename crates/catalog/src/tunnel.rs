@@ -1,10 +1,14 @@
 //! Facts about tunnels, the encrypted connections between the proxies of two hosts.
 
-use std::{collections::BTreeSet, fmt, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::SocketAddr,
+};
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fingerprint;
+use crate::{Fingerprint, GuestAccess};
 
 /// A member that accepts tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +19,7 @@ pub struct TunnelHost {
     pub is_private: bool,
 }
 
-/// Identity of this host in tunnels, and the peers that it refuses.
+/// Identity of this host in tunnels, the peers that it refuses, and its guests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelTrust {
@@ -23,6 +27,9 @@ pub struct TunnelTrust {
     pub host_key: Option<TunnelKey>,
     /// Keys of the expelled hosts.
     pub expelled: BTreeSet<Fingerprint>,
+    /// Guests by their keys.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub guests: BTreeMap<Fingerprint, GuestAccess>,
 }
 
 impl TunnelTrust {

@@ -69,6 +69,10 @@ pub enum RosterAction {
     Admitted,
     /// The host was expelled.
     Expelled,
+    /// The guest of this name was invited.
+    GuestInvited,
+    /// It was expelled, or its inviter was.
+    GuestExpelled,
 }
 
 /// State of a member.

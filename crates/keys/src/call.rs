@@ -62,12 +62,25 @@ pub(crate) struct Greeting {
     /// From a client without keys: the secret of its invitation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) invitation: Option<Secret>,
+    /// From a guest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) guest: Option<Purpose>,
     /// From a server: the reason why the call ends here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<Refusal>,
     /// From a server whose operator manages its keys. The call ends here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) own_keys: Option<Verification>,
+}
+
+/// Reason for the call of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Purpose {
+    /// It wants the catalog and its changes.
+    Follow,
+    /// It tests whether it reaches this host. The call ends after the greetings.
+    Probe,
 }
 
 /// The settings of a host for gossip in plain text.
@@ -80,11 +93,26 @@ pub(crate) struct Verification {
 }
 
 /// An established call.
-#[derive(Debug)]
 pub struct Conversation {
     tls: TlsStream<TcpStream>,
     /// The key that the other side has proved.
     pub peer: Fingerprint,
+    partial: PartialMessage,
+}
+
+/// The part of a message that has arrived.
+#[derive(Default)]
+struct PartialMessage {
+    length: [u8; 4],
+    json: Zeroizing<Vec<u8>>,
+    /// Number of bytes in both.
+    filled: usize,
+}
+
+impl fmt::Debug for Conversation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Conversation({})", self.peer)
+    }
 }
 
 impl OwnHost {
@@ -135,7 +163,11 @@ impl OwnHost {
 impl Conversation {
     fn of(tls: TlsStream<TcpStream>) -> io::Result<Self> {
         let peer = peer_of(tls.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
-        Ok(Self { tls, peer })
+        Ok(Self {
+            tls,
+            peer,
+            partial: PartialMessage::default(),
+        })
     }
 
     /// Sends a message.
@@ -154,17 +186,25 @@ impl Conversation {
         self.tls.flush().await
     }
 
-    /// Receives a message of a trusted peer.
+    /// Receives a message of a trusted peer. Cancel safe.
     ///
     /// # Errors
     /// If the connection fails, or the message is too long or of another form.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        decode(&self.receive_bytes(MESSAGE_BYTES_MAX).await?)
+        self.receive_up_to(MESSAGE_BYTES_MAX).await
+    }
+
+    /// The same for a peer that is trusted with fewer bytes.
+    ///
+    /// # Errors
+    /// As [`Self::receive`].
+    pub async fn receive_up_to<T: DeserializeOwned>(&mut self, bytes_max: usize) -> io::Result<T> {
+        decode(&self.receive_bytes(bytes_max).await?)
     }
 
     /// Receives the greeting, and returns it with the peer that it describes.
     pub(crate) async fn receive_greeting(&mut self) -> io::Result<(Greeting, Peer)> {
-        let greeting: Greeting = decode(&self.receive_bytes(GREETING_BYTES_MAX).await?)?;
+        let greeting: Greeting = self.receive_up_to(GREETING_BYTES_MAX).await?;
         let peer = Peer {
             fingerprint: self.peer,
             name: greeting.name.clone(),
@@ -174,14 +214,33 @@ impl Conversation {
     }
 
     async fn receive_bytes(&mut self, bytes_max: usize) -> io::Result<Zeroizing<Vec<u8>>> {
-        let length = self.tls.read_u32().await? as usize;
-        if length > bytes_max {
-            let text = format!("a message of {length} bytes, expected at most {bytes_max}");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        loop {
+            let PartialMessage {
+                length,
+                json,
+                filled,
+            } = &mut self.partial;
+            let missing = match filled.checked_sub(length.len()) {
+                None => &mut length[*filled..],
+                Some(received) => {
+                    let length = u32::from_be_bytes(*length) as usize;
+                    if length > bytes_max {
+                        let text =
+                            format!("a message of {length} bytes, expected at most {bytes_max}");
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                    }
+                    json.resize(length, 0);
+                    &mut json[received..]
+                }
+            };
+            if missing.is_empty() {
+                return Ok(std::mem::take(&mut self.partial).json);
+            }
+            match self.tls.read(missing).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                count => *filled += count,
+            }
         }
-        let mut json = Zeroizing::new(vec![0; length]);
-        self.tls.read_exact(&mut json).await?;
-        Ok(json)
     }
 }
 

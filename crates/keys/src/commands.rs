@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use catalog::Fingerprint;
+use catalog::{Fingerprint, GuestAccess, Scope, TunnelKey};
 use cluster::metadata;
-use host::{suggest, text::some_of};
+use host::{compact::set_of, suggest, text::some_of};
 use memberlist::Member;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,9 @@ use crate::{
     document::Protection,
     exchange::{Extent, Outcome},
     now, random,
-    roster::{EXPULSIONS_MAX, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster},
+    roster::{
+        EXPULSIONS_MAX, GUESTS_MAX, Guest, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster,
+    },
     store::{Exclusion, KeyStore},
 };
 
@@ -25,7 +27,7 @@ use crate::{
 const PREFIX_DIGITS_MIN: usize = 8;
 /// Maximum number of hosts that a message names.
 const NAMED_MAX: usize = 8;
-/// Time that `invite` waits for the other members. They only show the invitation.
+/// Time that `invite` waits for the other members. The line works without them.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Error of a command. Nothing has changed, unless it is [`Self::Change`].
@@ -49,6 +51,11 @@ pub enum CommandError {
         "{INVITATIONS_MAX} invitations are open: wait until one ends, or use `sidecar join-token`"
     )]
     TooManyInvitations,
+    /// There is no room for another guest.
+    #[error(
+        "{GUESTS_MAX} guests are invited, which is the limit: wait until the time of one is over"
+    )]
+    TooManyGuests,
     /// There is no room for another expulsion.
     #[error(
         "{EXPULSIONS_MAX} hosts are expelled, which is the limit: stop the host, and use `sidecar join-token --rotate`"
@@ -56,7 +63,7 @@ pub enum CommandError {
     TooManyExpulsions,
     /// No host has the name or the fingerprint.
     #[error(
-        "{name:?} is neither the name nor the fingerprint of a known host; the nearest name is {nearest}"
+        "{name:?} is neither the name nor the fingerprint of a known host or guest; the nearest name is {nearest}"
     )]
     UnknownHost {
         /// The name as given.
@@ -100,6 +107,10 @@ pub struct ExpulsionReport {
     pub away: BTreeSet<String>,
     /// Number of invitations that were open.
     pub cancelled: usize,
+    /// Whether it was a guest, for which no key changes.
+    pub is_guest: bool,
+    /// Names of the guests that the host has invited, and that have ended with it.
+    pub guests: BTreeSet<String>,
 }
 
 /// The invitation that a command asks for.
@@ -141,15 +152,65 @@ pub async fn invite(
             Ok(())
         })
         .await?;
-    let announcing = store.clone();
+    announce(store).await;
+    Ok(invitation)
+}
+
+/// The guest that a command asks for.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GuestOrder {
+    /// Its key.
+    pub fingerprint: Fingerprint,
+    /// Its name.
+    pub name: String,
+    /// See [`GuestAccess::key`].
+    pub key: TunnelKey,
+    /// Its services.
+    pub only: Scope,
+    /// Time for which it is valid.
+    pub ttl: Duration,
+}
+
+/// Adds a guest.
+///
+/// # Errors
+/// If this host cannot admit others.
+pub async fn invite_guest(store: &Arc<KeyStore>, order: GuestOrder) -> Result<Guest, CommandError> {
+    require_member(store).await?;
+    let made = store.act();
+    let guest = Guest {
+        name: order.name,
+        access: GuestAccess {
+            key: order.key,
+            until: made.at.plus(order.ttl),
+            only: order.only,
+        },
+        made,
+        ended: None,
+    };
+    let added = guest.clone();
+    store
+        .update_async(move |trust| {
+            let guests = trust.roster.guests.values();
+            if guests.filter(|guest| now() < guest.access.until).count() >= GUESTS_MAX {
+                return Err(CommandError::TooManyGuests);
+            }
+            trust.roster.guests.insert(order.fingerprint, added);
+            trust.roster.forget_old(now());
+            Ok(())
+        })
+        .await?;
+    announce(store).await;
+    Ok(guest)
+}
+
+async fn announce(store: &Arc<KeyStore>) {
+    let store = store.clone();
     let announced = tokio::spawn(async move {
-        announcing
-            .exchange_with_all(announcing.peers(), Extent::News)
-            .await;
+        store.exchange_with_all(store.peers(), Extent::News).await;
     });
     // A silent member does not delay the line.
     let _ = tokio::time::timeout(ANNOUNCE_WITHIN, announced).await;
-    Ok(invitation)
 }
 
 fn open_invitations(roster: &Roster) -> usize {
@@ -170,12 +231,15 @@ async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
 }
 
 /// Expels the host with this name or fingerprint, and changes the key. For a host that is expelled already, it completes the
-/// change.
+/// change. The subject may also be a guest.
 ///
 /// # Errors
 /// If the host is unknown, or a member could not follow.
 pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionReport, CommandError> {
     require_member(store).await?;
+    if let Some(target) = Target::find_guest(subject, &store.trust().roster) {
+        return expel_guest(store, target).await;
+    }
     if store.document().protection != Protection::Private {
         return Err(CommandError::PlainText);
     }
@@ -201,6 +265,11 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         CommandError::SharedKey,
     )?;
 
+    let trust = store.trust();
+    let guests = trust.roster.guests.values().filter(|guest| {
+        guest.is_valid(now()) && target.fingerprints.contains(&guest.made.fingerprint)
+    });
+    let guests = set_of(guests.map(|guest| guest.name.clone()));
     let cancelled = match target.is_expelled {
         true => 0,
         false => record(store, &target, all_members).await?,
@@ -213,6 +282,43 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         change,
         away,
         cancelled,
+        is_guest: false,
+        guests,
+    })
+}
+
+async fn expel_guest(
+    store: &Arc<KeyStore>,
+    target: Target,
+) -> Result<ExpulsionReport, CommandError> {
+    let (command, fingerprints) = (store.act(), target.fingerprints.clone());
+    store
+        .update_async(move |trust| {
+            for fingerprint in &fingerprints {
+                if let Some(guest) = trust.roster.guests.get_mut(fingerprint) {
+                    guest.ended.get_or_insert_with(|| command.clone());
+                }
+            }
+        })
+        .await;
+    // A guest has no key, so this only gives the roster to all members.
+    let mut change = change::change(store, KeyChange::Expel, &BTreeSet::new()).await?;
+    let away = change
+        .problems
+        .extract_if(.., |_, problem| *problem == KeyProblem::Away);
+    let away = set_of(away.map(|(name, _)| name));
+    // The other problems are those of hosts that serve no guests.
+    let may_serve =
+        |problem: &KeyProblem| matches!(problem, KeyProblem::Silent(_) | KeyProblem::NoKey);
+    change.problems.retain(|_, problem| may_serve(problem));
+    Ok(ExpulsionReport {
+        host: target.name,
+        fingerprints: target.fingerprints,
+        change,
+        away,
+        cancelled: 0,
+        is_guest: true,
+        guests: BTreeSet::new(),
     })
 }
 
@@ -275,7 +381,8 @@ fn is_prefix(text: &str, fingerprint: Fingerprint) -> bool {
 fn unknown(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> CommandError {
     let trust = store.trust();
     let enrolled = trust.roster.hosts.values().map(|host| &host.name);
-    let names = Vec::from_iter(enrolled.chain(absent).cloned());
+    let guests = trust.roster.guests.values().map(|guest| &guest.name);
+    let names = Vec::from_iter(enrolled.chain(absent).chain(guests).cloned());
     let nearest = suggest::nearest(subject, &names).unwrap_or(&store.own().name);
     CommandError::UnknownHost {
         name: subject.to_owned(),
@@ -324,6 +431,18 @@ impl Target {
         });
         let latest = earlier.max_by_key(|expulsion| expulsion.made.at)?;
         Some(target(&latest.host, latest.fingerprints.clone(), true))
+    }
+
+    /// A name stands for all lines that have it, unless a host has it too.
+    fn find_guest(subject: &str, roster: &Roster) -> Option<Self> {
+        let is_name = |name: &str| name == subject && !roster.has_name(subject);
+        let guests = roster.guests.iter();
+        let meant = guests.filter(|(key, guest)| is_name(&guest.name) || is_prefix(subject, **key));
+        Some(Self {
+            name: meant.clone().next()?.1.name.clone(),
+            fingerprints: set_of(meant.map(|(key, _)| *key)),
+            is_expelled: false,
+        })
     }
 
     fn is_key_of(&self, member: &Member) -> bool {

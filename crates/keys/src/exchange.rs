@@ -26,6 +26,7 @@ use crate::{
     store::KeyStore,
     token::Invited,
     trust::{Peer, Refusal, Trust, passes},
+    visit::Visitor,
 };
 
 /// Time for a connection and its handshake. Linux repeats a lost connection request after 1 s and after 3 s.
@@ -317,8 +318,8 @@ fn compare(document: &KeyDocument, mut peer: Peer, switches: Verification) -> Ow
 /// The keys with which an agent answers calls.
 #[derive(Debug, Clone)]
 pub enum Answerer {
-    /// Those that the agents manage.
-    Store(Arc<KeyStore>),
+    /// Those that the agents manage, with the receiver of guests.
+    Store(Arc<KeyStore>, mpsc::Sender<Visitor>),
     /// Those of its operator, which gossip has.
     OwnKeys(OwnHost, Handle),
 }
@@ -340,22 +341,25 @@ impl Answerer {
         }
     }
 
-    async fn answer(
-        &self,
-        Call {
-            stream,
-            turn: _turn,
-        }: Call,
-    ) -> io::Result<()> {
+    async fn answer(&self, Call { stream, turn }: Call) -> io::Result<()> {
         let own = match self {
-            Self::Store(store) => store.own(),
+            Self::Store(store, _) => store.own(),
             Self::OwnKeys(own, _) => own,
         };
         let mut call = own.accept(stream).await?;
         let (theirs, peer) = call.receive_greeting().await?;
-        match self {
-            Self::Store(store) => store.answer(call, theirs, peer).await,
-            Self::OwnKeys(_, gossip) => {
+        match (self, theirs.guest) {
+            (Self::Store(store, _), None) => store.answer(call, theirs, peer).await,
+            (Self::Store(_, visitors_tx), Some(purpose)) => {
+                let visitor = Visitor {
+                    call,
+                    purpose,
+                    _turn: turn,
+                };
+                let stopped = |_| io::ErrorKind::NotConnected.into();
+                visitors_tx.send(visitor).await.map_err(stopped)
+            }
+            (Self::OwnKeys(_, gossip), _) => {
                 let keys = gossip.keys();
                 let mut greeting = own.greeting(passes(own.fingerprint, keys.iter()));
                 greeting.own_keys = Some(Verification {

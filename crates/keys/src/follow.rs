@@ -154,7 +154,12 @@ async fn call_dead(store: &Arc<KeyStore>, gossip: &Handle) {
 /// Whether the members that lack a change cannot go on with this host, or still serve an expelled one.
 fn is_urgent(before: &Trust, after: &Trust) -> bool {
     let mut known = before.document.keys();
+    let expelled_guests = |trust: &Trust| {
+        let guests = trust.roster.guests.values();
+        guests.filter(|guest| guest.ended.is_some()).count()
+    };
     before.roster.expulsions.len() != after.roster.expulsions.len()
+        || expelled_guests(before) < expelled_guests(after)
         || known.all(|key| key != after.document.primary())
 }
 

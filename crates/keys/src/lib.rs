@@ -12,6 +12,7 @@
 //! | `trust` | the rules for both: which host gets the keys, and how two states merge |
 //! | `store`, `files`, `host_key_file` | the state of this agent, in use and on disk |
 //! | `call`, `exchange`, `released`, `round` | its exchange with other agents, in TLS or, for older versions, in gossip |
+//! | `guest_line`, `visit` | the lines of guests; the beginning of their calls |
 //! | `follow`, `seeds` | the exchanges that an agent begins by itself |
 //! | `change`, `commands`, `proof` | the steps of a change; `invite` and `expel`; the right to give these commands |
 //! | `problems` | faults that last, such as a change that was left half done |
@@ -23,6 +24,7 @@ pub mod document;
 pub mod exchange;
 pub mod files;
 pub mod follow;
+pub mod guest_line;
 mod host_key_file;
 pub mod key_file;
 pub mod problems;
@@ -34,6 +36,7 @@ pub mod seeds;
 pub mod store;
 pub mod token;
 pub mod trust;
+pub mod visit;
 
 use std::{io, time::SystemTime};
 

@@ -1,4 +1,4 @@
-//! The hosts of a cluster by their keys, with the invitations and the expulsions. Pure.
+//! The hosts of a cluster by their keys, with the invitations, the expulsions and the guests. Pure.
 //!
 //! Expulsions are only ever added. Each agent enrols the hosts that prove themselves to it, so the lists of hosts differ, and
 //! are united when rosters meet. There is one exception. An expelled machine can return with a new key pair to an agent that
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Fingerprint, Timestamp};
+use catalog::{Fingerprint, GuestAccess, Timestamp};
 use net::host_key::fingerprint_of;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,10 @@ pub const EXPULSIONS_MAX: usize = 4096;
 /// Maximum number of invitations, and of the hosts that one admits.
 pub const INVITATIONS_MAX: usize = 256;
 pub const USES_MAX: u32 = 100;
+/// Beginning of the names of all guests.
+pub const GUEST_PREFIX: &str = "guest-";
+/// Maximum number of guests whose time is not over.
+pub const GUESTS_MAX: usize = 1024;
 /// Time for which an invitation is kept after its end, to explain a refusal.
 const ENDED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -40,6 +44,9 @@ pub struct Roster {
     pub invitations: BTreeMap<Id, Invitation>,
     /// Expulsions, by random numbers.
     pub expulsions: BTreeMap<Id, Expulsion>,
+    /// Guests, by their keys.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub guests: BTreeMap<Fingerprint, Guest>,
 }
 
 /// A host that has proved its key and a gossip key.
@@ -88,6 +95,26 @@ pub struct Expulsion {
     pub fingerprints: BTreeSet<Fingerprint>,
     /// The gossip keys that it may have.
     pub burned: BTreeSet<Id>,
+}
+
+/// An invited guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Guest {
+    /// The command.
+    pub made: Act,
+    /// Its name. Several lines may have the same.
+    pub name: String,
+    /// Its rights.
+    pub access: GuestAccess,
+    /// The expulsion of the guest, or of its inviter.
+    pub ended: Option<Act>,
+}
+
+impl Guest {
+    /// Whether members serve it at this time.
+    pub fn is_valid(&self, now: Timestamp) -> bool {
+        self.ended.is_none() && now < self.access.until
+    }
 }
 
 /// State of an invitation.
@@ -169,12 +196,15 @@ impl Roster {
             hosts: BTreeMap::new(),
             invitations: self.invitations.clone(),
             expulsions: self.expulsions.clone(),
+            guests: self.guests.clone(),
         }
     }
 
     /// Whether two rosters differ at most in their hosts, which are learned again after a restart.
     pub(crate) fn has_same_decisions(&self, other: &Self) -> bool {
-        self.invitations == other.invitations && self.expulsions == other.expulsions
+        self.invitations == other.invitations
+            && self.expulsions == other.expulsions
+            && self.guests == other.guests
     }
 
     /// Whether it has all expulsions of another roster.
@@ -198,8 +228,15 @@ impl Roster {
         }
     }
 
-    /// Forgets the invitations that have ended long ago, and the earliest ones if there are too many.
+    /// Forgets the invitations and guests that have ended long ago, and the earliest ones if there are too many.
     pub(crate) fn forget_old(&mut self, now: Timestamp) {
+        // An expelled guest stays until its time is over: a host that was away would bring it back.
+        let lifespan = match self.guests.len() > GUESTS_MAX {
+            true => Duration::ZERO,
+            false => ENDED_LIFESPAN,
+        };
+        self.guests
+            .retain(|_, guest| now < guest.access.until.plus(lifespan));
         let invitations = &mut self.invitations;
         invitations.retain(|_, invitation| now < invitation.until.plus(ENDED_LIFESPAN));
         while invitations.len() > INVITATIONS_MAX {
@@ -230,6 +267,11 @@ impl Roster {
             own.admitted.extend(admitted);
             own.is_cancelled |= is_cancelled;
         }
+        for (fingerprint, guest) in theirs.guests {
+            let ended = guest.ended.clone();
+            let own = self.guests.entry(fingerprint).or_insert(guest);
+            own.ended = own.ended.take().max(ended);
+        }
         self.apply_expulsions();
         let invited = self.safely_invited();
         self.hosts.retain(|host, _| {
@@ -250,7 +292,7 @@ impl Roster {
         self.limit_hosts();
     }
 
-    /// Removes the expelled hosts, and cancels the invitations that they have made or used.
+    /// Removes the expelled hosts, cancels the invitations that they have made or used, and ends their guests.
     pub(crate) fn apply_expulsions(&mut self) {
         let expelled = self.expelled();
         self.hosts.retain(|host, _| !expelled.contains(host));
@@ -259,6 +301,13 @@ impl Roster {
             let is_exposed =
                 is_expelled(&invitation.made) || invitation.admitted.iter().any(is_expelled);
             invitation.is_cancelled |= is_exposed;
+        }
+        for expulsion in self.expulsions.values() {
+            let is_its_guest =
+                |guest: &&mut Guest| expulsion.fingerprints.contains(&guest.made.fingerprint);
+            for guest in self.guests.values_mut().filter(is_its_guest) {
+                guest.ended.get_or_insert_with(|| expulsion.made.clone());
+            }
         }
     }
 

@@ -6,7 +6,7 @@
 //!
 //! An invitation has a secret and the inviter's fingerprint in place of the key, and a comma before its seeds. Versions 0.2.0
 //! and 0.3.0 take it for a token whose key has been retired, and go on with the stored keys. So a downgrade keeps an invited
-//! host in its cluster.
+//! host in its cluster. The line of a [guest](crate::guest_line) has its secret in place of the key, and a flag.
 
 use std::{fmt, io};
 
@@ -26,6 +26,9 @@ pub const PREFIX: &str = "sidecar1-";
 const OPEN: u8 = 1;
 /// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain text.
 const PRIVATE: u8 = 2;
+/// Kinds of lines, as flags. Older versions refuse that of a guest.
+const HOST: u8 = 0;
+pub(crate) const GUEST: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// Length after the prefix from which a word counts as a token. Complete ones are longer.
 const CHARS_MIN: usize = 24;
@@ -97,6 +100,12 @@ pub enum TokenError {
     /// The content has another format.
     #[error("it is of a newer version of sidecar")]
     Format,
+    /// An agent got the line of a guest.
+    #[error("it is the line of a guest, for `sidecar connect`")]
+    OfGuest,
+    /// A guest got the line of a host.
+    #[error("it is the line of a host")]
+    OfHost,
 }
 
 /// Returns whether a text has a token in it, even a damaged one.
@@ -123,8 +132,12 @@ impl JoinToken {
 
     /// Returns the token as one word, without characters that a shell interprets.
     pub fn encode(&self) -> Zeroizing<String> {
+        self.encode_as(HOST)
+    }
+
+    pub(crate) fn encode_as(&self, kind: u8) -> Zeroizing<String> {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags = flag(self.is_open, OPEN) | flag(self.is_private, PRIVATE);
+        let flags = kind | flag(self.is_open, OPEN) | flag(self.is_private, PRIVATE);
         let mut bytes = Zeroizing::new(vec![flags]);
         for part in [self.key.secret_bytes(), self.cluster_name.as_bytes()] {
             // Neither a key nor the name of a cluster is longer.
@@ -145,6 +158,10 @@ impl JoinToken {
     /// # Errors
     /// If the text is no token, or not a complete one.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
+        Self::parse_as(HOST, text)
+    }
+
+    pub(crate) fn parse_as(kind: u8, text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         let text = text
             .strip_prefix(VARIABLE)
@@ -161,7 +178,12 @@ impl JoinToken {
             }
             _ => return Err(TokenError::Checksum),
         };
-        Self::decode(content).ok_or(TokenError::Format)
+        let token = Self::decode(content).ok_or(TokenError::Format)?;
+        match content.first().map(|flags| flags & GUEST) {
+            Some(found) if found == kind => Ok(token),
+            Some(GUEST) => Err(TokenError::OfGuest),
+            _ => Err(TokenError::OfHost),
+        }
     }
 
     fn decode(content: &[u8]) -> Option<Self> {
@@ -171,7 +193,7 @@ impl JoinToken {
         let seeds = std::str::from_utf8(seeds).ok()?;
         let is_invitation = seeds.starts_with(',');
         let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
-        (flags & !(OPEN | PRIVATE) == 0).then_some(())?;
+        (flags & !(OPEN | PRIVATE | GUEST) == 0).then_some(())?;
         Some(Self {
             key: Key::new(key).ok()?,
             is_invitation,
@@ -257,7 +279,7 @@ mod tests {
                 (flags % 2 == 1, flags > 1)
             );
         }
-        assert_eq!(JoinToken::decode(&content(4)), None);
+        assert_eq!(JoinToken::decode(&content(8)), None);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     document::KeyDocument,
-    roster::{Act, Expulsion, Id, InvitationState, Roster},
+    roster::{Act, Expulsion, Guest, Id, InvitationState, Roster},
 };
 
 /// All that the agents of a cluster share about access to it.
@@ -65,6 +65,15 @@ pub enum Refusal {
     /// The inviter has forgotten its invitation.
     #[error("the invitation in SIDECAR_JOIN expired or was used up some time ago")]
     Forgotten,
+    /// It is a guest, and this command has expelled it or its inviter.
+    #[error("{} ended the invitation in SIDECAR_JOIN at {}", .0.host, to_seconds(.0.at))]
+    GuestExpelled(Act),
+    /// The other host knows no guest with its key.
+    #[error("it does not know the invitation in SIDECAR_JOIN")]
+    UnknownGuest,
+    /// The other host takes no guest now.
+    #[error("it is starting, was expelled, or has no room for another guest")]
+    NotServing,
 }
 
 /// Formats a time without the fraction of its second.
@@ -124,6 +133,21 @@ impl Trust {
         let mut keys = self.document.keys().chain(owed);
         let is_trusted = keys.any(|key| (is_enrolled || !self.is_burned(key)) && peer.has(key));
         is_trusted.then_some(()).ok_or(Refusal::NoKey)
+    }
+
+    /// Decides whether a machine may use services as a guest.
+    pub(crate) fn judge_guest(
+        &self,
+        fingerprint: Fingerprint,
+        now: Timestamp,
+    ) -> Result<&Guest, Refusal> {
+        let guest = self.roster.guests.get(&fingerprint);
+        let guest = guest.ok_or(Refusal::UnknownGuest)?;
+        match &guest.ended {
+            _ if guest.is_valid(now) => Ok(guest),
+            Some(command) => Err(Refusal::GuestExpelled(command.clone())),
+            None => Err(Refusal::Expired(guest.access.until)),
+        }
     }
 
     /// Enrols a host, if it is trusted.

@@ -25,6 +25,7 @@
 mod address;
 mod balancing;
 mod datagrams;
+mod guests;
 mod locality;
 mod named;
 mod offer;
@@ -46,7 +47,7 @@ pub use ownership::{CheckResult, Contender, RESERVED_FOR, Tenure, Tenures};
 pub use placement::{Listen, Placement};
 pub use port_map::PortMap;
 pub use router::Router;
-pub use tunnels::{Destination, Target, Tunneled, Tunnels};
+pub use tunnels::{Destination, GuestTarget, Onward, Target, Tunneled, Tunnels};
 pub use view::{RouteDeriver, View, routing_begins};
 
 use std::{

@@ -184,6 +184,11 @@ impl ServiceInstances {
 }
 
 impl Offer {
+    /// Its ports with a ServicePort, and then the named ones.
+    pub(super) fn ports(&self) -> impl Iterator<Item = &(PortKey, OfferedPort)> {
+        self.addresses.iter().chain(&self.named)
+    }
+
     /// Collects all claims that can receive traffic. An instance is reported as excluded from a ServicePort
     /// only when it is alive and none of its ports can serve it. `destination` returns the way from this host to
     /// a port.

@@ -13,6 +13,7 @@ use catalog::{LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_joi
 use super::{
     Destination, Exclusion, ExclusionReason, PortKey, Routes, Target, Tunnels,
     address::{is_host_only, is_loopback, target},
+    guests::guest_targets,
     offer::{Claim, Offer, ServiceInstances, exclusion, locality},
     ownership,
     placement::{Claimant, Placement, placement},
@@ -110,6 +111,8 @@ impl Router {
         }
         let hosts = changed_tunnel_hosts(&older, snapshot);
         self.renew_due_offers(&hosts, snapshot, &mut names);
+        // Guests use the instances of other hosts, too.
+        self.are_tunnels_due |= !names.is_empty() && !self.host.tunnel_trust.guests.is_empty();
         if self.are_tunnels_due || !hosts.is_empty() {
             self.update_tunnels(snapshot);
         }
@@ -248,9 +251,12 @@ impl Router {
         is_host_only(port, target, &self.host, self.is_loopback_shared)
     }
 
-    /// Collects the keys, and the ports of this host to which tunnels may lead.
+    /// Collects the keys, and the ports to which tunnels may lead.
     fn update_tunnels(&mut self, snapshot: &Snapshot) {
+        let guest_targets = guest_targets(&self.services, &self.host, &snapshot.hostname);
         let mut tunnels = Tunnels {
+            is_expected: !guest_targets.is_empty(),
+            guest_targets,
             keys: self.host.tunnel_keys.clone(),
             trust: self.host.tunnel_trust.clone(),
             namespaces: self.host.namespaces().collect(),

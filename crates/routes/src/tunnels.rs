@@ -49,7 +49,10 @@ pub struct Tunnels {
     pub trust: TunnelTrust,
     /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route to them.
     pub targets: BTreeMap<u64, Target>,
-    /// Whether another host would use a tunnel for one of the targets.
+    /// Ports that guests may use, by tag.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub guest_targets: BTreeMap<u64, GuestTarget>,
+    /// Whether another host or a guest would use a tunnel for one of the targets.
     pub is_expected: bool,
     /// See [`LocalHost::namespaces`].
     pub namespaces: BTreeMap<IpAddr, Namespace>,
@@ -65,6 +68,33 @@ pub struct Target {
     /// Identity of the container of this host that has the address, if it is a private one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub residence: Option<Residence>,
+}
+
+/// Port of an instance that some guest may use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestTarget {
+    /// Name of its service.
+    pub service: String,
+    /// The way to it, if it is on another host. Otherwise it is one of [`Tunnels::targets`].
+    pub onward: Option<Onward>,
+}
+
+/// Way from this host to a port on another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Onward {
+    /// Its protocol.
+    pub protocol: Protocol,
+    pub(super) address: SocketAddr,
+    pub(super) tunnel: Option<Tunneled>,
+}
+
+impl From<Onward> for Destination {
+    fn from(onward: Onward) -> Self {
+        Self {
+            tunnel: onward.tunnel,
+            ..onward.address.into()
+        }
+    }
 }
 
 impl Destination {

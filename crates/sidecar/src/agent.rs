@@ -10,6 +10,7 @@ mod api_entrance;
 mod data_plane;
 mod dns;
 mod gossip;
+mod guests;
 mod history;
 mod host_keys;
 mod host_name;
@@ -41,7 +42,10 @@ use catalog::LocalHost;
 use cluster::{registry::WriterCommand, status::ClusterStatus};
 use discovery::Sources;
 use health::Checks;
-use host::journal::{Cursor, Journal, SharedJournal};
+use host::{
+    compact::boxed,
+    journal::{Cursor, Journal, SharedJournal},
+};
 use net::{
     advertise::{Advertised, Rule},
     resolver::Resolver,
@@ -209,7 +213,7 @@ impl Agent {
         let first_view = View::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
         let stored = self.load_state().await;
-        let gossip = self
+        let (gossip, visitors_rx) = self
             .start_gossip(&advertised, selector, &stored, &views_rx)
             .await?;
         let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
@@ -232,6 +236,7 @@ impl Agent {
             self.start_proxy(&self.start_plane_views(&views_rx), stored.directory.path());
         let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
         let traffic = self.start_traffic(&planes, &handle, &responder);
+        self.start_guests(keys.clone(), &handle, visitors_rx, &views_rx, &traffic.own);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let ready_rx = self.start_readiness(&views_rx, is_following_rx);
         let commands_tx = writer.commands_tx.clone();
@@ -264,8 +269,10 @@ impl Agent {
     /// Starts a task that ends with the agent at the latest.
     fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
         let shutdown = self.shutdown.clone();
-        self.tasks
-            .spawn(async move { shutdown.run_until_cancelled(task).await });
+        // Boxed, so that the runtime is compiled for one kind of task.
+        self.tasks.spawn(boxed(async move {
+            shutdown.run_until_cancelled(task).await;
+        }));
     }
 
     /// Reports a problem that lasts as long as the agent.

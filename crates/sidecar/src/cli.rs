@@ -13,7 +13,7 @@ use crate::{
     haproxy_api::settings::HaproxyApiFlags,
 };
 use host::suggest::Vocabulary;
-use keys::token::{self, JoinToken};
+use keys::token::{self, JoinToken, TokenError};
 
 const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\
                      Without a command, it starts the agent. Settings: `sidecar help variables`.";
@@ -156,7 +156,7 @@ pub fn misplaced_setting(words: impl Iterator<Item = OsString>) -> Option<String
 
 /// Returns the variable of a word such as `NAME=value`, or of a join token without its name.
 fn variable_in(word: &str) -> Option<&str> {
-    if JoinToken::parse(word).is_ok() {
+    if matches!(JoinToken::parse(word), Ok(_) | Err(TokenError::OfGuest)) {
         return Some(token::VARIABLE);
     }
     let (name, _) = word.trim_start_matches("export ").split_once('=')?;

@@ -6,11 +6,12 @@
 //!
 //! - `recorder`: the task that reads the data planes and names the callers
 //! - `table`: calls by service and caller; `hour`: tables of the last hour; `report`: the answer of one host
-//! - `totals`: sums since the start, for metrics
+//! - `totals`: sums since the start, for metrics; `guests`: calls that guests report
 //! - `collect`: asks all agents; `follow_up`: asks some again for instances; `summary`: adds their answers
 
 mod collect;
 mod follow_up;
+mod guests;
 mod hour;
 mod recorder;
 mod report;
@@ -20,6 +21,7 @@ mod totals;
 
 pub use self::{
     collect::ClusterTraffic,
+    guests::{GuestCalls, GuestTraffic},
     recorder::{HostTraffic, Recorder, version_of},
     report::{Question, WINDOWS},
     summary::{

@@ -15,11 +15,12 @@ use proxy::{
 };
 use routes::{Routes, View};
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, mpsc, watch},
     time::{Instant, sleep_until, timeout},
 };
 
 use crate::{
+    guests::{self, GuestCalls, GuestTraffic},
     hour::{Hour, Sample},
     table::{CallerKind, CallerRow, InstanceRow},
     totals::{Total, Totals},
@@ -42,6 +43,7 @@ const READING_TIMEOUT: Duration = Duration::from_millis(1500);
 pub struct HostTraffic {
     hour_tx: watch::Sender<Hour>,
     totals: Arc<Mutex<Totals>>,
+    guests: Arc<Mutex<guests::Reports>>,
     /// Asks for a reading.
     wanted: Arc<Notify>,
 }
@@ -55,6 +57,8 @@ pub struct Recorder {
     pub sources_rx: watch::Receiver<Sources>,
     /// The data planes.
     pub planes: Reports,
+    /// On a guest: receives the report of each reading, as far as it has room.
+    pub member_tx: Option<mpsc::Sender<Vec<GuestCalls>>>,
 }
 
 impl Default for HostTraffic {
@@ -62,6 +66,7 @@ impl Default for HostTraffic {
         Self {
             hour_tx: watch::Sender::new(Hour::new(Instant::now())),
             totals: Arc::default(),
+            guests: Arc::default(),
             wanted: Arc::default(),
         }
     }
@@ -70,10 +75,20 @@ impl Default for HostTraffic {
 impl HostTraffic {
     /// Returns the counts of each service until the last reading, and asks for another one.
     pub fn totals(&self, routes: &Routes) -> BTreeMap<String, Total> {
-        self.wanted.notify_one();
+        self.refresh();
         let mut totals = lock(&self.totals).clone();
         totals.add_idle(routes);
         totals.0
+    }
+
+    /// Asks for a reading.
+    pub fn refresh(&self) {
+        self.wanted.notify_one();
+    }
+
+    /// Returns the receiver for the reports of the guest with this name.
+    pub fn of_guest(&self, name: String) -> GuestTraffic {
+        GuestTraffic::new(self.guests.clone(), name)
     }
 
     /// Whether all data planes answered at the last reading.
@@ -85,7 +100,7 @@ impl HostTraffic {
     pub(crate) async fn hour(&self) -> Hour {
         let requested = Instant::now();
         let mut hour_rx = self.hour_tx.subscribe();
-        self.wanted.notify_one();
+        self.refresh();
         // A reading that began before the request does not have all calls until now.
         let reading = hour_rx.wait_for(|hour| hour.end >= requested);
         let _ = timeout(READING_TIMEOUT, reading).await;
@@ -119,6 +134,10 @@ impl Recorder {
             };
             for calls in readout.instances {
                 add_instance(&mut sample, calls, &newest.catalog);
+            }
+            lock(&traffic.guests).add_to(&mut sample);
+            if let Some(member_tx) = &self.member_tx {
+                let _ = member_tx.try_send(guests::report_of(&sample));
             }
             traffic
                 .hour_tx
@@ -325,6 +344,7 @@ mod tests {
             views_rx: watch::channel(Arc::new(View::empty("here", "lab"))).1,
             sources_rx: sources_tx.subscribe(),
             planes: Reports::default(),
+            member_tx: None,
         };
         let plane = Plane {
             takes,

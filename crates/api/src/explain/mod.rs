@@ -6,6 +6,7 @@
 
 mod balancing;
 mod instance;
+mod local_ports;
 mod plane;
 mod port;
 mod project;

@@ -6,12 +6,15 @@ use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
 use proxy::{builtin::Intake, kernel::KernelState};
 
-use super::{DOCTOR, World};
+use super::{DOCTOR, World, local_ports};
 use crate::schema::{Endpoint, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
 pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
     let (name, port) = (&*world.overview.proxy.plane, route.service_port);
+    if let Some(guest) = &world.overview.guest {
+        return local_ports::serving(guest, &route.service, port, route.mode == "udp");
+    }
     let ip = world.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
     // The built-in proxy serves UDP, private routes, and the ports that another data plane leaves to it.
@@ -86,6 +89,8 @@ fn listener<'a>(route: &Route, world: &'a World) -> Option<&'a ProxyPort> {
     };
     ports
         .iter()
+        // The ports of a guest have other numbers.
+        .filter(|_| world.overview.guest.is_none())
         .find(|port| port.service_port == route.service_port)
 }
 

@@ -3,7 +3,7 @@
 use host::text::{counted, some_of};
 use problem::{Finding, Mark, Problem};
 
-use super::{DOCTOR, LISTED_MAX, World, balancing, plane::way};
+use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way};
 use crate::schema::{Endpoint, Instance, Port};
 
 /// Reports the ports at which the other services of its project reach an instance, and split data.
@@ -37,8 +37,17 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
     if steps.is_empty() {
         return steps;
     }
+    let stand_in = world.proxy.stand_ins.get(&instance.name);
+    if let (Some(guest), None) = (&world.overview.guest, stand_in) {
+        let ports = instance.named_ports().take(LISTED_MAX);
+        let served = |port: &Port| {
+            local_ports::serving(guest, &instance.name, port.port, port.kind == "udp")
+        };
+        steps.extend(local_ports::one_is_enough(ports.flat_map(served).collect()));
+        return steps;
+    }
     steps.extend(world.problems(("compose", ""), "stand-in", Mark::Failed));
-    steps.push(match world.proxy.stand_ins.get(&instance.name) {
+    steps.push(match stand_in {
         Some(ports) => Finding::ok(
             "stand-in",
             format!(

@@ -1,6 +1,7 @@
 //! Explanation of a subject that matches nothing in the cluster: related containers and problems of this host, and
 //! similar names.
 
+use catalog::Scope;
 use discovery::docker::ContainerDiagnosis;
 use host::compact::CompactSort as _;
 use problem::{Finding, Mark, Problem, shell_word};
@@ -29,7 +30,20 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
     names.compact_sort();
     names.dedup();
     let record = Problem::failed("record", "no host in the cluster announces it");
+    let only = world
+        .overview
+        .guest
+        .as_ref()
+        .map(|guest| Scope(guest.only.clone()));
     let record = match similar(subject, &names).as_slice() {
+        _ if only.as_ref().is_some_and(|only| !only.allows(subject)) => {
+            let only = only.unwrap_or_default();
+            Problem::failed("record", "this guest does not see it")
+                .because(format!("its invitation allows only {only}"))
+        }
+        [] if only.is_some() => record
+            .because("no service has a similar name")
+            .run("sidecar services"),
         similar if is_container || (is_explained && similar.is_empty()) => {
             record.because("no service has exactly this name")
         }

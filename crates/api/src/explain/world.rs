@@ -116,7 +116,11 @@ impl World {
     /// Adds the command that explains an instance on its own host.
     pub(super) fn explain_there(&self, instance: &Instance, problem: Problem) -> Problem {
         let command = format!("sidecar explain {}", shell_word(&instance.id));
-        let Some(ip) = self.host(&instance.hostname).and_then(Host::ip) else {
+        // A guest is not meant to reach the API of a host.
+        let host = self
+            .host(&instance.hostname)
+            .filter(|_| self.overview.guest.is_none());
+        let Some(ip) = host.and_then(Host::ip) else {
             let place = format!("on {}", instance.hostname);
             return problem.fix(place).run(command);
         };

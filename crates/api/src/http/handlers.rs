@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use axum::{
-    http::{StatusCode, header, request::Parts},
+    http::{Method, StatusCode, header, request::Parts},
     response::Response,
 };
 use catalog::Timestamp;
@@ -19,6 +19,7 @@ use super::{
     },
     router::{ApiEndpoint, RouteError, resolve},
     servers_page, ui,
+    v2::admissions::GUEST_REFUSAL,
     watch::Watcher,
 };
 use crate::schema::{Ready, encode};
@@ -34,6 +35,9 @@ impl RequestHandler {
         match resolve(&head.method, path) {
             Ok(target) => match self.api.access.reject(head) {
                 Some(denial) => denial,
+                None if self.api.guest.is_some() && head.method == Method::POST => {
+                    error(StatusCode::FORBIDDEN, GUEST_REFUSAL)
+                }
                 None => {
                     let outcome = self.handle_endpoint(target, head).await;
                     outcome.unwrap_or_else(|Rejection(status, message)| error(status, &message))
@@ -83,6 +87,7 @@ impl RequestHandler {
             ApiEndpoint::UndrainHost => host_drain::undrain(&self.api, head).await?,
             ApiEndpoint::ChangeKeys(order) => key_commands::handle(&self.api, order, head).await?,
             ApiEndpoint::Invite => key_commands::invite(&self.api, head).await?,
+            ApiEndpoint::InviteGuest => key_commands::invite_guest(&self.api, head).await?,
             ApiEndpoint::Expel(host) => key_commands::expel(&self.api, host, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {

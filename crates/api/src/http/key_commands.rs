@@ -7,9 +7,10 @@ use axum::http::{StatusCode, request::Parts};
 use catalog::Fingerprint;
 use keys::{
     change::{KeyChange, KeyProblems, change},
-    commands::{self, CommandError, InvitationOrder},
+    commands::{self, CommandError, GuestOrder},
     store::KeyStore,
 };
+use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
 use super::{
@@ -53,16 +54,34 @@ pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcom
     })))
 }
 
-/// Adds the invitation that the content of the proof describes.
-pub(super) async fn invite(api: &Api, head: &Parts) -> Outcome {
+/// Returns the keys, and the order in the proof of a request.
+async fn order<'a, T: DeserializeOwned>(
+    api: &'a Api,
+    head: &Parts,
+) -> Outcome<(&'a Arc<KeyStore>, T)> {
     let (keys, content) = authorise(api, &Query::of(head, &["proof"])?).await?;
-    let Ok(order) = serde_json::from_slice::<InvitationOrder>(&content) else {
+    let Ok(order) = serde_json::from_slice(&content) else {
         let message = "the proof has no invitation: expected one of `sidecar invite` in the version of the agent";
         return reject(StatusCode::BAD_REQUEST, message);
     };
+    Ok((keys, order))
+}
+
+/// Adds the invitation that the content of the proof describes.
+pub(super) async fn invite(api: &Api, head: &Parts) -> Outcome {
+    let (keys, order) = order(api, head).await?;
     let invitation = commands::invite(keys, order).await;
     let invitation = invitation.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
     Ok(json(encode(&v2::admissions::invitation(&invitation))))
+}
+
+/// The same for a guest.
+pub(super) async fn invite_guest(api: &Api, head: &Parts) -> Outcome {
+    let (keys, order) = order::<GuestOrder>(api, head).await?;
+    let fingerprint = order.fingerprint;
+    let guest = commands::invite_guest(keys, order).await;
+    let guest = guest.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
+    Ok(json(encode(&v2::admissions::guest((&fingerprint, &guest)))))
 }
 
 /// Expels the host with this name or fingerprint.
@@ -100,6 +119,8 @@ pub(super) async fn expel(api: &Api, subject: String, head: &Parts) -> Outcome {
         away: report.away.into_iter().collect(),
         unconfirmed: host_problems(&report.change.problems),
         cancelled_invitations: report.cancelled,
+        guest: report.is_guest,
+        ended_guests: report.guests.into_iter().collect(),
     })))
 }
 

@@ -145,6 +145,8 @@ pub struct Api {
     pub encrypted: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Gossip keys, if the agents of this cluster change them themselves.
     pub keys: Option<Arc<keys::store::KeyStore>>,
+    /// Status of `sidecar connect`, if this is its API. It takes no commands.
+    pub guest: Option<guest::Board>,
 }
 
 impl Api {

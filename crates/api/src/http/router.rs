@@ -44,7 +44,9 @@ pub(super) enum ApiEndpoint {
     ChangeKeys(KeyChange),
     /// Adds an invitation.
     Invite,
-    /// Expels a host, by name or fingerprint.
+    /// Adds a guest.
+    InviteGuest,
+    /// Expels a host or guest, by name or fingerprint.
     Expel(String),
     /// A CORS preflight request.
     Preflight,
@@ -130,6 +132,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         ["api", "v2", "hosts", name, "forget"] => post(ApiEndpoint::ForgetHost(decode(name)?)),
         ["api", "v2", "hosts", name, "expel"] => post(ApiEndpoint::Expel(decode(name)?)),
         ["api", "v2", "invitations"] => post(ApiEndpoint::Invite),
+        ["api", "v2", "guests"] => post(ApiEndpoint::InviteGuest),
         ["api", "v2", "host", "drain"] => post(ApiEndpoint::DrainHost),
         ["api", "v2", "host", "undrain"] => post(ApiEndpoint::UndrainHost),
         ["api", "v2", "gossip-keys", "rotate"] => post(ApiEndpoint::ChangeKeys(KeyChange::Rotate)),

@@ -285,6 +285,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         settings: SETTINGS.into(),
         encrypted: Arc::new(|| true),
         keys: None,
+        guest: None,
     };
     tokio::spawn(poll_status(api.clone()));
     let agent = Agent {

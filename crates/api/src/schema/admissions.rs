@@ -1,4 +1,4 @@
-//! Invitations and expulsions.
+//! Invitations, expulsions and guests.
 
 use catalog::Timestamp;
 use schemars::JsonSchema;
@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use super::HostProblem;
 
-/// The invitations of the last days and all expulsions, oldest first. Empty for an agent without a join line.
+/// The invitations and guests of the last days and all expulsions, oldest first. Empty for an agent without a join line.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Admissions {
     pub invitations: Vec<Invitation>,
     pub expulsions: Vec<Expulsion>,
+    pub guests: Vec<Guest>,
     /// Reason why this host does not have the keys of its cluster; otherwise null.
     pub exclusion: Option<String>,
 }
@@ -42,6 +43,26 @@ pub struct AdmittedHost {
     pub at: Timestamp,
 }
 
+/// A machine that may use services through `sidecar connect`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Guest {
+    pub name: String,
+    pub fingerprint: String,
+    /// The host that has invited it.
+    pub by: String,
+    pub at: Timestamp,
+    pub until: Timestamp,
+    /// Its services and projects; empty for all.
+    pub only: Vec<String>,
+    /// `expelled`: by itself, or with the host that has invited it.
+    #[schemars(extend("enum" = ["valid", "expired", "expelled"]))]
+    pub state: String,
+    /// The host on which that command ran; otherwise null.
+    pub expelled_by: Option<String>,
+    /// The time of that command; otherwise null.
+    pub expelled_at: Option<Timestamp>,
+}
+
 /// The removal of a host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Expulsion {
@@ -69,4 +90,10 @@ pub struct Expelled {
     pub unconfirmed: Vec<HostProblem>,
     /// Number of open invitations that were cancelled.
     pub cancelled_invitations: usize,
+    /// Whether it was a guest. Then no key has to change.
+    #[serde(default)]
+    pub guest: bool,
+    /// The guests that the host had invited.
+    #[serde(default)]
+    pub ended_guests: Vec<String>,
 }

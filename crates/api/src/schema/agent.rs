@@ -9,7 +9,7 @@ use proxy::kernel::KernelStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CheckStatus, ClusterStatus, Counts, HostCounts, Remarked, SourceStatus};
+use super::{CheckStatus, ClusterStatus, Counts, GuestStatus, HostCounts, Remarked, SourceStatus};
 use crate::webhooks::ListenerStatus;
 
 /// Summary of an agent and its cluster.
@@ -33,6 +33,9 @@ pub struct Overview {
     pub instances: Counts,
     /// Services with at least one instance that is not removed.
     pub services: usize,
+    /// Only in the API of `sidecar connect`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guest: Option<GuestStatus>,
 }
 
 /// Status of an agent. Without `ready`, a document is not that of an agent.

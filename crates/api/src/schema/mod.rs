@@ -18,6 +18,7 @@ pub use cluster::status::{
     UnreachablePeer,
 };
 pub use discovery::{Remarked, SourceStatus};
+pub use guest::{GuestPort, GuestStatus, PortState};
 pub use health::CheckStatus;
 pub use proxy::calls::Unit;
 pub use traffic::{

@@ -71,6 +71,7 @@ pub use self::{
     meters::Meters,
     plane::{BuiltinPlane, ListenerHandover},
     ports::Listeners,
+    tunnel::Paths,
     tunnel_server::Acceptor,
 };
 pub use crate::plane::status::builtin::{

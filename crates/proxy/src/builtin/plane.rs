@@ -25,6 +25,7 @@ use super::{
     port::ServedPort,
     ports::{Listeners, Ports},
     shared::Shared,
+    tunnel::Paths,
     tunnel_server::Acceptor,
 };
 use crate::{
@@ -173,6 +174,11 @@ impl BuiltinPlane {
     /// Returns the entry for tunnels of other hosts.
     pub fn acceptor(&self) -> Acceptor {
         Acceptor(self.shared.clone())
+    }
+
+    /// Returns the tunnels to other hosts, for a guest.
+    pub fn paths(&self) -> Paths {
+        Paths(self.shared.tunnels.clone())
     }
 
     /// Returns the counters of calls.

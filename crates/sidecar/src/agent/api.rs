@@ -148,6 +148,7 @@ impl Agent {
             settings: config::print::document(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
             keys: inputs.keys,
+            guest: None,
         };
         self.start_http(api, api_logged);
     }

@@ -26,7 +26,7 @@ use super::{
     startup_log,
     stored_state::StoredState,
 };
-use keys::{key_file, seeds::SeedKeys, store::KeyStore};
+use keys::{key_file, seeds::SeedKeys, store::KeyStore, visit::Visitor};
 
 /// Maximum number of calls of other agents that wait for their task. Gossip admits no more at a time.
 const CALLS_MAX: usize = 256;
@@ -43,13 +43,14 @@ pub(super) struct Gossip {
 }
 
 impl Agent {
+    /// Returns gossip, and the guests that call this host.
     pub(super) async fn start_gossip(
         &self,
         advertised: &Advertised,
         selector: AddressSelector,
         stored: &StoredState,
         views_rx: &watch::Receiver<Arc<View>>,
-    ) -> anyhow::Result<Gossip> {
+    ) -> anyhow::Result<(Gossip, mpsc::Receiver<Visitor>)> {
         let awake = Arc::new(SuspendDetector::new());
         let responder = Arc::new(QueryResponder::default());
         let state = CatalogDelegate {
@@ -97,16 +98,18 @@ impl Agent {
             status_tx.clone(),
             self.host_tx.clone(),
         ));
+        let (visitors_tx, visitors_rx) = mpsc::channel(CALLS_MAX);
         if let Some(keys) = &keys {
-            self.start_keys(keys, &handle, &responder, calls_rx);
+            self.start_keys(keys, &handle, &responder, calls_rx, visitors_tx);
         }
-        Ok(Gossip {
+        let gossip = Gossip {
             handle,
             events_rx,
             awake,
             responder,
             keys: keys.and_then(|keys| keys.store),
-        })
+        };
+        Ok((gossip, visitors_rx))
     }
 
     async fn gossip_config(

@@ -1,11 +1,14 @@
 //! Start-up of the keys: those of gossip, the host's key pair, and the calls in which agents exchange them.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use anyhow::Context as _;
-use catalog::TunnelKey;
+use catalog::{LocalHost, TunnelKey};
 use cluster::query::{QueryResponder, Topic};
-use host::{state_file::StateDirectory, task::blocking};
+use host::{compact::map_of, state_file::StateDirectory, task::blocking};
 use keys::{
     call::OwnHost,
     exchange::Answerer,
@@ -13,11 +16,19 @@ use keys::{
     key_file::{self, GossipKeys},
     problems, released,
     store::{HostSettings, KeyStore, open_host},
+    trust::Trust,
+    visit::Visitor,
 };
 use memberlist::{Call, Handle};
-use tokio::sync::mpsc;
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
 
 use super::Agent;
+
+/// Time between two looks for guests whose time is over. The proxy refuses them by itself, but keeps their targets until then.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The keys of a host that has a gossip key.
 pub(super) struct HostKeys {
@@ -64,26 +75,22 @@ impl Agent {
         self.host_tx
             .send_modify(|host| host.tunnel_trust.host_key = Some(seed));
         if let Some(store) = &keys.store {
-            self.publish_expelled(store);
+            self.publish_trust(store);
         }
         Ok(Some(keys))
     }
 
-    /// Publishes the expelled hosts now, so that the first routes have them, and after each change.
-    fn publish_expelled(&self, store: &KeyStore) {
+    /// Publishes the expelled hosts and the guests now, so that the first routes have them, and after each change.
+    fn publish_trust(&self, store: &KeyStore) {
         let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
-        let publish = move |trust: &keys::trust::Trust| {
-            let expelled = trust.roster.expelled();
-            host_tx.send_if_modified(|host| {
-                let has_changed = host.tunnel_trust.expelled != expelled;
-                host.tunnel_trust.expelled = expelled;
-                has_changed
-            });
-        };
-        publish(&trust_rx.borrow_and_update());
+        publish_trust(&trust_rx.borrow_and_update(), &host_tx);
         self.spawn(async move {
-            while trust_rx.changed().await.is_ok() {
-                publish(&trust_rx.borrow_and_update());
+            // The store has the sender.
+            while !matches!(
+                timeout(EXPIRY_INTERVAL, trust_rx.changed()).await,
+                Ok(Err(_))
+            ) {
+                publish_trust(&trust_rx.borrow_and_update(), &host_tx);
             }
         });
     }
@@ -95,6 +102,7 @@ impl Agent {
         gossip: &Handle,
         responder: &QueryResponder,
         calls_rx: mpsc::Receiver<Call>,
+        visitors_tx: mpsc::Sender<Visitor>,
     ) {
         self.spawn(problems::report_shared_pair(
             keys.own.name.clone(),
@@ -105,7 +113,7 @@ impl Agent {
             let answering = store.clone();
             let answer = move |question: &_| released::answer(&answering, question);
             responder.start(Topic::Keys, Box::new(answer));
-            self.spawn(Answerer::Store(store.clone()).serve(calls_rx));
+            self.spawn(Answerer::Store(store.clone(), visitors_tx).serve(calls_rx));
             self.spawn(problems::report(store.clone()));
             self.spawn(follow::follow(store.clone(), gossip.clone()));
             return;
@@ -121,4 +129,17 @@ impl Agent {
             self.tasks.spawn(follow);
         }
     }
+}
+
+fn publish_trust(trust: &Trust, host_tx: &watch::Sender<LocalHost>) {
+    let (now, guests) = (SystemTime::now().into(), trust.roster.guests.iter());
+    let valid = guests.filter(|(_, guest)| guest.is_valid(now));
+    let guests = map_of(valid.map(|(key, guest)| (*key, guest.access.clone())));
+    let expelled = trust.roster.expelled();
+    host_tx.send_if_modified(|host| {
+        let published = &mut host.tunnel_trust;
+        let has_changed = published.expelled != expelled || published.guests != guests;
+        (published.expelled, published.guests) = (expelled, guests);
+        has_changed
+    });
 }

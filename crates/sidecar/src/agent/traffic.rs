@@ -19,6 +19,7 @@ impl Agent {
             views_rx: planes.views_rx.clone(),
             sources_rx: self.statuses.sources_tx.subscribe(),
             planes: planes.reports.clone(),
+            member_tx: None,
         };
         self.spawn(recorder.run(own.clone()));
         let (answering, runtime, shutdown) =

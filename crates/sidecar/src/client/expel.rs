@@ -1,4 +1,4 @@
-//! `sidecar expel`: removes a host from the cluster for good.
+//! `sidecar expel`: removes a host or a guest from the cluster for good.
 
 use api::schema::{Expelled, HostProblem};
 use clap::Args;
@@ -17,7 +17,7 @@ const NAMED_MAX: usize = 20;
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Name of the host, or its fingerprint from `sidecar members`.
+    /// Name of the host or guest, or its fingerprint from `sidecar members`.
     #[arg(value_name = "HOST")]
     host: String,
     #[command(flatten)]
@@ -59,6 +59,7 @@ fn report(expelled: &Expelled) -> Vec<String> {
         keys => format!("{} ({keys})", expelled.name),
     };
     let mut lines = vec![match expelled.done {
+        _ if expelled.guest => format!("{host} is expelled, and its connections are closed"),
         true => format!("{host} is expelled, and the gossip key has changed without it"),
         false => format!(
             "{host} is expelled, but still has the gossip key: solve this, and repeat the command"
@@ -70,12 +71,20 @@ fn report(expelled: &Expelled) -> Vec<String> {
     ));
     if !expelled.away.is_empty() {
         let away = some_of(&expelled.away, NAMED_MAX);
-        lines.push(format!(
-            "away, and given the new key on their return: {away}; expel those that must not return"
-        ));
+        lines.push(match expelled.guest {
+            true => format!("away, and told on their return: {away}"),
+            false => format!("away, and given the new key on their return: {away}; expel those that must not return"),
+        });
     }
     for HostProblem { name, problem } in &expelled.unconfirmed {
         lines.push(format!("not confirmed: {name} {problem}"));
+    }
+    if expelled.guest {
+        return lines;
+    }
+    if !expelled.ended_guests.is_empty() {
+        let guests = some_of(&expelled.ended_guests, NAMED_MAX);
+        lines.push(format!("ended, since it has invited them: {guests}"));
     }
     lines.push(
         "earlier lines of `sidecar join-token` admit no host any more: replace them in images and scripts; members keep working with theirs"

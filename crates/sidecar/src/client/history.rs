@@ -107,6 +107,8 @@ fn summary(incident: &Incident) -> String {
             RosterAction::Invited => "invitation made",
             RosterAction::Admitted => "host admitted",
             RosterAction::Expelled => "host expelled",
+            RosterAction::GuestInvited => "guest invited",
+            RosterAction::GuestExpelled => "guest expelled",
         },
         Incident::Instance {
             previous, status, ..

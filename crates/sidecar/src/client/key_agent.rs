@@ -32,7 +32,7 @@ pub(super) const OTHER_DIRECTORY: &str =
 
 /// The running agent of this host.
 pub(super) struct KeyAgent {
-    agent: Agent,
+    pub(super) agent: Agent,
     pub(super) settings: Settings,
     pub(super) config: Config,
     /// Its live members, itself first.

@@ -158,9 +158,24 @@ fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
     table
 }
 
-/// Returns a table of the open invitations and one of the expulsions, if there are any.
+/// Returns a table each of the guests, the open invitations and the expulsions, if there are any.
 fn admission_tables(admissions: &Admissions) -> Vec<Table> {
-    let mut tables = Vec::new();
+    let mut guests = Table::new(["GUEST", "UNTIL", "SERVICES", "BY", "FINGERPRINT"]);
+    for guest in admissions
+        .guests
+        .iter()
+        .filter(|guest| guest.state == "valid")
+    {
+        let only = Some(guest.only.join(",")).filter(|only| !only.is_empty());
+        guests.row([
+            guest.name.clone(),
+            to_seconds(guest.until).to_string(),
+            only.unwrap_or_else(|| "all".to_owned()),
+            guest.by.clone(),
+            short_fingerprints(from_ref(&guest.fingerprint)),
+        ]);
+    }
+    let mut tables = Vec::from_iter(Some(guests).filter(Table::has_rows));
     let open = admissions.invitations.iter();
     let open = Vec::from_iter(open.filter(|invitation| invitation.state == "open"));
     if !open.is_empty() {

@@ -10,6 +10,7 @@ mod completions;
 #[cfg(target_os = "linux")]
 mod compose;
 mod config;
+mod connect;
 mod coverage;
 mod doctor;
 mod drain;
@@ -67,6 +68,8 @@ pub enum ClientCommand {
     /// Spread a Compose project: run these services on this host.
     #[cfg(target_os = "linux")]
     Compose(compose::Options),
+    /// Use the services of a cluster from here, as a guest.
+    Connect(connect::Options),
     /// Take an instance or a whole host out of rotation.
     Drain(drain::DrainOptions),
     /// Put a drained instance or host back into rotation.
@@ -77,9 +80,9 @@ pub enum ClientCommand {
     History(history::Options),
     /// Print the line to join a private cluster, or change its keys.
     JoinToken(join_token::Options),
-    /// Print a line that admits one host, without the cluster's key.
+    /// Print a line that admits a host or guest, without the key.
     Invite(invite::Options),
-    /// Remove a host for good, and change the key without it.
+    /// Remove a host or guest for good; change the key.
     Expel(expel::Options),
     /// Explain why a service is or isn't routed; list its callers.
     Explain(explain::Options),
@@ -124,6 +127,7 @@ pub async fn run(
         ClientCommand::Watch(options) => watch::run(options, output).await,
         #[cfg(target_os = "linux")]
         ClientCommand::Compose(options) => compose::run(options, output).await,
+        ClientCommand::Connect(options) => connect::run(options, output).await,
         ClientCommand::Drain(options) => drain::drain(options, output).await,
         ClientCommand::Undrain(options) => drain::undrain(options, output).await,
         ClientCommand::Wait(options) => wait::run(options, output).await,

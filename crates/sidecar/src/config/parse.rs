@@ -252,7 +252,7 @@ pub(super) fn host(text: &str) -> Option<String> {
     non_empty(&address.ok()?.host)
 }
 
-pub(super) fn host_port(text: &str) -> Option<HostPort> {
+pub(crate) fn host_port(text: &str) -> Option<HostPort> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Some((address.ip().to_string(), Some(address.port())));
     }

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use catalog::{Author, Now, Service, Snapshot, State, Timestamp, Upkeep, json};
+use catalog::{Service, Snapshot, State, Timestamp, json};
 use host::text::counted;
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
@@ -98,23 +98,14 @@ impl StateDocument {
     }
 }
 
-/// Adds a record to a state. The sender has already applied its view of dead hosts to the records, so all hosts count
-/// as members here. The clock is that of the record, so that no record is from the future.
-///
-/// The document has no places of hosts, and the companion may run anywhere. So no instance is near, and no private port
-/// can be reached.
+/// Adds a record to a state. The document has no places of hosts, and the companion may run anywhere. So no instance is
+/// near, and no private port can be reached.
 fn add(state: &mut State, mut record: Service, monotonic: Instant) {
     record.locality = None;
     if let Some(ports) = &mut record.ports {
         ports.retain(|port| !port.is_private());
     }
-    let now = Now {
-        wall: record.updated,
-        monotonic,
-    };
-    state.member_up(&record.hostname, Upkeep::Membership, now);
-    // A duplicate that is not newer leaves the state unchanged.
-    let _ = state.apply(record, Author::Own, now);
+    state.add_mirrored(record.into(), monotonic);
 }
 
 impl PostedState {

@@ -51,6 +51,7 @@ paths! {
     ApiEndpoint::ChangeKeys(KeyChange::Open) => "/api/v2/gossip-keys/open",
     ApiEndpoint::Expel(_) | ApiEndpoint::ChangeKeys(KeyChange::Expel) => "/api/v2/hosts/{host}/expel",
     ApiEndpoint::Invite => "/api/v2/invitations",
+    ApiEndpoint::InviteGuest => "/api/v2/guests",
     // Targets for OPTIONS and for unsupported formats share the path of another target.
     ApiEndpoint::Preflight => "/api/services.json",
     ApiEndpoint::UnknownExtension { .. } => "/api/services.json",

@@ -1,4 +1,4 @@
-//! `/api/v2/admissions`: invitations and expulsions, and their events for the history. Every agent has them all.
+//! `/api/v2/admissions`: invitations, expulsions and guests, and their events for the history. Every agent has them all.
 
 use std::time::SystemTime;
 
@@ -9,12 +9,19 @@ use keys::roster::{self, Act, InvitationState};
 
 use crate::{
     http::Api,
-    schema::{Admissions, AdmittedHost, Expulsion, Invitation},
+    schema::{Admissions, AdmittedHost, Expulsion, Guest, Invitation},
 };
+
+/// Reason why a guest takes no command.
+pub(in crate::http) const GUEST_REFUSAL: &str =
+    "this is a guest, which only uses services: run the command on a member";
 
 pub(super) fn document(api: &Api) -> Admissions {
     let Some(keys) = &api.keys else {
-        return Admissions::default();
+        return Admissions {
+            exclusion: api.guest.as_ref().map(|_| GUEST_REFUSAL.to_owned()),
+            ..Admissions::default()
+        };
     };
     let (trust, exclusion) = (keys.trust(), keys.require_membership().err());
     let expulsions = trust.roster.expulsions.values().map(|expulsion| Expulsion {
@@ -30,6 +37,7 @@ pub(super) fn document(api: &Api) -> Admissions {
     let mut admissions = Admissions {
         invitations: trust.roster.invitations.values().map(invitation).collect(),
         expulsions: expulsions.collect(),
+        guests: trust.roster.guests.iter().map(guest).collect(),
         exclusion: exclusion.map(|reason| reason.to_string()),
     };
     admissions
@@ -38,7 +46,27 @@ pub(super) fn document(api: &Api) -> Admissions {
     admissions
         .expulsions
         .compact_sort_by_key(|expulsion| expulsion.at);
+    admissions.guests.compact_sort_by_key(|guest| guest.at);
     admissions
+}
+
+pub(in crate::http) fn guest((fingerprint, guest): (&Fingerprint, &roster::Guest)) -> Guest {
+    let state = match &guest.ended {
+        Some(_) => "expelled",
+        None if guest.is_valid(SystemTime::now().into()) => "valid",
+        None => "expired",
+    };
+    Guest {
+        name: guest.name.clone(),
+        fingerprint: fingerprint.to_string(),
+        by: guest.made.host.clone(),
+        at: guest.made.at,
+        until: guest.access.until,
+        only: guest.access.only.0.clone(),
+        state: state.to_owned(),
+        expelled_by: guest.ended.as_ref().map(|command| command.host.clone()),
+        expelled_at: guest.ended.as_ref().map(|command| command.at),
+    }
 }
 
 pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation {
@@ -109,6 +137,19 @@ pub(super) fn events(admissions: &Admissions, since: Timestamp) -> Vec<Event> {
     } in &admissions.expulsions
     {
         add(*at, name, RosterAction::Expelled, by, fingerprints);
+    }
+    for guest in &admissions.guests {
+        let key = std::slice::from_ref(&guest.fingerprint);
+        add(
+            guest.at,
+            &guest.name,
+            RosterAction::GuestInvited,
+            &guest.by,
+            key,
+        );
+        if let Some((at, by)) = guest.expelled_at.zip(guest.expelled_by.as_ref()) {
+            add(at, &guest.name, RosterAction::GuestExpelled, by, key);
+        }
     }
     events.retain(|event| event.at >= since);
     events

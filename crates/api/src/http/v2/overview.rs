@@ -42,5 +42,6 @@ pub(super) fn document(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overv
         hosts: api.hosts.document().counts(),
         instances: totals.instances,
         services: totals.services,
+        guest: api.guest.as_ref().and_then(guest::Board::status),
     }
 }

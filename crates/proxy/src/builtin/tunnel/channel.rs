@@ -78,6 +78,8 @@ pub(super) enum Identity {
     Unproven(Fingerprint),
     /// A host key, with the passes of the host's latest connection.
     Host(Fingerprint, Passes),
+    /// The key of a guest, which needs no pass.
+    Guest(Fingerprint),
 }
 
 pub(super) type Passes = Arc<Mutex<Vec<Pass>>>;

@@ -95,11 +95,16 @@ impl Keyring {
 
     /// Returns the passes of this host for all valid keys.
     pub(super) fn passes(&self) -> Vec<Pass> {
+        self.passes_for(&self.keys)
+    }
+
+    /// Returns the passes of this host for these keys.
+    pub(super) fn passes_for(&self, keys: &[TunnelKey]) -> Vec<Pass> {
         let Some(host) = &self.pairs.host else {
             return Vec::new();
         };
         let pass = |key| Pass::new(key, host.fingerprint);
-        self.keys.iter().map(pass).collect()
+        keys.iter().map(pass).collect()
     }
 
     /// Returns whether one of a host's passes is for a valid key.

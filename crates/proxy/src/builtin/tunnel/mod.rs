@@ -9,13 +9,14 @@
 //! sends data, and can try another endpoint.
 //!
 //! - [`keys`]: the handshake. [`peers`]: trust in the other side. [`channel`]: encryption and frames.
-//! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream.
+//! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream. [`guests`]: machines that are no members.
 //! - The server side connects to instances as any listener does, so it is above this module: [`super::tunnel_server`].
 
 mod channel;
 pub(super) mod datagrams;
 #[cfg(any(test, feature = "fuzz"))]
 pub(super) mod fuzz;
+mod guests;
 mod handshake_queue;
 pub(super) mod handshake_slots;
 mod keys;
@@ -34,11 +35,13 @@ use std::{
     time::Instant,
 };
 
-use catalog::Fingerprint;
+use catalog::{Fingerprint, Protocol};
+use host::compact::map_of;
 use net::host_key::Pass;
-use routes::Target;
+use routes::Destination;
 use tokio::sync::watch;
 
+pub use self::guests::Paths;
 pub(super) use self::{
     channel::{CALL_BYTES_MAX, Channel},
     outbound::Stream,
@@ -80,8 +83,8 @@ pub(super) struct Tunnels {
     settings: Mutex<Arc<routes::Tunnels>>,
     /// `None` without keys.
     pub(super) keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
-    /// Ports of this host by tag.
-    pub(super) targets: Mutex<BTreeMap<u64, (Target, Arc<Upstream>)>>,
+    /// Ports of this host by tag, and those to which it leads guests on. [`Self::may_use`] decides who gets which.
+    pub(super) targets: Mutex<BTreeMap<u64, (Protocol, Arc<Upstream>)>>,
     /// Idle connections by the address of their server.
     pools: Mutex<HashMap<SocketAddr, Arc<Pool>>>,
     /// All connections, for changes of the keys.
@@ -132,17 +135,7 @@ impl Tunnels {
         if Arc::ptr_eq(&before, settings) {
             return;
         }
-        let mut targets = lock(&self.targets);
-        let is_gone =
-            |tag: &u64, (target, _): &mut (Target, _)| settings.targets.get(tag) != Some(target);
-        for (_, (_, gone)) in targets.extract_if(.., is_gone) {
-            gone.retire();
-        }
-        for (tag, target) in &settings.targets {
-            let new = || (*target, Arc::new(Upstream::new((*target).into())));
-            targets.entry(*tag).or_insert_with(new);
-        }
-        drop(targets);
+        self.follow_targets(settings);
         let host_key = settings.trust.host_key.as_ref();
         let has_other_identity = before.trust.host_key.as_ref() != host_key;
         let have_keys_changed = before.keys != settings.keys;
@@ -161,6 +154,27 @@ impl Tunnels {
         }
     }
 
+    fn follow_targets(&self, settings: &routes::Tunnels) {
+        let own = settings.targets.iter();
+        let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));
+        let onward = settings.guest_targets.iter().filter_map(|(tag, target)| {
+            let onward = target.onward?;
+            Some((*tag, (onward.protocol, onward.into())))
+        });
+        let wanted = map_of(own.chain(onward));
+        let mut targets = lock(&self.targets);
+        let is_gone = |tag: &u64, (protocol, upstream): &mut (Protocol, Arc<Upstream>)| {
+            wanted.get(tag) != Some(&(*protocol, upstream.destination))
+        };
+        for (_, (_, gone)) in targets.extract_if(.., is_gone) {
+            gone.retire();
+        }
+        for (tag, (protocol, destination)) in wanted {
+            let new = || (protocol, Arc::new(Upstream::new(destination)));
+            targets.entry(tag).or_insert_with(new);
+        }
+    }
+
     /// Retires all targets, as no further route will show that one has left. Their open streams go on.
     pub(super) fn retire_targets(&self) {
         for (_, upstream) in lock(&self.targets).values() {
@@ -170,6 +184,7 @@ impl Tunnels {
 
     /// Closes expired connections, and forgets closed ones.
     pub(super) fn tidy(&self, now: Instant) {
+        self.cut_expired_guests();
         lock(&self.pools).retain(|_, pool| pool.sweep(now) || Arc::strong_count(pool) > 1);
         lock(&self.channels).retain(|channel| channel.strong_count() > 0);
         lock(&self.passes).retain(|_, passes| passes.strong_count() > 0);

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::Fingerprint;
+use catalog::{Fingerprint, TunnelKey};
 use host::backoff::Backoff;
 use net::host_key::Pass;
 use tokio::time::{sleep_until, timeout};
@@ -23,6 +23,7 @@ use tokio::time::{sleep_until, timeout};
 use super::{
     Channel, Socket, Tunnels,
     channel::{Identity, Passes},
+    guests::valid_guest,
     handshake_queue::HandshakeQueue,
 };
 use crate::lock;
@@ -55,6 +56,10 @@ impl Tunnels {
             // The connection carries no data before its passes are checked.
             Identity::Unproven(_) => true,
             Identity::Host(host, passes) => keyring.accepts(*host, &lock(passes)),
+            Identity::Guest(guest) if self.guest_key(*guest).is_none() => {
+                return Standing::Expelled;
+            }
+            Identity::Guest(_) => true,
         };
         if is_valid {
             Standing::Valid
@@ -70,6 +75,11 @@ impl Tunnels {
 
     fn is_expelled(&self, host: Fingerprint) -> bool {
         lock(&self.settings).trust.expelled.contains(&host)
+    }
+
+    /// Returns the key of the pass that a valid guest expects.
+    fn guest_key(&self, guest: Fingerprint) -> Option<TunnelKey> {
+        valid_guest(&lock(&self.settings), guest).map(|access| access.key.clone())
     }
 
     /// Registers a new connection, so that changes of the keys apply to it.
@@ -113,7 +123,11 @@ impl Tunnels {
 
     /// Sends the passes of this host: their number, and then each.
     pub(super) async fn show_passes(&self, channel: &Channel) -> io::Result<()> {
-        let passes = self.keyring().map(|keyring| keyring.passes());
+        let identity = lock(&channel.peer).identity.clone();
+        let passes = self.keyring().map(|keyring| match identity {
+            Identity::Guest(guest) => keyring.passes_for(self.guest_key(guest).as_slice()),
+            _ => keyring.passes(),
+        });
         let passes = passes.unwrap_or_default();
         let mut bytes = vec![u8::try_from(passes.len()).map_err(io::Error::other)?];
         bytes.extend(passes.iter().flat_map(|pass| pass.0));
@@ -137,6 +151,12 @@ impl Tunnels {
         let mut received = Vec::new();
         for _ in 0..count {
             received.push(Pass(read_array(channel).await?));
+        }
+        // A guest serves nothing.
+        let is_client = !lock(&channel.peer).is_server;
+        if is_client && self.guest_key(host).is_some() {
+            lock(&channel.peer).identity = Identity::Guest(host);
+            return Ok(true);
         }
         lock(&channel.peer).identity = Identity::Host(host, Arc::new(Mutex::new(received.clone())));
         self.require_valid(channel)?;

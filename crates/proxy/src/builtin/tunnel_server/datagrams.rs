@@ -54,10 +54,12 @@ pub(super) async fn serve(
         let known = known.filter(|session| !session.seat.evicted().is_cancelled());
         let session = known.or_else(|| {
             // The stream may be older than the present way to the instance.
-            let (target, _) = lock(&shared.tunnels.targets).get(&tag).cloned()?;
+            let destination = lock(&shared.tunnels.targets).get(&tag)?.1.destination;
+            // The host of a guest's instance may require a tunnel by now.
+            let destination = Some(destination).filter(|way| way.tunnel.is_none())?;
             let session = Arc::new(InstanceSocket {
-                socket: connect(target.into(), shared).ok()?,
-                destination: target.into(),
+                socket: connect(destination, shared).ok()?,
+                destination,
                 seat: shared.admit_session(address)?,
             });
             let replies = relay_replies(session.clone(), number, queue.clone(), shared.clone());

@@ -1,4 +1,5 @@
-//! Server side of tunnels: authenticates connections, and connects their streams to instances of this host.
+//! Server side of tunnels: authenticates connections, and connects their streams to instances of this host. The streams of
+//! guests may lead on to other hosts.
 
 mod datagrams;
 
@@ -19,7 +20,7 @@ use tokio::{net::TcpStream, time::timeout};
 use super::{
     connection, copy,
     counters::{PortCounters, Tally},
-    link::Socket,
+    link::{Link, Socket},
     shared::{Shared, wait_for_turn},
     socket::set_socket_options,
     tunnel::{
@@ -163,20 +164,29 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
     let counts = &shared.tunnels.counts;
     counts.total.fetch_add(1, Relaxed);
     let target = lock(&shared.tunnels.targets).get(&tag).cloned();
-    let Some((target, upstream)) = target else {
+    let Some((protocol, upstream)) = target.filter(|_| shared.tunnels.may_use(channel, tag)) else {
         return refuse(channel, counts, Verdict::Unknown).await;
     };
+    let (destination, patience) = (upstream.destination, shared.limits.connect_timeout_last);
     let connecting = async {
-        let permit = wait_for_turn(target.address, shared).await;
-        let instance = match target.protocol {
-            Protocol::Tcp => Some(connection::connect_directly(&upstream, shared).await?),
+        let permit = wait_for_turn(destination.address, shared).await;
+        let instance = match (destination.tunnel, protocol) {
+            // A stream of UDP sessions passes like any other. Boxed, as in `connection::dial`.
+            (Some(tunnel), _) => {
+                let opening = shared
+                    .tunnels
+                    .open(destination.address, tunnel.tag, patience);
+                Some(Link::Tunnel(Box::pin(opening).await?))
+            }
+            (None, Protocol::Tcp) => Some(Link::Tcp(
+                connection::connect_directly(&upstream, shared).await?,
+            )),
             // Each session in the stream gets a socket of its own.
-            Protocol::Udp => None,
+            (None, Protocol::Udp) => None,
         };
         Ok::<_, io::Error>((permit, instance))
     };
-    let Ok(Ok((_permit, instance))) = timeout(shared.limits.connect_timeout_last, connecting).await
-    else {
+    let Ok(Ok((_permit, instance))) = timeout(patience, connecting).await else {
         return refuse(channel, counts, Verdict::Refused).await;
     };
     let _open = Tally::new(&counts.open);
@@ -198,7 +208,7 @@ async fn refuse(channel: &Channel, counts: &PortCounters, verdict: Verdict) -> i
 /// Relays a stream until both sides have closed their half. Any other end resets the connection to the instance.
 async fn relay(
     channel: &Channel,
-    instance: &TcpStream,
+    link: &Link,
     upstream: &Upstream,
     shared: &Shared,
 ) -> io::Result<()> {
@@ -211,11 +221,11 @@ async fn relay(
         }
     }
     let client = Socket::Tunnel(channel);
-    let instance = Socket::Tcp(instance);
+    let instance = link.socket();
     // A guard, since this future is dropped when connections are cut off.
     let mut unfinished = ResetOnDrop(Some(instance));
     client.write(&[Verdict::Connected as u8]).await?;
-    set_socket_options(instance.tcp(), None);
+    link.set_options(None);
     let counts = &shared.tunnels.counts;
     let mut copying = pin!(copy::copy_bidirectional(
         client, instance, counts, upstream, None

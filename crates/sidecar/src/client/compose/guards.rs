@@ -16,11 +16,14 @@ const NAMED_MAX: usize = 8;
 pub(super) fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<Problem> {
     let mut objections = Vec::from_iter(unfit_agent(plan));
     objections.extend(stranger(plan));
+    objections.extend(unseen_project(plan));
     for name in plan.project.services.keys() {
         let mut containers = containers.iter();
         let container =
             containers.find(|container| container.service == *name && !container.is_stand_in);
         objections.extend(match plan.local.contains(name.as_str()) {
+            // The cluster's callers never reach it.
+            true if plan.cluster.is_guest => None,
             true => second_copy(plan, name).or_else(|| empty_copy(plan, name, container)),
             false => abandoned_data(plan, name, container),
         });
@@ -81,6 +84,33 @@ fn stranger(plan: &Plan<'_>) -> Option<Problem> {
         Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(hosts, NAMED_MAX)))
             .because(format!("it has services that this one lacks: {}", some_of(foreign, NAMED_MAX)))
             .fix("use the same file on all hosts, or give this project another name with COMPOSE_PROJECT_NAME in .env")
+    })
+}
+
+/// A project of a guest of which the cluster runs nothing. Most often its directory has another name than on the hosts.
+fn unseen_project(plan: &Plan<'_>) -> Option<Problem> {
+    let (project, mut names) = (plan.project, plan.project.services.keys());
+    if !plan.cluster.is_guest || names.any(|name| plan.elsewhere(name).next().is_some()) {
+        return None;
+    }
+    let parts = plan
+        .cluster
+        .instances
+        .iter()
+        .flat_map(|instance| &instance.project);
+    let problem = Problem::failed(
+        PART,
+        format!("this guest sees no service of the project {}", project.name),
+    );
+    Some(match set_of(parts.map(|part| &part.name)) {
+        seen if seen.is_empty() => {
+            problem.because("no host runs it, or the invitation does not allow it")
+        }
+        seen => problem
+            .because(format!("it sees only {}", some_of(seen, NAMED_MAX)))
+            .fix(
+                "set COMPOSE_PROJECT_NAME in .env to the name that the project has in the cluster",
+            ),
     })
 }
 

@@ -182,14 +182,22 @@ async fn ask_agent(connection: &Connection) -> Result<(ClusterFacts, StandInDire
     let agent = Agent::of(connection)?;
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let Some(directory) = overview.proxy.stand_ins else {
-        let problem = Problem::failed("agent", "the agent cannot serve stand-ins")
-            .because("it has no state directory, or is older than this command")
-            .fix("restart it with this version and a writable SIDECAR_STATE_DIR");
+        let problem = match overview.guest {
+            Some(_) => Problem::failed("guest", "this guest cannot serve stand-ins")
+                .because(
+                    "another `sidecar connect` has its state directory, or that is not writable",
+                )
+                .fix("restart it alone, or with another SIDECAR_STATE_DIR"),
+            None => Problem::failed("agent", "the agent cannot serve stand-ins")
+                .because("it has no state directory, or is older than this command")
+                .fix("restart it with this version and a writable SIDECAR_STATE_DIR"),
+        };
         return Err(Failure::of(Exit::No, problem));
     };
     let all: Instances = agent.read("/api/v2/instances").await?;
     let cluster = ClusterFacts {
         hostname: overview.hostname,
+        is_guest: overview.guest.is_some(),
         status: overview.status,
         instances: all.instances,
     };

@@ -39,6 +39,7 @@ pub(super) fn render(plan: &Plan<'_>, directory: &str) -> String {
         } else {
             let settings = match plan.choice.stand_ins.get(name) {
                 Some(choice) => replacement(base(name), plan, name, choice),
+                None if plan.is_skipped_job(name) => completed(base(name)),
                 None => absent(base(name)),
             };
             text += &entry(name, " !override", &settings);
@@ -90,12 +91,12 @@ fn local(plan: &Plan<'_>, name: &str) -> Value {
     } else if service.label(DATA).is_none() && service.data_mount().is_some() {
         labels[DATA] = json!("true");
     }
-    if project.is_job(name) {
+    if project.is_job(name) || plan.cluster.is_guest {
         labels["SidecarDiscover"] = json!("false");
     } else if project.is_worker(name) {
         labels["HealthCheck"] = json!("AlwaysSuccessful");
     }
-    let mut settings = json!({ "labels": labels, "external_links": links(project, name) });
+    let mut settings = json!({ "labels": labels, "external_links": links(plan, name) });
     if !service.networks.is_empty() {
         settings["expose"] = project
             .implied_ports(name)
@@ -136,7 +137,8 @@ fn local(plan: &Plan<'_>, name: &str) -> Value {
 }
 
 /// Links all names by which a service can call others to their stand-ins.
-fn links(project: &Project, caller: &str) -> Vec<String> {
+fn links(plan: &Plan<'_>, caller: &str) -> Vec<String> {
+    let project = plan.project;
     let mut meanings = BTreeMap::<&str, BTreeSet<&str>>::new();
     let own_links = Vec::from_iter(
         project.services[caller]
@@ -155,6 +157,7 @@ fn links(project: &Project, caller: &str) -> Vec<String> {
     }
     // A link has one target. Docker resolves a name of several services to all of them.
     meanings.retain(|_, services| services.len() == 1 && !services.contains(caller));
+    meanings.retain(|_, services| !services.iter().any(|name| plan.is_called_directly(name)));
     let links = meanings
         .iter()
         .filter_map(|(name, services)| Some(format!("{}:{name}", alias(services.first()?))));
@@ -237,6 +240,14 @@ fn double(mut settings: Value, project: &Project, name: &str) -> Value {
     }
     // Traefik publishes every container by default.
     settings["labels"]["traefik.enable"] = json!("false");
+    settings
+}
+
+/// A container that succeeds at once, in the place of a job.
+fn completed(mut settings: Value) -> Value {
+    settings["network_mode"] = json!("none");
+    settings["entrypoint"] = json!([image::PROGRAM, "version"]);
+    settings["restart"] = json!("no");
     settings
 }
 

@@ -3,6 +3,8 @@
 //! Callers always go through a stand-in, so that they reach the instances of all hosts. For a service that runs elsewhere,
 //! the stand-in takes its place. A service that runs here is *doubled*: it gets a stand-in beside it. That one stays when the
 //! service moves away, so its callers notice nothing.
+//!
+//! The services of a guest are no part of the cluster. They call each other directly, and leave the cluster's jobs to it.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +22,8 @@ const ANNOUNCED_BYTES_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct ClusterFacts {
     pub(super) hostname: String,
+    /// Whether this host is a guest.
+    pub(super) is_guest: bool,
     pub(super) status: AgentStatus,
     pub(super) instances: Vec<Instance>,
 }
@@ -50,7 +54,10 @@ impl<'a> Plan<'a> {
         let mut plan = Self {
             project,
             cluster,
-            local: with_jobs(project, chosen.collect()),
+            local: match cluster.is_guest {
+                true => chosen.collect(),
+                false => with_jobs(project, chosen.collect()),
+            },
             tools: BTreeSet::new(),
             choice: Choice {
                 project: project.name.clone(),
@@ -63,7 +70,9 @@ impl<'a> Plan<'a> {
         plan.tools = names().filter(|name| plan.is_tool(name)).collect();
         for name in names() {
             let is_local = plan.local.contains(name);
-            if plan.previous.doubled.contains(name) || (is_local && plan.has_caller(name)) {
+            let needs_double =
+                plan.previous.doubled.contains(name) || (is_local && plan.has_caller(name));
+            if needs_double && !cluster.is_guest {
                 plan.choice.doubled.insert(name.to_owned());
             }
             if is_local && plan.previous.copies.contains(name) {
@@ -86,6 +95,23 @@ impl<'a> Plan<'a> {
             .union(&self.tools)
             .flat_map(|caller| self.project.callees(caller));
         callees.any(|callee| callee == name)
+    }
+
+    /// Whether the callers of a service reach it without a stand-in.
+    pub(super) fn is_called_directly(&self, name: &str) -> bool {
+        self.cluster.is_guest && self.local.contains(name)
+    }
+
+    /// Whether a service is a job of the cluster for which a service of this guest waits. A migration of a laptop's branch must
+    /// not change the cluster's database unasked.
+    pub(super) fn is_skipped_job(&self, name: &str) -> bool {
+        let mut local = self
+            .local
+            .iter()
+            .map(|local| &self.project.services[*local]);
+        self.project.is_job(name)
+            && !self.local.contains(name)
+            && local.any(|local| local.depends_on.contains_key(name))
     }
 
     /// Name of the stand-in beside a doubled service.
@@ -115,6 +141,9 @@ impl<'a> Plan<'a> {
 
     /// Older instances on other hosts that have other data than this host would have.
     pub(super) fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
+        if self.cluster.is_guest {
+            return Vec::new();
+        }
         let service = &self.project.services[name];
         let is_copy = |other: &&Instance| {
             service

@@ -45,6 +45,16 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
     for name in &plan.local {
         notes.extend(notes_on_local(plan, name));
     }
+    for name in plan
+        .project
+        .services
+        .keys()
+        .filter(|name| plan.is_skipped_job(name))
+    {
+        notes.push(format!(
+            "{name} is a job, which a guest leaves to the cluster. Name it to run it here."
+        ));
+    }
     let mut awaited = Vec::new();
     for (name, stand_in) in &plan.choice.stand_ins {
         let service = &plan.project.services[name];
@@ -67,7 +77,12 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
     }
     if !awaited.is_empty() {
         let awaited = some_of(awaited, NAMED_MAX);
-        notes.push(format!("No host runs {awaited} yet. Until one does, `up --wait` and `condition: service_healthy` wait."));
+        let unseen = if plan.cluster.is_guest {
+            ", as far as this guest sees"
+        } else {
+            ""
+        };
+        notes.push(format!("No host runs {awaited} yet{unseen}. Until one does, `up --wait` and `condition: service_healthy` wait."));
     }
     notes.iter().map(|note| printable_message(note)).collect()
 }

@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
-use api::schema::{Local, Overview};
+use api::schema::{GuestPort, GuestStatus, Local, Overview, PortState};
 use host::text::counted;
+use keys::trust::to_seconds;
 use net::port_trouble::AgentPort;
 use problem::{Finding, Problem, Severity};
 
@@ -38,6 +39,18 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
     };
     let is_here = agent.place.is_this_host();
     let mut problems = problems(&overview, &local);
+    if let Some(guest) = &overview.guest {
+        let findings = of_guest(&overview.hostname, guest, problems);
+        let settings = None;
+        return (
+            findings,
+            Some(Running {
+                overview,
+                local,
+                settings,
+            }),
+        );
+    }
     if is_here {
         taken_ports::name_owners(agent, &mut problems).await;
         problems.extend((overview.status.encrypted == Some(false)).then(plain_text));
@@ -67,6 +80,33 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
             settings,
         }),
     )
+}
+
+/// Returns the findings of `sidecar connect`: its member, its problems, and its ports.
+fn of_guest(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Finding> {
+    let until = to_seconds(guest.until);
+    let link = match &guest.member {
+        Some(member) => Finding::ok(
+            "guest",
+            format!("{name} follows {member} until {until}; it can use services, and offer none"),
+        ),
+        None => Problem::failed(
+            "guest",
+            format!("{name} has no member, so its services may be out of date"),
+        )
+        .into(),
+    };
+    let asked = guest
+        .ports
+        .iter()
+        .filter(|port| port.state != PortState::Unasked);
+    let problems = problems
+        .into_iter()
+        .chain(asked.filter_map(GuestPort::problem));
+    [link]
+        .into_iter()
+        .chain(problems.map(Finding::from))
+        .collect()
 }
 
 /// Returns the problems of the register. An agent without one has a sentence for each failure.

@@ -102,9 +102,14 @@ async fn look(
         Some(agent) => agent::look(agent).await,
         None => (Vec::new(), None),
     };
-    if agent
+    // A guest needs nothing of its machine.
+    let is_guest = running
         .as_ref()
-        .is_some_and(|agent| !agent.place.is_this_host())
+        .is_some_and(|running| running.overview.guest.is_some());
+    if is_guest
+        || agent
+            .as_ref()
+            .is_some_and(|agent| !agent.place.is_this_host())
     {
         return Ok(reported);
     }

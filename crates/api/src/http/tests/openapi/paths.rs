@@ -86,7 +86,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .json(409, "The host is a member", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
-            .summary("Invitations and expulsions")
+            .summary("Invitations, expulsions and guests")
             .json(200, "The lists", types.subschema_for::<Admissions>()),
         Operation::new("POST /api/v2/invitations", "invite", &["commands"])
             .summary("Add the invitation in a file of the state directory; for `sidecar invite`")
@@ -96,10 +96,18 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .json(404, "The agent has no join line", named("Error"))
             .json(409, "This host cannot admit others", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
+        Operation::new("POST /api/v2/guests", "inviteGuest", &["commands"])
+            .summary("Add the guest in a file of the state directory; for `sidecar invite --guest`")
+            .secured()
+            .text("query", "proof", "Name of that file.")
+            .json(200, "The guest, without its secrets", types.subschema_for::<Guest>())
+            .json(404, "The agent has no join line", named("Error"))
+            .json(409, "This host cannot admit others", named("Error"))
+            .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("POST /api/v2/hosts/{host}/expel", "expelHost", &["commands"])
             .summary("Make all hosts refuse one, and change the gossip key without it; for `sidecar expel`")
             .secured()
-            .text("path", "host", "Name or fingerprint of the host.")
+            .text("path", "host", "Name or fingerprint of the host, or of a guest.")
             .text("query", "proof", "Name of a file that the client has created in the state directory.")
             .json(200, "The host is expelled", types.subschema_for::<Expelled>())
             .json(404, "The host is unknown, or the agent has no join line", named("Error"))

@@ -1,0 +1,53 @@
+//! Steps about the local ports of a guest.
+
+use problem::{Finding, Mark};
+
+use crate::schema::{GuestPort, GuestStatus, PortState};
+
+/// Reports the local ports that lead to a port of a service.
+pub(super) fn serving(
+    guest: &GuestStatus,
+    service: &str,
+    number: u16,
+    is_udp: bool,
+) -> Vec<Finding> {
+    let unasked = GuestPort {
+        service: service.to_owned(),
+        port: Some(number),
+        udp: is_udp,
+        local_port: None,
+        state: PortState::Unasked,
+        detail: String::new(),
+    };
+    let ports = guest.ports.iter();
+    let mut ports =
+        Vec::from_iter(ports.filter(|port| {
+            port.service == service && port.port == Some(number) && port.udp == is_udp
+        }));
+    if ports.is_empty() {
+        ports.push(&unasked);
+    }
+    let steps = ports
+        .into_iter()
+        .map(|port| match (port.problem(), port.local_port) {
+            (Some(problem), _) => Finding::from(problem),
+            (None, local) => {
+                let local = local.unwrap_or_default();
+                Finding::ok(
+                    "guest",
+                    format!("{}:{local} leads to {port}", guest::Serving::BIND),
+                )
+            }
+        });
+    one_is_enough(steps.collect())
+}
+
+/// Makes warnings of the ports that are not served, if another one is.
+pub(super) fn one_is_enough(mut steps: Vec<Finding>) -> Vec<Finding> {
+    if steps.iter().any(|step| step.state != Mark::Failed) {
+        for step in &mut steps {
+            step.state = step.state.min(Mark::Warning);
+        }
+    }
+    steps
+}

@@ -1,0 +1,127 @@
+//! The news for one guest: the differences between what it has and what the member knows, within its invitation. Pure.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use catalog::{DepartedHost, Fingerprint, Service, Snapshot, json};
+use host::compact::map_of;
+use memberlist::Member;
+use serde_json::value::RawValue;
+
+use crate::messages::{MemberEntry, News, Welcome};
+
+/// The state that a guest has. It shares its parts with the agent and with the feeds of other guests.
+#[derive(Debug)]
+pub(crate) struct Feed {
+    welcome: Welcome,
+    has_begun: bool,
+    catalog: Arc<Snapshot>,
+    members: Arc<Vec<Member>>,
+    dead: Vec<DepartedHost>,
+    expelled_count: usize,
+}
+
+impl Feed {
+    pub(crate) fn new(welcome: Welcome) -> Self {
+        Self {
+            welcome,
+            has_begun: false,
+            catalog: Arc::new(Snapshot::empty("", "")),
+            members: Arc::default(),
+            dead: Vec::new(),
+            expelled_count: 0,
+        }
+    }
+
+    /// Returns the news since the last call. `expelled` only grows.
+    pub(crate) fn news(
+        &mut self,
+        catalog: &Arc<Snapshot>,
+        members: &Arc<Vec<Member>>,
+        expelled: &BTreeSet<Fingerprint>,
+    ) -> News {
+        let mut news = News {
+            welcome: (!self.has_begun).then(|| self.welcome.clone()),
+            expelled: (expelled.len() != self.expelled_count).then(|| expelled.clone()),
+            ..News::default()
+        };
+        self.has_begun = true;
+        self.expelled_count = expelled.len();
+        if !Arc::ptr_eq(&self.members, members) {
+            add_members(&mut news, &self.members, members);
+            self.members = members.clone();
+        }
+        if !self.catalog.departed.ptr_eq(&catalog.departed) {
+            let dead = self.dead_hosts(catalog);
+            news.dead = (dead != self.dead).then(|| dead.clone());
+            self.dead = dead;
+        }
+        if !Arc::ptr_eq(&self.catalog, catalog) {
+            self.add_records(&mut news, catalog);
+            self.catalog = catalog.clone();
+        }
+        news
+    }
+
+    fn allows(&self, record: &Service) -> bool {
+        self.welcome.only.allows(&record.name)
+    }
+
+    /// Returns a record without the names of other services that the guest may not see.
+    fn visible(&self, record: &Service) -> Service {
+        let mut visible = record.clone();
+        if record
+            .project()
+            .is_some_and(|project| !self.welcome.only.allows(project))
+        {
+            visible.traits.hide_project_services();
+        }
+        visible
+    }
+
+    fn add_records(&self, news: &mut News, catalog: &Snapshot) {
+        for difference in catalog.changes_since(&self.catalog) {
+            // An instance of a static file may keep its ID under another name.
+            let before = difference.before.filter(|record| self.allows(record));
+            let after = difference.after.filter(|record| self.allows(record));
+            match (before, after) {
+                (Some(before), Some(after)) if !after.differs_materially(before) => {}
+                (_, Some(after)) => {
+                    let text = json::encode_service(&self.visible(after));
+                    news.records.extend(RawValue::from_string(text));
+                }
+                (Some(before), None) => news
+                    .deleted
+                    .push((before.hostname.clone(), before.id.clone())),
+                (None, None) => {}
+            }
+        }
+    }
+
+    fn dead_hosts(&self, catalog: &Snapshot) -> Vec<DepartedHost> {
+        let hosts = catalog.departed.values().map(|host| {
+            let allowed = host.instances.iter().filter(|record| self.allows(record));
+            DepartedHost {
+                instances: allowed
+                    .map(|record| Arc::new(self.visible(record)))
+                    .collect(),
+                ..host.without_instances()
+            }
+        });
+        hosts.filter(|host| !host.instances.is_empty()).collect()
+    }
+}
+
+fn add_members(news: &mut News, before: &[Member], after: &[Member]) {
+    let mut former = map_of(before.iter().map(|member| (&*member.name, member)));
+    for member in after {
+        let known = former.remove(&*member.name);
+        if known.is_none_or(|known| known.addr != member.addr || known.meta != member.meta) {
+            news.members.push(MemberEntry {
+                name: member.name.clone(),
+                address: member.addr,
+                meta: String::from_utf8_lossy(&member.meta).into_owned(),
+            });
+        }
+    }
+    news.former_members = former.into_keys().map(str::to_owned).collect();
+}

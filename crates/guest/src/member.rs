@@ -1,0 +1,152 @@
+//! The calls of guests, on a member.
+
+use std::{io, sync::Arc, time::Duration};
+
+use catalog::Fingerprint;
+use host::compact::{boxed, set_of};
+use keys::{call::Conversation, roster::Guest, store::KeyStore, trust::Refusal, visit::Visitor};
+use memberlist::Handle;
+use routes::View;
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::{Instant, sleep_until, timeout},
+};
+use tracing::debug;
+use traffic::{GuestCalls, HostTraffic};
+
+use crate::{
+    feed::Feed,
+    messages::{News, REPORT_INTERVAL, REPORTED_MAX, Report, TRANSFER_TIMEOUT, Welcome},
+};
+
+/// Maximum number of calls. Further guests turn to other members.
+const CALLS_MAX: usize = 1024;
+/// Share of the agent's file descriptors that they may take.
+const DESCRIPTOR_SHARE: usize = 4;
+/// Time for the greeting, which fits into any socket.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time without a report after which a guest counts as gone. It may be receiving all records meanwhile.
+const SILENCE_MAX: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
+/// Maximum length of a report.
+const REPORT_BYTES_MAX: usize = 256 << 10;
+
+/// All that a member gives to guests, and takes from them.
+#[derive(Debug, Clone)]
+pub struct Reception {
+    /// The invitations.
+    pub store: Arc<KeyStore>,
+    /// The members.
+    pub gossip: Handle,
+    /// The catalog.
+    pub views_rx: watch::Receiver<Arc<View>>,
+    /// Receives the calls of the guests.
+    pub traffic: HostTraffic,
+}
+
+impl Reception {
+    /// Serves guests until the keys stop answering calls.
+    pub async fn run(self, mut visitors_rx: mpsc::Receiver<Visitor>) {
+        let calls_max = CALLS_MAX.min(host::descriptors::limit() / DESCRIPTOR_SHARE);
+        let mut calls = JoinSet::new();
+        while let Some(visitor) = visitors_rx.recv().await {
+            while calls.try_join_next().is_some() {}
+            let (reception, has_room) = (self.clone(), calls.len() < calls_max);
+            calls.spawn(boxed(async move {
+                let guest = visitor.fingerprint();
+                if let Err(error) = reception.receive(visitor, has_room).await {
+                    debug!(guest = guest.short(), %error, "the call of a guest has ended");
+                }
+            }));
+        }
+    }
+
+    /// Whether the catalog of this host is complete and current.
+    fn is_current(&self) -> bool {
+        self.views_rx.borrow().is_routing
+    }
+
+    async fn receive(self, visitor: Visitor, has_room: bool) -> io::Result<()> {
+        let greeting = visitor.greet(&self.store, has_room && self.is_current());
+        let Some(mut call) = timeout(GREETING_TIMEOUT, greeting).await?? else {
+            return Ok(());
+        };
+        let refusal = Some(self.serve(&mut call).await?);
+        send(
+            &mut call,
+            &News {
+                refusal,
+                ..News::default()
+            },
+        )
+        .await
+    }
+
+    /// Returns the guest, while this host serves it.
+    fn judge(&self, guest: Fingerprint) -> Result<Guest, Refusal> {
+        let guest = self.store.judge_guest(guest)?;
+        self.is_current()
+            .then_some(guest)
+            .ok_or(Refusal::NotServing)
+    }
+
+    /// Sends news and takes reports, until this host refuses the guest.
+    async fn serve(mut self, call: &mut Conversation) -> io::Result<Refusal> {
+        let (mut trust_rx, mut members_rx) =
+            (self.store.subscribe(), self.gossip.members_changed());
+        let guest = match self.judge(call.peer) {
+            Ok(guest) => guest,
+            Err(refusal) => return Ok(refusal),
+        };
+        let traffic = self.traffic.of_guest(guest.name.clone());
+        let mut feed = Feed::new(Welcome {
+            name: guest.name.clone(),
+            until: guest.access.until,
+            only: guest.access.only.clone(),
+            cluster_name: self.views_rx.borrow().catalog.cluster_name.to_string(),
+        });
+        let (mut is_reply_due, mut heard) = (false, Instant::now());
+        loop {
+            // Also after each report, so the end of the invitation needs no timer.
+            if let Err(refusal) = self.judge(call.peer) {
+                return Ok(refusal);
+            }
+            let view = self.views_rx.borrow_and_update().clone();
+            let members = members_rx.borrow_and_update().clone();
+            let news = feed.news(&view.catalog, &members, &view.host.tunnel_trust.expelled);
+            drop(view);
+            if is_reply_due || !news.is_empty() {
+                send(call, &news).await?;
+            }
+            is_reply_due = false;
+            tokio::select! {
+                biased;
+                report = call.receive_up_to::<Report>(REPORT_BYTES_MAX) => {
+                    if let Some(calls) = report?.calls {
+                        traffic.add(&self.plausible(calls, &guest));
+                    }
+                    (is_reply_due, heard) = (true, Instant::now());
+                }
+                () = sleep_until(heard + SILENCE_MAX) => return Err(io::ErrorKind::TimedOut.into()),
+                Ok(()) = self.views_rx.changed() => {}
+                Ok(()) = members_rx.changed() => {}
+                Ok(()) = trust_rx.changed() => {}
+            }
+        }
+    }
+
+    /// Returns the calls that a guest can have made, so that it adds no names to the figures of the cluster.
+    fn plausible(&self, mut calls: Vec<GuestCalls>, guest: &Guest) -> Vec<GuestCalls> {
+        let catalog = self.views_rx.borrow().catalog.clone();
+        let names = set_of(catalog.services().map(|record| &*record.name));
+        calls.truncate(REPORTED_MAX);
+        calls.retain(|calls| {
+            guest.access.only.allows(&calls.service) && names.contains(&*calls.service)
+        });
+        calls
+    }
+}
+
+async fn send(call: &mut Conversation, news: &News) -> io::Result<()> {
+    timeout(TRANSFER_TIMEOUT, call.send(news)).await?
+}

@@ -1,0 +1,144 @@
+//! The state that a guest has received, and the snapshot made of it. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Instant,
+};
+
+use catalog::{DepartedHost, Fingerprint, Service, Snapshot, State, TunnelHost, Upkeep, json};
+use cluster::metadata;
+use memberlist::{Member, NodeState, Versions};
+
+use crate::messages::{News, Welcome};
+
+/// The cluster as a guest knows it. It lasts from one call to the next.
+#[derive(Debug)]
+pub(crate) struct Mirror {
+    pub(crate) welcome: Welcome,
+    pub(crate) members: BTreeMap<String, Member>,
+    pub(crate) expelled: BTreeSet<Fingerprint>,
+    dead: Vec<DepartedHost>,
+    /// By host and ID.
+    records: BTreeMap<(String, String), Arc<Service>>,
+}
+
+impl Mirror {
+    pub(crate) fn new(welcome: Welcome) -> Self {
+        Self {
+            welcome,
+            members: BTreeMap::new(),
+            expelled: BTreeSet::new(),
+            dead: Vec::new(),
+            records: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn apply(&mut self, news: News) {
+        let mut earlier = BTreeMap::new();
+        if let Some(welcome) = news.welcome {
+            self.welcome = welcome;
+            self.members.clear();
+            self.dead.clear();
+            earlier = std::mem::take(&mut self.records);
+        }
+        for name in &news.former_members {
+            self.members.remove(name);
+        }
+        for entry in news.members {
+            let member = Member {
+                name: entry.name.clone(),
+                addr: entry.address,
+                meta: entry.meta.into(),
+                incarnation: 0,
+                state: NodeState::Alive,
+                versions: Versions::OURS,
+                silent_since: None,
+            };
+            self.members.insert(entry.name, member);
+        }
+        if let Some(dead) = news.dead {
+            self.dead = dead;
+        }
+        // The next member may have missed an expulsion.
+        self.expelled.extend(news.expelled.into_iter().flatten());
+        for key in &news.deleted {
+            self.records.remove(key);
+        }
+        let texts = news.records.iter().map(|text| text.get().as_bytes());
+        // A record that a later version has made unreadable hides no other.
+        for record in texts.filter_map(|text| json::decode_service(text).ok()) {
+            let key = (record.hostname.clone(), record.id.clone());
+            // Readers tell changes by the addresses of records.
+            let same = earlier
+                .remove(&key)
+                .filter(|known: &Arc<Service>| !known.differs_materially(&record));
+            self.records
+                .insert(key, same.unwrap_or_else(|| Arc::new(record)));
+        }
+    }
+
+    /// Returns the members that serve guests.
+    pub(crate) fn servers(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(|member| serves_guests(member))
+    }
+
+    /// Returns one of them.
+    pub(crate) fn server(&self, name: &str) -> Option<&Member> {
+        self.members
+            .get(name)
+            .filter(|member| serves_guests(member))
+    }
+
+    /// Whether a host has an instance for the guest.
+    pub(crate) fn has_instance_on(&self, host: &str) -> bool {
+        let records = self.records.range((host.to_owned(), String::new())..);
+        let mut own = records.take_while(|((name, _), _)| name == host);
+        own.any(|(_, record)| !record.is_tombstone())
+    }
+
+    /// Returns the snapshot with this `version`. `entrance` returns the address of the tunnels to the instances of a host.
+    pub(crate) fn snapshot(
+        &self,
+        version: u64,
+        entrance: impl Fn(&str) -> SocketAddr,
+        now: Instant,
+    ) -> Snapshot {
+        let name = &self.welcome.name;
+        // The instances of a host with the guest's name would count as local ones.
+        let own_name = match self.has_instance_on(name) {
+            true => format!("{name} (guest)"),
+            false => name.clone(),
+        };
+        let mut state = State::new(&own_name, &self.welcome.cluster_name);
+        for record in self.records.values() {
+            state.add_mirrored(record.clone(), now);
+        }
+        let mut snapshot = state.snapshot().clone();
+        for host in snapshot.hosts.keys() {
+            let tunnels = TunnelHost {
+                address: entrance(host),
+                is_private: true,
+            };
+            snapshot.tunnel_hosts.insert_mut(host.clone(), tunnels);
+        }
+        snapshot.members = Default::default();
+        for name in self.members.keys() {
+            snapshot
+                .members
+                .insert_mut(name.as_str().into(), Upkeep::Membership);
+        }
+        for host in &self.dead {
+            snapshot
+                .departed
+                .insert_mut(host.name.as_str().into(), Arc::new(host.clone()));
+        }
+        (snapshot.version, snapshot.changes, snapshot.topology) = (version, version, version);
+        snapshot
+    }
+}
+
+fn serves_guests(member: &Member) -> bool {
+    metadata::host_key(&member.meta).is_some() && metadata::tunnel_host(member).is_some()
+}

@@ -1,0 +1,364 @@
+//! The local ports of a guest: which port of which service each leads to, and its route. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    str::FromStr,
+    sync::Arc,
+};
+
+use catalog::{Protocol, ProxyMode, Scope, Snapshot};
+use host::{compact::set_of, text::some_of};
+use problem::{Problem, shell_word};
+use routes::{PortKey, Route, Routes};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of ports that a message names.
+const NAMED_MAX: usize = 8;
+/// Ports below this one need a privilege on most systems.
+const UNPRIVILEGED_MIN: u16 = 1024;
+
+/// An argument of `sidecar connect`: `[LOCAL:]SERVICE[:PORT]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Wish {
+    local_port: Option<u16>,
+    /// Name of the service.
+    pub service: String,
+    port: Option<u16>,
+}
+
+impl FromStr for Wish {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+        let port = |text: &str| match text.parse() {
+            Ok(port @ 1..) => Ok(Some(port)),
+            _ => Err(format!("{text:?} is not a port from 1 to 65535")),
+        };
+        let (local_port, service, port) = match *Vec::from_iter(text.split(':')) {
+            [service] => (None, service, None),
+            [local, service] if is_number(local) => (port(local)?, service, None),
+            [service, number] => (None, service, port(number)?),
+            [local, service, number] => (port(local)?, service, port(number)?),
+            _ => (None, "", None),
+        };
+        if is_number(service) {
+            return Err(
+                "expected the name of a service, as in mail, shop/db:5432 or 15432:shop/db"
+                    .to_owned(),
+            );
+        }
+        Ok(Self {
+            local_port,
+            service: service.to_owned(),
+            port,
+        })
+    }
+}
+
+/// Port of a service, as a guest serves it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct GuestPort {
+    /// Name of the service.
+    pub service: String,
+    /// Its service port, or its port in a project; null if it is unknown.
+    pub port: Option<u16>,
+    /// Whether it is a UDP port.
+    pub udp: bool,
+    /// Port at 127.0.0.1; null if there is none.
+    pub local_port: Option<u16>,
+    /// Its state.
+    pub state: PortState,
+    /// Further facts about that state.
+    pub detail: String,
+}
+
+/// State of a port of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PortState {
+    /// Clients reach an instance.
+    Served,
+    /// The command line does not ask for it.
+    Unasked,
+    /// The service has no healthy instance.
+    Down,
+    /// The guest sees no such service or port.
+    Missing,
+    /// The invitation does not allow the service.
+    Forbidden,
+    /// The service has several ports, and the command line gives them one local port.
+    Ambiguous,
+    /// Another program or service has the local port.
+    Taken,
+    /// The local port cannot be opened for another reason.
+    Closed,
+}
+
+impl PortState {
+    /// Whether only the user can change it.
+    pub fn needs_user(self) -> bool {
+        !matches!(
+            self,
+            Self::Served | Self::Unasked | Self::Down | Self::Missing
+        )
+    }
+}
+
+/// `shop/db:5432`, `dns:53/udp`, or `mail`.
+impl fmt::Display for GuestPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.service)?;
+        if let Some(port) = self.port {
+            write!(f, ":{port}")?;
+        }
+        f.write_str(if self.udp { "/udp" } else { "" })
+    }
+}
+
+impl GuestPort {
+    pub(crate) fn protocol(&self) -> Protocol {
+        if self.udp {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        }
+    }
+
+    /// Returns the reason why it is not served.
+    pub fn problem(&self) -> Option<Problem> {
+        let problem = Problem::failed("guest", format!("{self} is not served")).about(self);
+        let (service, detail) = (shell_word(&self.service), &self.detail);
+        let port = self.port.unwrap_or_default();
+        let connect = |local: &str| format!("sidecar connect {local}{service}:{port}");
+        let elsewhere = || connect(&format!("{}:", other_port(self.local_port.unwrap_or(port))));
+        Some(match self.state {
+            PortState::Served => return None,
+            PortState::Unasked => problem.because("it is not asked for").run(connect("")),
+            PortState::Down => problem
+                .because("it has no healthy instance")
+                .run(format!("sidecar explain {service}")),
+            PortState::Missing if detail.is_empty() => problem.because("no host runs it now"),
+            PortState::Missing => problem.because(detail),
+            PortState::Forbidden => problem.because(format!("the invitation allows only {detail}")),
+            PortState::Ambiguous => problem
+                .because(format!("it has several ports: {detail}"))
+                .fix("add one after its name"),
+            PortState::Taken | PortState::Closed => problem.because(detail).run(elsewhere()),
+        })
+    }
+}
+
+/// Returns a local port to suggest in place of one that cannot be opened.
+fn other_port(port: u16) -> u16 {
+    match port {
+        ..UNPRIVILEGED_MIN => port + 8000,
+        _ => port.checked_add(10_000).unwrap_or_else(|| port - 10_000),
+    }
+}
+
+/// Kind of an offered port. A service port wins over a named port of the same number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Offered {
+    ServicePort,
+    Named,
+}
+
+/// The ports of the instances that exist or are down, by the name of their service.
+type Offers<'a> = BTreeMap<&'a str, BTreeMap<PortKey, Offered>>;
+
+fn offers(snapshot: &Snapshot) -> Offers<'_> {
+    let mut offers = Offers::new();
+    let existing = snapshot.listed();
+    for instance in
+        existing.filter(|instance| !instance.is_tombstone() || snapshot.is_down(instance))
+    {
+        let ports = offers.entry(&instance.name).or_default();
+        for port in instance.port_list().iter().filter(|port| port.is_offered()) {
+            let Some(protocol) = port.protocol() else {
+                continue;
+            };
+            let (number, kind) = match port.is_named() {
+                true => (port.port, Offered::Named),
+                false => (port.service_port, Offered::ServicePort),
+            };
+            let known = ports.entry((protocol, number)).or_insert(kind);
+            *known = kind.min(*known);
+        }
+    }
+    offers
+}
+
+/// The ports of a guest, and the routes of its proxy.
+#[derive(Debug)]
+pub(crate) struct LocalPorts<'a> {
+    /// Those of the cluster.
+    offered: &'a Routes,
+    pub(crate) ports: Vec<GuestPort>,
+    /// By local port.
+    pub(crate) routes: Routes,
+    /// The service that has each local port, with its own port. It keeps that while it is down: its clients must not reach
+    /// another service.
+    holders: BTreeMap<PortKey, (String, Option<u16>)>,
+}
+
+impl<'a> LocalPorts<'a> {
+    /// Gives the `wishes` their ports. Without any, each service port gets its own number.
+    pub(crate) fn of(
+        wishes: &[Wish],
+        only: &Scope,
+        snapshot: &Snapshot,
+        offered: &'a Routes,
+    ) -> Self {
+        let mut local = Self {
+            offered,
+            ports: Vec::new(),
+            routes: Routes {
+                named: offered.named.clone(),
+                lasting: offered.lasting.clone(),
+                tunnels: offered.tunnels.clone(),
+                host: offered.host,
+                ..Routes::default()
+            },
+            holders: BTreeMap::new(),
+        };
+        let offers = offers(snapshot);
+        for wish in wishes {
+            local.grant(wish, only, &offers);
+        }
+        if wishes.is_empty() {
+            // Several services may claim a service port.
+            for protocol in [Protocol::Tcp, Protocol::Udp] {
+                let owners = offered.of_protocol(protocol).iter();
+                local.holders.extend(owners.map(|(port, route)| {
+                    ((protocol, *port), (route.service.clone(), Some(*port)))
+                }));
+            }
+            for (service, ports) in &offers {
+                for (port, kind) in ports {
+                    // Several projects have a port 5432, so these get no number by themselves.
+                    let local_port = (*kind == Offered::ServicePort).then_some(port.1);
+                    local.add(service, *port, *kind, local_port);
+                }
+            }
+        }
+        local
+    }
+
+    fn grant(&mut self, wish: &Wish, only: &Scope, offers: &Offers<'_>) {
+        let offered = offers.get(&*wish.service);
+        let all = || offered.into_iter().flatten();
+        let meant =
+            || all().filter(|((_, number), _)| wish.port.is_none_or(|port| port == *number));
+        let numbers: BTreeSet<u16> = set_of(all().map(|((_, number), _)| *number));
+        let (state, detail) = match (meant().count(), offered) {
+            _ if !only.allows(&wish.service) => (PortState::Forbidden, only.to_string()),
+            (0, None) => (PortState::Missing, similar(&wish.service, offers)),
+            (0, Some(_)) if numbers.is_empty() => (PortState::Missing, "it has no port".to_owned()),
+            (0, Some(_)) => (
+                PortState::Missing,
+                format!("it has only port {}", some_of(numbers, NAMED_MAX)),
+            ),
+            _ if wish.local_port.is_some() && wish.port.is_none() && numbers.len() > 1 => {
+                (PortState::Ambiguous, some_of(numbers, NAMED_MAX))
+            }
+            _ => {
+                for (port, kind) in meant() {
+                    self.add(
+                        &wish.service,
+                        *port,
+                        *kind,
+                        wish.local_port.or(Some(port.1)),
+                    );
+                }
+                return;
+            }
+        };
+        let mut port = GuestPort {
+            service: wish.service.clone(),
+            port: wish.port,
+            udp: false,
+            local_port: wish.local_port.or(wish.port),
+            state,
+            detail,
+        };
+        if let Some(local_port) = port.local_port {
+            self.hold((Protocol::Tcp, local_port), &mut port, None);
+        }
+        self.ports.push(port);
+    }
+
+    fn add(&mut self, service: &str, key: PortKey, kind: Offered, local_port: Option<u16>) {
+        let mut port = GuestPort {
+            service: service.to_owned(),
+            port: Some(key.1),
+            udp: key.0 == Protocol::Udp,
+            local_port,
+            state: PortState::Unasked,
+            detail: String::new(),
+        };
+        if let Some(local_port) = local_port {
+            let route = self.route(service, key, kind);
+            port.state = match &route {
+                Some(route) if !route.is_vacant() => PortState::Served,
+                _ => PortState::Down,
+            };
+            // As on a member, a port in mode tcp refuses its clients while it has no instance.
+            let route = route.filter(|route| !route.is_vacant() || route.mode != ProxyMode::Tcp);
+            self.hold((key.0, local_port), &mut port, route);
+        }
+        if !self.ports.contains(&port) {
+            self.ports.push(port);
+        }
+    }
+
+    fn route(&self, service: &str, (protocol, number): PortKey, kind: Offered) -> Option<Route> {
+        match kind {
+            Offered::Named => self
+                .offered
+                .named
+                .get(service)?
+                .route((protocol, number))
+                .cloned(),
+            Offered::ServicePort => {
+                let route = self.offered.of_protocol(protocol).get(&number)?;
+                (route.service == service).then(|| Route::clone(route))
+            }
+        }
+    }
+
+    /// Gives a local port to `port`, unless another one has it.
+    fn hold(&mut self, local: PortKey, port: &mut GuestPort, route: Option<Route>) {
+        let claim = (port.service.clone(), port.port);
+        let holder = self.holders.entry(local).or_insert_with(|| claim.clone());
+        if *holder != claim {
+            port.state = PortState::Taken;
+            port.detail = format!("port {} is taken by {}", local.1, holder.0);
+        } else if let Some(route) = route {
+            let routes = match local.0 {
+                Protocol::Tcp => &mut self.routes.by_port,
+                Protocol::Udp => &mut self.routes.udp,
+            };
+            routes.insert(local.1, Arc::new(route));
+        }
+    }
+}
+
+/// Names the services that a user may have meant; empty if there are none.
+fn similar(name: &str, offers: &Offers<'_>) -> String {
+    let vocabulary = host::suggest::Vocabulary::from_iter(offers.keys().copied());
+    let is_related = |other: &&str| other.split('/').any(|part| part == name);
+    let mut meant = Vec::from_iter(offers.keys().copied().filter(is_related));
+    if meant.is_empty() {
+        meant.extend(vocabulary.closest(name));
+    }
+    match meant.is_empty() {
+        true => String::new(),
+        false => format!(
+            "no host runs it now; did you mean {}?",
+            some_of(meant, NAMED_MAX)
+        ),
+    }
+}

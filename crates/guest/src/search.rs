@@ -1,0 +1,263 @@
+//! The short calls of a guest: those that find a member, and those that test which other hosts it reaches.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use catalog::Fingerprint;
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use host::compact::boxed;
+use keys::{
+    call::{Conversation, Purpose},
+    trust::Refusal,
+    visit::{GuestHost, VisitError},
+};
+use net::connector::{Address, Deadline, Dialer};
+use problem::{Problem, Reporter};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::mirror::Mirror;
+
+/// Time for a connection, and the same for its handshake and greetings.
+const STEP_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time between two rounds of calls. They overlap: a connection request from before the network's return is not repeated in time.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of addresses in a round, and the lead of each over the next.
+const ROUND_CALLS: usize = 4;
+const LEAD: Duration = Duration::from_millis(100);
+/// Maximum number of hosts that are tested at a time, and the time until a failed test is repeated.
+const PROBES_MAX: usize = 16;
+const PROBE_PAUSE: Duration = Duration::from_secs(600);
+
+/// A call that a member has accepted.
+#[derive(Debug)]
+pub(crate) struct Visit {
+    pub(crate) call: Conversation,
+    /// Name of the member.
+    pub(crate) member: String,
+    /// Address at which the guest has reached it, which may differ from the advertised one.
+    pub(crate) address: SocketAddr,
+    /// The guest's address in that connection.
+    pub(crate) source: IpAddr,
+    /// Time of its three round trips.
+    pub(crate) took: Duration,
+}
+
+type Attempts = FuturesUnordered<BoxFuture<'static, (Address, Result<Visit, VisitError>)>>;
+
+/// The search for a member.
+#[derive(Debug)]
+pub struct Search {
+    guest: GuestHost,
+    dialer: Dialer,
+    /// The addresses of the line. Members may be reachable only at these.
+    seeds: Vec<Address>,
+    /// The address that has answered last.
+    last: Option<Address>,
+    next_round: Instant,
+}
+
+impl Search {
+    /// Creates the search of a guest that begins with these `seeds`, at least one.
+    pub fn new(guest: GuestHost, dialer: Dialer, seeds: Vec<Address>) -> Self {
+        Self {
+            guest,
+            dialer,
+            seeds,
+            last: None,
+            next_round: Instant::now(),
+        }
+    }
+
+    fn attempt(
+        &self,
+        address: Address,
+        purpose: Purpose,
+        delay: Duration,
+        expelled: BTreeSet<Fingerprint>,
+    ) -> BoxFuture<'static, (Address, Result<Visit, VisitError>)> {
+        let (guest, dialer) = (self.guest.clone(), self.dialer.clone());
+        boxed(async move {
+            sleep(delay).await;
+            let visiting = async {
+                let began = Instant::now();
+                let tcp = dialer
+                    .connect(&address, Deadline::after(STEP_TIMEOUT))
+                    .await;
+                let tcp = tcp.map_err(io::Error::other)?;
+                let (address, source) = (tcp.peer_addr()?, tcp.local_addr()?.ip());
+                let greeted = timeout(STEP_TIMEOUT, guest.visit(tcp, purpose, &expelled)).await;
+                let (call, member) = greeted.map_err(io::Error::from)??;
+                Ok(Visit {
+                    call,
+                    member,
+                    address,
+                    source,
+                    took: began.elapsed(),
+                })
+            };
+            let outcome = visiting.await;
+            (address, outcome)
+        })
+    }
+
+    /// Calls the seeds and the known members until one accepts. Reports the wait as a problem.
+    ///
+    /// # Errors
+    /// If the invitation is over.
+    pub(crate) async fn find(&mut self, mirror: Option<&Mirror>) -> Result<Visit, Refusal> {
+        let expelled = mirror
+            .map(|mirror| mirror.expelled.clone())
+            .unwrap_or_default();
+        let mut candidates = self.candidates(mirror);
+        let mut attempts = Attempts::new();
+        // The latest error of each seed.
+        let mut errors = BTreeMap::<String, VisitError>::new();
+        let mut reporter = Reporter::default();
+        loop {
+            let (address, outcome) = tokio::select! {
+                Some(ended) = attempts.next() => ended,
+                () = sleep_until(self.next_round) => {
+                    self.next_round = Instant::now() + ROUND_INTERVAL;
+                    for (position, address) in (0..).zip(self.round(&mut candidates)) {
+                        attempts.push(self.attempt(address, Purpose::Follow, LEAD * position, expelled.clone()));
+                    }
+                    continue;
+                }
+            };
+            match outcome {
+                Ok(visit) => {
+                    self.last = Some(address);
+                    reporter.set(None);
+                    return Ok(visit);
+                }
+                Err(VisitError::Ended(refusal)) => return Err(refusal),
+                Err(error) if self.seeds.contains(&address) => {
+                    errors.insert(address.authority(), error)
+                }
+                Err(_) => continue,
+            };
+            if self
+                .seeds
+                .iter()
+                .any(|seed| !errors.contains_key(&seed.authority()))
+            {
+                continue;
+            }
+            let is_unknown =
+                |error: &VisitError| matches!(error, VisitError::Refused(Refusal::UnknownGuest));
+            // Later, these addresses may belong to strangers in another network.
+            if mirror.is_none() && errors.values().all(is_unknown) {
+                return Err(Refusal::Forgotten);
+            }
+            reporter.set([no_member(&errors)]);
+        }
+    }
+
+    /// Returns the addresses to call besides the last one.
+    fn candidates(&self, mirror: Option<&Mirror>) -> VecDeque<Address> {
+        let members = mirror.into_iter().flat_map(Mirror::servers);
+        let members = members.map(|member| address_of(member.addr));
+        let others = members.filter(|address| !self.seeds.contains(address));
+        let all = self.seeds.iter().cloned().chain(others);
+        all.filter(|address| Some(address) != self.last.as_ref())
+            .collect()
+    }
+
+    /// Returns the addresses of the next round: the last one, and the others in turn.
+    fn round(&self, candidates: &mut VecDeque<Address>) -> Vec<Address> {
+        let mut round = Vec::from_iter(self.last.clone());
+        let count = candidates.len().min(ROUND_CALLS - round.len());
+        round.extend(candidates.iter().take(count).cloned());
+        candidates.rotate_left(count);
+        round
+    }
+}
+
+fn address_of(socket: SocketAddr) -> Address {
+    Address {
+        host: socket.ip().to_string(),
+        port: socket.port(),
+    }
+}
+
+fn no_member(errors: &BTreeMap<String, VisitError>) -> Problem {
+    let causes = errors.iter().map(|(address, error)| match error {
+        // A connection that is closed unanswered is all that these two show.
+        VisitError::Failed(error) if is_closed(error) => {
+            format!("{address} hangs up, as before version 0.4.0, or for an address outside its SIDECAR_GOSSIP_ALLOW")
+        }
+        error => format!("{address}: {error}"),
+    });
+    Problem::failed("guest", "no member answers; trying on")
+        .because(Vec::from_iter(causes).join("; "))
+        .fix("check this machine's network or VPN; if members have other addresses from here, set SIDECAR_SEEDS to one")
+}
+
+fn is_closed(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}
+
+/// Result of the test of an address.
+#[derive(Debug)]
+enum Reach {
+    Testing,
+    /// The host of this name serves the guest there.
+    Host(String),
+    /// Nobody does. The test is repeated at this time.
+    Nobody(Instant),
+}
+
+/// The tests of the hosts that have instances, during one call to a member.
+#[derive(Debug, Default)]
+pub(crate) struct Probes {
+    /// By the authority of an address.
+    reach: BTreeMap<String, Reach>,
+    running: Attempts,
+}
+
+impl Probes {
+    /// Starts the tests that are due. `member` needs none.
+    pub(crate) fn start(&mut self, search: &Search, mirror: &Mirror, member: &str) {
+        let now = Instant::now();
+        self.reach
+            .retain(|_, reach| !matches!(reach, Reach::Nobody(until) if *until <= now));
+        let hosts = mirror.servers();
+        for host in hosts.filter(|host| host.name != member && mirror.has_instance_on(&host.name)) {
+            let address = address_of(host.addr);
+            if self.running.len() < PROBES_MAX && !self.reach.contains_key(&address.authority()) {
+                self.reach.insert(address.authority(), Reach::Testing);
+                let expelled = mirror.expelled.clone();
+                self.running.push(search.attempt(
+                    address,
+                    Purpose::Probe,
+                    Duration::ZERO,
+                    expelled,
+                ));
+            }
+        }
+    }
+
+    /// Waits for the end of a test. Returns whether it has found a host; `None` at once if none runs. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<bool> {
+        let (address, outcome) = self.running.next().await?;
+        let has_found = outcome.is_ok();
+        let reach = match outcome {
+            Ok(visit) => Reach::Host(visit.member),
+            Err(_) => Reach::Nobody(Instant::now() + PROBE_PAUSE),
+        };
+        self.reach.insert(address.authority(), reach);
+        Some(has_found)
+    }
+
+    /// Returns the address of a host if the guest reaches it there, and the host still serves guests.
+    pub(crate) fn direct(&self, mirror: &Mirror, name: &str) -> Option<SocketAddr> {
+        let host = mirror.server(name)?;
+        let reach = self.reach.get(&address_of(host.addr).authority())?;
+        matches!(reach, Reach::Host(found) if found == name).then_some(host.addr)
+    }
+}

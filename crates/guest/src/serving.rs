@@ -1,0 +1,297 @@
+//! The outputs of a guest: views for its proxy and its API, and the status of its ports.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Instant,
+};
+
+use catalog::{Change, LocalHost, Snapshot, Status, Timestamp, TunnelTrust};
+use host::journal::{Journal, SharedJournal};
+use keys::guest_line::GuestLine;
+use memberlist::Member;
+use proxy::builtin::{ListenError, ListenState, PlaneStatus};
+use routes::{Endpoint, Route, RouteDeriver, Routes, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::{
+    mirror::Mirror,
+    ports::{GuestPort, LocalPorts, PortState, Wish},
+};
+
+/// The part that a guest without a member waits for.
+const MEMBER: &str = "a member";
+
+/// Status of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct GuestStatus {
+    /// The member that it follows; null while it looks for one.
+    pub member: Option<String>,
+    /// End of its invitation.
+    pub until: Timestamp,
+    /// Services and projects of its invitation; empty for all.
+    pub only: Vec<String>,
+    /// The ports that its command line names, or else all that it sees.
+    pub ports: Vec<GuestPort>,
+}
+
+/// The ways of a guest to the hosts, during one call.
+pub(crate) struct Link<'a> {
+    /// Name of the member.
+    pub(crate) member: &'a str,
+    /// Address at which the guest reaches it.
+    pub(crate) address: SocketAddr,
+    /// The guest's own address.
+    pub(crate) source: IpAddr,
+    /// Returns the address of another host, if the guest reaches it there.
+    pub(crate) direct: &'a dyn Fn(&str) -> Option<SocketAddr>,
+}
+
+/// Senders of all that a guest publishes.
+#[derive(Debug)]
+pub struct Outputs {
+    /// The catalog, with routes by the ports of the cluster.
+    pub views_tx: watch::Sender<Arc<View>>,
+    /// The same with routes by local ports, for the proxy.
+    pub plane_views_tx: watch::Sender<Arc<View>>,
+    /// The members of the cluster.
+    pub members_tx: watch::Sender<Arc<Vec<Member>>>,
+    /// The parts that are not ready.
+    pub awaited_tx: watch::Sender<Vec<&'static str>>,
+    /// The changes of instances.
+    pub changes: SharedJournal<Change>,
+    intended_tx: watch::Sender<Intended>,
+}
+
+impl Outputs {
+    /// Creates the outputs of a guest that keeps this many changes.
+    pub fn new(changes_max: usize) -> Self {
+        let no_view = || watch::Sender::new(Arc::new(View::empty("", "")));
+        Self {
+            views_tx: no_view(),
+            plane_views_tx: no_view(),
+            members_tx: watch::Sender::default(),
+            awaited_tx: watch::Sender::new(vec![MEMBER]),
+            changes: SharedJournal::new(Journal::new(changes_max)),
+            intended_tx: watch::Sender::default(),
+        }
+    }
+
+    /// Returns a reader of the status, for a proxy that publishes its own at `plane_rx`.
+    pub fn board(&self, plane_rx: watch::Receiver<Arc<PlaneStatus>>) -> Board {
+        Board {
+            intended_rx: self.intended_tx.subscribe(),
+            plane_rx,
+        }
+    }
+}
+
+/// The status as the routes with this number would have it, if all ports opened.
+type Intended = Option<(u64, GuestStatus)>;
+
+/// Derives the outputs from the state of a guest.
+#[derive(Debug)]
+pub struct Serving {
+    outputs: Outputs,
+    wishes: Vec<Wish>,
+    host: LocalHost,
+    deriver: Option<RouteDeriver>,
+    version: u64,
+}
+
+impl Serving {
+    /// Address of the local ports.
+    pub const BIND: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+    /// Creates the outputs of the guest with this line.
+    pub fn new(line: &GuestLine, wishes: Vec<Wish>, outputs: Outputs) -> Self {
+        let host = LocalHost {
+            bind: Some(Self::BIND),
+            tunnel_keys: vec![line.pass_key()],
+            tunnel_trust: TunnelTrust {
+                host_key: Some(line.host_key()),
+                ..TunnelTrust::default()
+            },
+            is_private: true,
+            ..LocalHost::default()
+        };
+        Self {
+            outputs,
+            wishes,
+            host,
+            deriver: None,
+            version: 0,
+        }
+    }
+
+    pub(crate) fn publish(&mut self, mirror: &Mirror, link: &Link<'_>) {
+        self.version += 1;
+        let entrance = |host: &str| (link.direct)(host).unwrap_or(link.address);
+        let catalog = Arc::new(mirror.snapshot(self.version, entrance, Instant::now()));
+        // Instances see it as the address of their client. The loopback address would make the guest look like their own host.
+        self.host.address = Some(link.source);
+        self.host.tunnel_trust.expelled.clone_from(&mirror.expelled);
+        let advertised = mirror
+            .members
+            .get(link.member)
+            .map_or(link.address, |member| member.addr);
+        let deriver = self
+            .deriver
+            .get_or_insert_with(|| RouteDeriver::of_host_at(advertised.ip()));
+        let routes = deriver.derive(&catalog, &self.host);
+
+        let only = &mirror.welcome.only;
+        let LocalPorts {
+            ports,
+            routes: mut local,
+            ..
+        } = LocalPorts::of(&self.wishes, only, &catalog, &routes);
+        add_detours(&mut local, link.address);
+        local.number = self.version;
+        let view = View {
+            catalog: catalog.clone(),
+            routes,
+            host: Arc::new(self.host.clone()),
+            is_routing: true,
+            awaited: Vec::new(),
+        };
+        let outputs = &self.outputs;
+        let routes = Arc::new(local);
+        outputs.plane_views_tx.send_replace(Arc::new(View {
+            routes,
+            ..view.clone()
+        }));
+        outputs
+            .members_tx
+            .send_replace(Arc::new(mirror.members.values().cloned().collect()));
+        let before = outputs.views_tx.send_replace(Arc::new(view));
+        if before.is_routing {
+            self.record_changes(&before.catalog, &catalog);
+        }
+        outputs.awaited_tx.send_replace(Vec::new());
+        let status = GuestStatus {
+            member: Some(link.member.to_owned()),
+            until: mirror.welcome.until,
+            only: only.0.clone(),
+            ports,
+        };
+        self.outputs
+            .intended_tx
+            .send_replace(Some((self.version, status)));
+    }
+
+    fn record_changes(&self, before: &Snapshot, after: &Snapshot) {
+        for difference in after.changes_since(before) {
+            let Some(service) = difference.after else {
+                continue;
+            };
+            let change = Change {
+                service: service.clone(),
+                previous: difference
+                    .before
+                    .map_or(Status::Unknown, |before| before.status),
+                time: std::time::SystemTime::now().into(),
+                // The member does not say, and the stamp of a derived change would be the wrong time.
+                derived: true,
+            };
+            self.outputs
+                .changes
+                .send_modify(|journal| journal.push(change));
+        }
+    }
+
+    /// Marks the state as possibly out of date.
+    pub(crate) fn lose_member(&self) {
+        self.outputs.awaited_tx.send_replace(vec![MEMBER]);
+        self.outputs.intended_tx.send_modify(|intended| {
+            if let Some((_, status)) = intended {
+                status.member = None;
+            }
+        });
+    }
+}
+
+/// Adds the way through the member to the reserve, for each instance that the guest reaches directly. So the proxy takes it by
+/// itself when the direct way fails.
+fn add_detours(routes: &mut Routes, member: SocketAddr) {
+    let add = |route: &mut Route| {
+        let direct = route
+            .instances()
+            .filter(|endpoint| endpoint.address != member);
+        let detours = Vec::from_iter(direct.map(|endpoint| Endpoint {
+            address: member,
+            ..endpoint.clone()
+        }));
+        route.reserve.extend(detours);
+    };
+    for by_port in [&mut routes.by_port, &mut routes.udp] {
+        for (port, route) in &by_port.clone() {
+            let mut route = Route::clone(route);
+            add(&mut route);
+            by_port.insert(*port, Arc::new(route));
+        }
+    }
+    for service in Arc::make_mut(&mut routes.named).values_mut() {
+        let ports = Arc::make_mut(service).ports.iter_mut();
+        ports.for_each(|(_, route)| add(route));
+    }
+}
+
+/// Reader of the status of a guest.
+#[derive(Debug, Clone)]
+pub struct Board {
+    intended_rx: watch::Receiver<Intended>,
+    plane_rx: watch::Receiver<Arc<PlaneStatus>>,
+}
+
+impl Board {
+    /// Returns the status; `None` until a member has answered.
+    pub fn status(&self) -> Option<GuestStatus> {
+        let (_, mut status) = self.intended_rx.borrow().clone()?;
+        let plane = self.plane_rx.borrow().clone();
+        for port in &mut status.ports {
+            let local = port.local_port.filter(|_| port.state == PortState::Served);
+            let listener = local.and_then(|local| plane.of_protocol(port.protocol()).get(&local));
+            if let Some(ListenState::Failed(error)) = listener.map(|listener| &listener.listen) {
+                (port.state, port.detail) = failure(error);
+            }
+        }
+        Some(status)
+    }
+
+    /// Waits for a change that the proxy has applied, and returns the status then.
+    pub async fn next(&mut self) -> GuestStatus {
+        loop {
+            tokio::select! {
+                Ok(()) = self.intended_rx.changed() => {}
+                Ok(()) = self.plane_rx.changed() => {}
+                else => std::future::pending().await,
+            }
+            let number = self
+                .intended_rx
+                .borrow()
+                .as_ref()
+                .map(|(number, _)| *number);
+            let is_applied = number == Some(self.plane_rx.borrow().routes);
+            if let Some(status) = self.status().filter(|_| is_applied) {
+                return status;
+            }
+        }
+    }
+}
+
+fn failure(error: &ListenError) -> (PortState, String) {
+    match error {
+        ListenError::InUse { address } => {
+            let detail = format!("port {} is taken by another program", address.port());
+            (PortState::Taken, detail)
+        }
+        ListenError::NotPermitted { address } => (
+            PortState::Closed,
+            format!("port {} needs root", address.port()),
+        ),
+        error => (PortState::Closed, error.to_string()),
+    }
+}

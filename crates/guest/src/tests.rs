@@ -1,0 +1,234 @@
+//! The pure parts of both sides together: a member's catalog, through the messages, to the ports of a guest.
+
+use std::{net::SocketAddr, sync::Arc, time::Instant};
+
+use catalog::{
+    Access, Author, Now, Port, Scope, Service, Standing, State, Status, Timestamp, Traits, Upkeep,
+};
+use keys::guest_line::GuestLine;
+use routes::View;
+use tokio::sync::watch;
+
+use crate::{
+    Board, Outputs, Serving,
+    feed::Feed,
+    messages::{News, Welcome},
+    mirror::Mirror,
+    serving::Link,
+};
+
+const MEMBER: &str = "203.0.113.1:7946";
+const DIRECT: &str = "10.0.0.2:7946";
+
+/// An instance with private ports, each a real port and its service port. The name is its ID.
+fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> Service {
+    let port = |&(port, service_port): &(u16, u16)| Port {
+        kind: "tcp".to_owned(),
+        port,
+        service_port,
+        ip: "172.17.0.2".to_owned(),
+        access: Access::Tunnel,
+        standing: Standing::Holding,
+    };
+    let mut traits = Traits::default();
+    if name.contains('/') {
+        traits.set_project("db,payroll");
+    }
+    Service {
+        id: name.to_owned(),
+        name: name.to_owned(),
+        image: "x:1".to_owned(),
+        created: Timestamp::EPOCH,
+        hostname: host.to_owned(),
+        ports: Some(ports.iter().map(port).collect()),
+        updated: Timestamp::EPOCH,
+        proxy_mode: "tcp".to_owned(),
+        status: Status::Alive,
+        weight: None,
+        locality: None,
+        traits,
+    }
+}
+
+/// A member and its guest, which reaches the host `near` directly.
+struct Pair {
+    state: State,
+    stamp: Timestamp,
+    feed: Feed,
+    mirror: Mirror,
+    serving: Serving,
+    board: Board,
+    plane_views_rx: watch::Receiver<Arc<View>>,
+}
+
+impl Pair {
+    fn new(only: &[&str], wishes: &str) -> Self {
+        let welcome = Welcome {
+            name: "guest-a".to_owned(),
+            until: Timestamp::EPOCH,
+            only: Scope(only.iter().map(|name| (*name).to_owned()).collect()),
+            cluster_name: "lab".to_owned(),
+        };
+        let outputs = Outputs::new(1);
+        let board = outputs.board(watch::channel(Arc::default()).1);
+        let plane_views_rx = outputs.plane_views_tx.subscribe();
+        let wishes = wishes.split_whitespace().map(|wish| wish.parse().unwrap());
+        let line = GuestLine::new(String::new(), Vec::new()).unwrap();
+        let serving = Serving::new(&line, wishes.collect(), outputs);
+        let mut pair = Self {
+            state: State::new("member", "lab"),
+            stamp: Timestamp::EPOCH,
+            feed: Feed::new(welcome.clone()),
+            mirror: Mirror::new(welcome),
+            board,
+            serving,
+            plane_views_rx,
+        };
+        pair.put(instance("mail", "near", &[(25, 9025)]));
+        pair.put(instance("web", "far", &[(80, 9080), (443, 9443)]));
+        pair.put(instance("shop/db", "far", &[(5432, 0)]));
+        pair.put(instance("shop/payroll", "far", &[(80, 0)]));
+        pair
+    }
+
+    fn now(&self) -> Now {
+        Now {
+            wall: self.stamp,
+            monotonic: Instant::now(),
+        }
+    }
+
+    fn put(&mut self, record: Service) {
+        self.stamp = self.stamp.next();
+        let (updated, now) = (self.stamp, self.now());
+        self.state
+            .member_up(&record.hostname, Upkeep::Membership, now);
+        self.state
+            .apply(Service { updated, ..record }, Author::Own, now)
+            .unwrap();
+    }
+
+    /// Passes the news to the guest, and returns their text.
+    fn send(&mut self) -> String {
+        let catalog = Arc::new(self.state.snapshot().clone());
+        let news = self
+            .feed
+            .news(&catalog, &Arc::default(), &Default::default());
+        let text = serde_json::to_string(&news).unwrap();
+        self.mirror
+            .apply(serde_json::from_str::<News>(&text).unwrap());
+        let link = Link {
+            member: "member",
+            address: MEMBER.parse().unwrap(),
+            source: [192, 168, 1, 20].into(),
+            direct: &|host| (host == "near").then(|| DIRECT.parse().unwrap()),
+        };
+        self.serving.publish(&self.mirror, &link);
+        text
+    }
+
+    /// Returns a line for each port.
+    fn ports(&mut self) -> Vec<String> {
+        self.send();
+        let ports = self.board.status().unwrap().ports.into_iter();
+        let lines = ports.map(|port| match port.problem() {
+            None => format!("{} {port}", port.local_port.unwrap()),
+            Some(problem) => format!("{port}: {} {}", problem.cause, problem.command)
+                .trim()
+                .to_owned(),
+        });
+        lines.collect()
+    }
+
+    /// Returns the service of a local port, and the addresses that the proxy tries for it.
+    fn route(&self, local_port: u16) -> Option<(String, Vec<SocketAddr>)> {
+        let view = self.plane_views_rx.borrow();
+        let route = view.routes.by_port.get(&local_port)?;
+        assert!(route.instances().all(|endpoint| endpoint.tunnel.is_some()));
+        let addresses = route.instances().map(|endpoint| endpoint.address);
+        Some((route.service.clone(), addresses.collect()))
+    }
+}
+
+#[test]
+fn guest_gets_no_name_outside_its_invitation() {
+    let mut pair = Pair::new(&["shop/db", "mail"], "");
+    let text = pair.send();
+    assert!(text.contains("shop/db") && text.contains("mail"), "{text}");
+    assert!(!text.contains("payroll") && !text.contains("web"), "{text}");
+
+    pair.put(instance("web", "far", &[(80, 9080)]));
+    pair.put(instance("mail", "near", &[(25, 9025)]));
+    assert_eq!(pair.send(), "{}", "a hidden change and a refresh");
+    pair.put(Service {
+        name: "secret".to_owned(),
+        ..instance("mail", "near", &[(25, 9025)])
+    });
+    assert_eq!(pair.send(), r#"{"deleted":[["near","mail"]]}"#);
+    assert_eq!(pair.route(9025), None);
+}
+
+#[test]
+fn service_ports_get_their_numbers_and_the_member_is_the_last_way() {
+    let mut pair = Pair::new(&[], "");
+    let unasked = "shop/db:5432: it is not asked for sidecar connect shop/db:5432";
+    assert_eq!(pair.ports()[..2], ["9025 mail:9025", unasked]);
+    let [member, direct] = [MEMBER, DIRECT].map(|address| address.parse().unwrap());
+    assert_eq!(
+        pair.route(9025),
+        Some(("mail".to_owned(), vec![direct, member]))
+    );
+    assert_eq!(pair.route(9443), Some(("web".to_owned(), vec![member])));
+    assert_eq!(pair.route(5432), None);
+}
+
+#[test]
+fn each_wish_is_served_or_explained() {
+    let wishes =
+        "shop/db:5432 15432:mail 8443:web:9443 8080:web web:80 db mial hr/db 15432:shop/db";
+    assert_eq!(
+        Pair::new(&["shop", "mail", "web", "db", "mial"], wishes).ports(),
+        [
+            "5432 shop/db:5432",
+            "15432 mail:9025",
+            "8443 web:9443",
+            "web: it has several ports: 9080, 9443",
+            "web:80: it has only port 9080, 9443",
+            "db: no host runs it now; did you mean shop/db?",
+            "mial: no host runs it now; did you mean mail?",
+            "hr/db: the invitation allows only shop, mail, web, db, mial",
+            "shop/db:5432: port 15432 is taken by mail sidecar connect 25432:shop/db:5432",
+        ]
+    );
+    for wrong in [
+        "",
+        "5432",
+        "0:mail",
+        "mail:70000",
+        "mail:smtp",
+        "1:2",
+        "1:a:2:3",
+    ] {
+        assert!(wrong.parse::<crate::Wish>().is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn port_of_a_service_that_is_down_leads_to_no_other() {
+    let mut pair = Pair::new(&[], "7000:mail 7000:shop/db");
+    pair.send();
+    assert_eq!(pair.route(7000).unwrap().0, "mail");
+    pair.state.member_down("near", pair.now());
+    pair.send();
+    assert_eq!(pair.route(7000), None);
+}
+
+#[test]
+fn next_member_replaces_the_whole_state() {
+    let mut pair = Pair::new(&[], "");
+    pair.send();
+    pair.state = State::new("next", "lab");
+    pair.feed = Feed::new(pair.mirror.welcome.clone());
+    pair.put(instance("mail", "far", &[(25, 9025)]));
+    assert_eq!(pair.ports(), ["9025 mail:9025"]);
+}

@@ -1,0 +1,120 @@
+//! The line of a guest.
+//!
+//! A guest stores nothing. Its line has a secret, from which it derives its key pair and the key of the members' passes. The
+//! roster has the fingerprint of the pair and that key, so every member can admit it, and none can act as the guest.
+
+use std::io;
+
+use catalog::{Fingerprint, TunnelKey};
+use memberlist::Key;
+use net::host_key::{KeyPair, derive_key};
+use zeroize::Zeroizing;
+
+use crate::{
+    random,
+    token::{GUEST, JoinToken, TokenError},
+};
+
+/// Content of a guest's line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GuestLine {
+    secret: Key,
+    /// Name of the cluster.
+    pub cluster_name: String,
+    /// Members to begin with, as in [`JoinToken::seeds`].
+    pub seeds: Vec<String>,
+}
+
+impl GuestLine {
+    /// Returns a line with a new secret.
+    ///
+    /// # Errors
+    /// If the system has no random numbers.
+    pub fn new(cluster_name: String, seeds: Vec<String>) -> io::Result<Self> {
+        let secret = Zeroizing::new(random::<32>()?);
+        Ok(Self {
+            secret: Key::new(&*secret).map_err(io::Error::other)?,
+            cluster_name,
+            seeds,
+        })
+    }
+
+    /// Parses a line, as [`JoinToken::parse`] does.
+    ///
+    /// # Errors
+    /// If it is damaged, or that of a host.
+    pub fn parse(text: &str) -> Result<Self, TokenError> {
+        let token = JoinToken::parse_as(GUEST, text)?;
+        Ok(Self {
+            secret: token.key,
+            cluster_name: token.cluster_name,
+            seeds: token.seeds,
+        })
+    }
+
+    /// Returns the line as one word.
+    pub fn encode(&self) -> Zeroizing<String> {
+        let token = JoinToken {
+            key: self.secret.clone(),
+            is_invitation: false,
+            is_open: false,
+            is_private: false,
+            cluster_name: self.cluster_name.clone(),
+            seeds: self.seeds.clone(),
+        };
+        token.encode_as(GUEST)
+    }
+
+    /// Returns the seed of the guest's key pair.
+    pub fn host_key(&self) -> TunnelKey {
+        self.derive(b"guest's pair")
+    }
+
+    /// Returns the fingerprint of that pair.
+    pub fn fingerprint(&self) -> Fingerprint {
+        KeyPair::new(&self.host_key()).fingerprint
+    }
+
+    /// See [`catalog::GuestAccess::key`].
+    pub fn pass_key(&self) -> TunnelKey {
+        self.derive(b"members' passes")
+    }
+
+    fn derive(&self, purpose: &[u8]) -> TunnelKey {
+        derive_key(&Zeroizing::new(
+            [self.secret.secret_bytes(), purpose].concat(),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::document::tests::token;
+
+    #[test]
+    fn lines_of_guests_and_hosts_are_not_mistaken_for_each_other() {
+        let line = GuestLine::new("lab".to_owned(), vec!["gate.example:7000".to_owned()]).unwrap();
+        assert_eq!(GuestLine::parse(&line.encode()), Ok(line.clone()));
+        assert_eq!(JoinToken::parse(&line.encode()), Err(TokenError::OfGuest));
+        assert_eq!(
+            GuestLine::parse(&token(1).encode()),
+            Err(TokenError::OfHost)
+        );
+    }
+
+    #[test]
+    fn keys_of_a_line_are_the_same_in_all_versions() {
+        let line = GuestLine {
+            secret: token(1).key,
+            cluster_name: String::new(),
+            seeds: Vec::new(),
+        };
+        let pass_key = net::host_key::fingerprint_of(&line.pass_key().0);
+        assert_eq!(
+            [line.fingerprint(), pass_key].map(Fingerprint::short),
+            ["AAA", "BBB"]
+        );
+        assert_ne!(line.host_key(), line.pass_key());
+    }
+}

@@ -1,0 +1,78 @@
+//! Tunnels of guests. A member lets a guest use the ports of its services until its invitation ends. A guest moves between
+//! networks, and so has reason to doubt its connections.
+
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, SystemTime},
+};
+
+use catalog::{Fingerprint, GuestAccess, Timestamp};
+use net::bind_address;
+
+use super::{Channel, Tunnels, channel::Identity};
+use crate::{builtin::socket::set_socket_options, lock};
+
+/// Time in which the peer of a doubted connection has to acknowledge data or a keep-alive probe.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Returns the guest with this key, while its invitation lasts. The agent may be away at its end.
+pub(super) fn valid_guest(settings: &routes::Tunnels, guest: Fingerprint) -> Option<&GuestAccess> {
+    let access = settings.trust.guests.get(&guest)?;
+    (Timestamp::from(SystemTime::now()) < access.until).then_some(access)
+}
+
+impl Tunnels {
+    /// Returns whether the client of a connection may use the port with this tag. Only guests are led on to other hosts.
+    pub(in crate::builtin) fn may_use(&self, channel: &Channel, tag: u64) -> bool {
+        let settings = lock(&self.settings).clone();
+        let Identity::Guest(guest) = lock(&channel.peer).identity else {
+            return settings.targets.contains_key(&tag);
+        };
+        let both = valid_guest(&settings, guest).zip(settings.guest_targets.get(&tag));
+        both.is_some_and(|(access, target)| access.only.allows(&target.service))
+    }
+
+    /// Cuts the connections of guests whose time is over.
+    pub(super) fn cut_expired_guests(&self) {
+        let settings = lock(&self.settings).clone();
+        let has_expired = |guest: &Fingerprint| valid_guest(&settings, *guest).is_none();
+        if !settings.trust.guests.keys().any(has_expired) {
+            return;
+        }
+        for channel in self.open_channels() {
+            let identity = lock(&channel.peer).identity.clone();
+            if matches!(identity, Identity::Guest(guest) if has_expired(&guest)) {
+                channel.cut();
+            }
+        }
+    }
+}
+
+/// The connections of a guest's proxy to the members.
+#[derive(Debug, Clone)]
+pub struct Paths(pub(in crate::builtin) Arc<Tunnels>);
+
+impl Paths {
+    /// Gives new clients new connections, and ends those open ones that no longer work: this machine has slept, or has been
+    /// in another network. Without that, their clients would wait for minutes.
+    pub fn doubt(&self) {
+        let channels = self.0.open_channels();
+        for channel in &channels {
+            channel.retire();
+            let own = channel.tcp().local_addr();
+            if own.is_ok_and(|own| bind_address::is_present(own.ip())) {
+                set_socket_options(channel.tcp(), Some(DOUBT_TIMEOUT));
+            } else {
+                channel.cut();
+            }
+        }
+        let doubted = Vec::from_iter(channels.iter().map(Arc::downgrade));
+        tokio::spawn(host::compact::boxed(async move {
+            tokio::time::sleep(2 * DOUBT_TIMEOUT).await;
+            // These have worked, and may be idle for hours.
+            for channel in doubted.iter().filter_map(Weak::upgrade) {
+                set_socket_options(channel.tcp(), None);
+            }
+        }));
+    }
+}

@@ -1,0 +1,53 @@
+//! The ports to which this host leads guests: those of its own instances, and those of other hosts that a guest cannot reach.
+//!
+//! A guest names a port by its tag, as members do. It derives the tags from the same records.
+
+use std::collections::BTreeMap;
+
+use catalog::{LocalHost, Status};
+
+use super::{Destination, GuestTarget, Onward, Target, offer::ServiceInstances};
+
+/// Returns the ports of all services that one of the guests of `host` may use, by tag. `hostname` is that of `host`.
+pub(super) fn guest_targets(
+    services: &BTreeMap<String, ServiceInstances>,
+    host: &LocalHost,
+    hostname: &str,
+) -> BTreeMap<u64, GuestTarget> {
+    let guests = &host.tunnel_trust.guests;
+    let mut targets = BTreeMap::new();
+    if guests.is_empty() {
+        return targets;
+    }
+    let is_allowed = |name: &str| guests.values().any(|guest| guest.only.allows(name));
+    let allowed = services.iter().filter(|(name, _)| is_allowed(name));
+    for offer in allowed.flat_map(|(_, instances)| &instances.offers) {
+        let instance = &offer.service;
+        let is_here = instance.hostname == hostname;
+        // The published port of any other instance may belong to another service by now.
+        if !is_here && !matches!(instance.status, Status::Alive | Status::Draining) {
+            continue;
+        }
+        for ((protocol, _), offered) in offer.ports() {
+            let Destination {
+                address, tunnel, ..
+            } = offered.destination;
+            let target = Target {
+                protocol: *protocol,
+                address: offered.destination.instance(),
+                residence: None,
+            };
+            let onward = Onward {
+                protocol: *protocol,
+                address,
+                tunnel,
+            };
+            let guest_target = GuestTarget {
+                service: instance.name.clone(),
+                onward: (!is_here).then_some(onward),
+            };
+            targets.insert(target.tag(instance), guest_target);
+        }
+    }
+    targets
+}

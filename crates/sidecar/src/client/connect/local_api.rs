@@ -1,0 +1,150 @@
+//! The API of a guest: that of an agent without sources, gossip and commands, for programs on this machine.
+
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use api::{
+    http::{self, Access, Api, EventLog, Hosts},
+    local_status::LocalStatus,
+    schema::{Plane, StandInDirectory},
+};
+use cluster::{
+    registry::RoutingRequest,
+    route_ack::{Applied, Confirmation},
+};
+use guest::{Board, Outputs, Serving};
+use host::{compact::boxed, journal::Cursor};
+use net::api_entrance::ApiEntrance;
+use proxy::plane::Reports;
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use traffic::{ClusterTraffic, HostTraffic};
+
+use crate::{
+    api_beacon,
+    config::{self, Config},
+};
+
+/// An API that is not served yet.
+#[derive(Debug)]
+pub(super) struct LocalApi {
+    api: Api,
+    routing_rx: mpsc::Receiver<RoutingRequest>,
+}
+
+/// Returns the status of a part that a guest does not have.
+fn absent<T: Default>() -> watch::Receiver<T> {
+    watch::channel(T::default()).1
+}
+
+impl LocalApi {
+    pub(super) fn new(
+        config: &Config,
+        outputs: &Outputs,
+        board: Board,
+        (planes, calls): (Reports, HostTraffic),
+        stand_in_directory: Option<PathBuf>,
+    ) -> Self {
+        let views_rx = outputs.views_tx.subscribe();
+        let event_log = Arc::new(EventLog::starting_now());
+        tokio::spawn(boxed(event_log.clone().run(Cursor::new(&outputs.changes))));
+        let (routing_tx, routing_rx) = mpsc::channel(1);
+        let api = Api {
+            hosts: Arc::new(Hosts::new(views_rx.clone(), outputs.members_tx.subscribe())),
+            views_rx,
+            local: LocalStatus {
+                problems: problem::current,
+                sources_rx: absent(),
+                checks_rx: absent(),
+                listeners_rx: absent(),
+                cluster_rx: absent(),
+                planes,
+                calls: calls.clone(),
+                dns: None,
+            },
+            envoy_v1: http::EnvoyV1 {
+                bind: Serving::BIND,
+                use_hostnames: false,
+                entrance: ApiEntrance::new(config.http_bind, 0),
+            },
+            drain_tx: mpsc::channel(1).0,
+            host_drain_tx: mpsc::channel(1).0,
+            routing_tx,
+            departures: None,
+            history: Default::default(),
+            traffic: ClusterTraffic {
+                own: calls,
+                gossip: None,
+            },
+            drains_written_rx: absent(),
+            access: Arc::new(Access::new(None, false, vec!["localhost".to_owned()])),
+            tls: None,
+            metrics: Arc::new(String::new),
+            ready_rx: outputs.awaited_tx.subscribe(),
+            event_log,
+            proxy: Plane {
+                plane: control::kinds::Kind::Builtin.name().to_owned(),
+                bind_ip: Some(Serving::BIND),
+                stand_ins: stand_in_directory.map(|directory| StandInDirectory {
+                    path: directory.display().to_string(),
+                    container: host::container::own_id(),
+                }),
+            },
+            engine: None,
+            page: Arc::new(http::Page::load(None)),
+            profiler: None,
+            settings: config::print::document(config).into(),
+            encrypted: Arc::new(|| true),
+            keys: None,
+            guest: Some(board),
+        };
+        Self { api, routing_rx }
+    }
+
+    /// Name of the guest, once a member has answered.
+    pub(super) fn name(&self) -> String {
+        self.api.views_rx.borrow().catalog.hostname.to_string()
+    }
+
+    /// Serves the API at `wanted`, or else at any free port: an agent or another guest may run on this machine.
+    pub(super) async fn start(self, wanted: SocketAddr) {
+        let bound = match TcpListener::bind(wanted).await {
+            Ok(listener) => Ok(listener),
+            Err(_) => TcpListener::bind((Serving::BIND, 0)).await,
+        };
+        let (listener, address) =
+            match bound.and_then(|listener| Ok((listener.local_addr()?, listener))) {
+                Ok((address, listener)) => (listener, address),
+                Err(error) => return warn!(%error, "other commands cannot ask this guest"),
+            };
+        if address != wanted {
+            tracing::info!(
+                "{wanted} is taken: other commands reach this guest with --addr {address}"
+            );
+        }
+        tokio::spawn(boxed(confirm_routes(self.name(), self.routing_rx)));
+        tokio::spawn(boxed(http::poll_status(self.api.clone())));
+        tokio::spawn(boxed(async move {
+            let _beacon = api_beacon::publish(address);
+            http::serve(vec![listener], self.api, CancellationToken::new()).await;
+        }));
+    }
+}
+
+/// Answers `sidecar wait`, which asks once the guest's own routes are as it wants them. A guest asks no other host.
+async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<RoutingRequest>) {
+    while let Some(request) = routing_rx.recv().await {
+        let own = Confirmation {
+            host: host.clone(),
+            after: Duration::ZERO,
+        };
+        // The client may have left.
+        let _ = request.applied_tx.send(Applied {
+            confirmed: vec![own],
+            ..Applied::default()
+        });
+    }
+}

@@ -1,0 +1,150 @@
+//! Calls of guests. A guest reports them to its member, which records them beside those of its own host.
+//!
+//! Only their numbers count. Times and errors would mostly describe the guest's network, and alarm the operators of a service
+//! that works.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use host::lock;
+use proxy::calls::Unit;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    hour::Sample,
+    table::{CallerKind, CallerRow, Table},
+};
+
+/// Calls of a guest to one service. Keys may be added, but never changed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GuestCalls {
+    /// Name of the service.
+    pub service: String,
+    /// Kind of the calls.
+    pub unit: Unit,
+    /// Their number since the last report.
+    pub total: u32,
+    /// Connections that are open now.
+    pub open: u32,
+}
+
+/// Returns the report of a guest for one reading of its proxy.
+pub(crate) fn report_of(sample: &Sample) -> Vec<GuestCalls> {
+    let mut both = sample.calls.clone();
+    both.add(sample.open.rows());
+    let count = |sum: u64| u32::try_from(sum).unwrap_or(u32::MAX);
+    let rows = both.rows().iter().map(|row| GuestCalls {
+        service: row.name.clone(),
+        unit: row.unit,
+        total: count(row.sum(|caller| caller.total)),
+        open: count(row.sum(|caller| caller.open)),
+    });
+    rows.filter(|calls| calls.total > 0 || calls.open > 0)
+        .collect()
+}
+
+/// The reports that a member has received.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    /// Calls that no reading has yet.
+    calls: Table,
+    /// Open connections, by the number of the [`GuestTraffic`].
+    open: BTreeMap<u64, Table>,
+    next_number: u64,
+}
+
+impl Reports {
+    /// Moves the calls to a reading.
+    pub(crate) fn add_to(&mut self, sample: &mut Sample) {
+        sample.calls.add(std::mem::take(&mut self.calls).rows());
+        for open in self.open.values() {
+            sample.open.add(open.rows());
+        }
+    }
+}
+
+/// Receiver of the reports of one guest. Its connections count as closed when this is dropped.
+#[derive(Debug)]
+pub struct GuestTraffic {
+    reports: Arc<Mutex<Reports>>,
+    number: u64,
+    name: String,
+}
+
+impl GuestTraffic {
+    pub(crate) fn new(reports: Arc<Mutex<Reports>>, name: String) -> Self {
+        let mut all = lock(&reports);
+        let number = all.next_number;
+        all.next_number += 1;
+        drop(all);
+        Self {
+            reports,
+            number,
+            name,
+        }
+    }
+
+    /// Records a report.
+    pub fn add(&self, report: &[GuestCalls]) {
+        let caller = |total: u32, open: u32| CallerRow {
+            kind: CallerKind::Host,
+            name: self.name.clone(),
+            total: total.into(),
+            errors: 0,
+            open: open.into(),
+        };
+        let (mut all, mut open) = (lock(&self.reports), Table::default());
+        for calls in report {
+            if calls.total > 0 {
+                let row = all.calls.row(&calls.service, calls.unit);
+                row.add(&caller(calls.total, 0));
+                row.unobserved += u64::from(calls.total);
+            }
+            if calls.open > 0 {
+                open.row(&calls.service, calls.unit)
+                    .add(&caller(0, calls.open));
+            }
+        }
+        all.open.insert(self.number, open);
+    }
+}
+
+impl Drop for GuestTraffic {
+    fn drop(&mut self) {
+        lock(&self.reports).open.remove(&self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_count_once_and_open_connections_while_the_guest_lasts() {
+        let reports = Arc::<Mutex<Reports>>::default();
+        let read = || {
+            let mut sample = Sample::default();
+            lock(&reports).add_to(&mut sample);
+            sample
+        };
+        let calls = |total, open| GuestCalls {
+            service: "db".to_owned(),
+            unit: Unit::Connections,
+            total,
+            open,
+        };
+        let guest = GuestTraffic::new(reports.clone(), "guest-a".to_owned());
+        guest.add(&[calls(3, 1)]);
+        guest.add(&[calls(4, 2)]);
+        let first = read();
+        assert_eq!(report_of(&first), [calls(7, 2)]);
+        let row = &first.calls.rows()[0];
+        assert_eq!((&*row.callers[0].name, row.unobserved), ("guest-a", 7));
+        assert_eq!(report_of(&read()), [calls(0, 2)]);
+        drop(guest);
+        assert_eq!(report_of(&read()), []);
+    }
+}
