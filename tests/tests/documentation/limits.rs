@@ -11,6 +11,8 @@ name of a host | memberlist/src/node/config.rs NAME_BYTES_MAX
 name of the cluster | memberlist/src/node/config.rs CLUSTER_NAME_BYTES_MAX
 gossip keys | memberlist/src/wire/limits.rs KEYS_MAX
 open invitations | keys/src/roster.rs INVITATIONS_MAX
+invited guests | keys/src/roster.rs GUESTS_MAX
+guests at one member | guest/src/member.rs CALLS_MAX
 expulsions | keys/src/roster.rs EXPULSIONS_MAX
 incoming gossip connections | memberlist/src/driver/streams/admission.rs INBOUND_MAX
 gossip connections from one address | memberlist/src/driver/streams/admission.rs INBOUND_PER_ADDRESS_MAX
