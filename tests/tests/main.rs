@@ -13,6 +13,7 @@ mod api_access;
 mod api_shapes;
 mod api_v2;
 mod bad_input;
+mod behind_nat;
 mod changing_hosts;
 mod check;
 mod cluster_fixtures;

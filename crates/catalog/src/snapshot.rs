@@ -14,7 +14,11 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
     Buckets, DepartedHost, Digest, Load, Locality, Service, Timestamp, TunnelHost, Upkeep,
-    bucket_of, entry::RecordEntry, host_digest::HostDigest, recent::RecentChange,
+    bucket_of,
+    digest::IdentityHash,
+    entry::{Presence, RecordEntry},
+    host_digest::HostDigest,
+    recent::RecentChange,
 };
 
 /// The records of one host.
@@ -199,6 +203,22 @@ impl Snapshot {
     /// One instance.
     pub fn service(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         self.hosts.get(hostname)?.service(id)
+    }
+
+    /// One instance of [`HostRecords::written`].
+    pub fn written(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+        let entry = self.hosts.get(hostname)?.entries.get(id)?;
+        (!entry.is_derived_tombstone()).then_some(&entry.record)
+    }
+
+    /// Root of the digest without the records of this host, as a cluster has it of which this host is no member.
+    pub fn root_of_others(&self) -> u64 {
+        let own = self.hosts.get(&self.hostname).into_iter();
+        let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
+            let identity = IdentityHash::of(&self.hostname, id);
+            entry.digest_hash(identity, Presence::Up(Upkeep::Membership))
+        });
+        own.fold(self.digest.root(), |root, hash| root ^ hash)
     }
 
     /// Newest stamp of the host's tombstones that were dropped early, because of

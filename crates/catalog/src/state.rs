@@ -349,6 +349,18 @@ impl State {
         changes
     }
 
+    /// Removes one record, as if never received.
+    pub fn forget_record(&mut self, record: &Service, now: Now) -> Vec<Change> {
+        let (name, presence) = (
+            self.shared_name(&record.hostname),
+            self.presence(&record.hostname),
+        );
+        let id = Arc::from(record.id.as_str());
+        self.update_host(&name, (presence, presence), now.wall, |update| {
+            update.forget(&id);
+        })
+    }
+
     fn forget(&mut self, now: Now, should_remove: impl Fn(&str, Timestamp) -> bool) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, host) in &self.view.hosts.clone() {

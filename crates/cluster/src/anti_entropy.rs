@@ -63,6 +63,8 @@ const CONFIRMED: u8 = b'K';
 const CONFIRM_ROUTING: u8 = b'V';
 const REACH: u8 = b'Q';
 const REACHED: u8 = b'E';
+const FOLLOW: u8 = b'F';
+const NEWS: u8 = b'N';
 const QUERY: u8 = b'?';
 const QUERY_ANSWER: u8 = b'!';
 
@@ -100,6 +102,19 @@ pub enum TableComparison {
     Differ = 1,
     /// Not compared, as both sides send their tables and merge them.
     NotCompared = 2,
+}
+
+/// The state of a member, as far as a follower has it. No member is at the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Position {
+    /// Root of the catalog's digest.
+    pub root: u64,
+    /// Version of the member's snapshot. Unlike the root, it changes when a Go Sidecar refreshes a record.
+    pub version: u64,
+    /// Digest of the member table.
+    pub members: u64,
+    /// Number of changes of the member's gossip keys.
+    pub keys: u64,
 }
 
 /// A message between two agents.
@@ -155,7 +170,26 @@ pub enum Message {
         number: u64,
     },
     /// Asks the receiver to connect to the sender; see [`super::reach`].
-    Reach,
+    Reach {
+        /// The sender's gossip address, as text. Older agents neither send nor read it.
+        address: Bytes,
+    },
+    /// Request of a detached host for changes; see [`super::feed`].
+    Follow {
+        /// The state that the sender has.
+        position: Position,
+        /// The sender's host key as metadata has it, by which gossip refuses an expelled host.
+        host_key: Bytes,
+    },
+    /// Changes for a detached host.
+    News {
+        /// The state that they lead to.
+        position: Position,
+        /// Whether these are all live records.
+        is_whole: bool,
+        /// The records, as JSON.
+        records: Bytes,
+    },
     /// Result of the connection test.
     Reached {
         /// The report, as JSON.
@@ -224,7 +258,18 @@ impl Message {
                 )
             }
             Self::Confirmed { number } => (CONFIRMED, number.to_le_bytes().to_vec()),
-            Self::Reach => (REACH, Vec::new()),
+            Self::Reach { address } => (REACH, address.to_vec()),
+            Self::Follow { position, host_key } => {
+                (FOLLOW, [&position.to_bytes()[..], host_key].concat())
+            }
+            Self::News {
+                position,
+                is_whole,
+                records,
+            } => {
+                let flag = [u8::from(*is_whole)];
+                (NEWS, [&position.to_bytes()[..], &flag, records].concat())
+            }
             Self::Reached { report } => (REACHED, report.to_vec()),
             Self::Query { question } => (QUERY, question.to_vec()),
             Self::QueryAnswer { answer } => (QUERY_ANSWER, answer.to_vec()),
@@ -291,12 +336,59 @@ impl Message {
             CONFIRMED => Self::Confirmed {
                 number: only_number(&body)?,
             },
-            REACH => Self::Reach,
+            REACH => Self::Reach { address: body },
+            FOLLOW => {
+                let (position, host_key) = Position::read(&body)?;
+                let host_key = body.slice_ref(host_key);
+                Self::Follow { position, host_key }
+            }
+            NEWS => match Position::read(&body)? {
+                (position, [flag @ (0 | 1), records @ ..]) => Self::News {
+                    position,
+                    is_whole: *flag == 1,
+                    records: body.slice_ref(records),
+                },
+                _ => return None,
+            },
             REACHED => Self::Reached { report: body },
             QUERY => Self::Query { question: body },
             QUERY_ANSWER => Self::QueryAnswer { answer: body },
             _ => return None,
         })
+    }
+}
+
+impl Position {
+    /// Returns the position in `request`, if it is a [`Message::Follow`].
+    pub(crate) fn of_request(request: &Bytes) -> Option<Self> {
+        if request.get(1) != Some(&FOLLOW) {
+            return None;
+        }
+        match Message::decode(request).ok()? {
+            (_, Message::Follow { position, .. }) => Some(position),
+            _ => None,
+        }
+    }
+
+    fn to_bytes(self) -> Vec<u8> {
+        let numbers = [self.root, self.version, self.members, self.keys];
+        numbers.map(u64::to_le_bytes).concat()
+    }
+
+    fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (root, rest) = read_number(bytes)?;
+        let (version, rest) = read_number(rest)?;
+        let (members, rest) = read_number(rest)?;
+        let (keys, rest) = read_number(rest)?;
+        Some((
+            Self {
+                root,
+                version,
+                members,
+                keys,
+            },
+            rest,
+        ))
     }
 }
 

@@ -4,12 +4,15 @@ use std::{sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 use catalog::json;
+use futures_util::future::BoxFuture;
 use memberlist::Member;
 use routes::View;
 use tokio::sync::watch;
 
 use super::{
-    anti_entropy, metadata,
+    anti_entropy::{self, Position},
+    feed::Feed,
+    metadata,
     query::{QueryResponder, Topic},
     suspend::SuspendDetector,
 };
@@ -23,6 +26,8 @@ pub struct CatalogDelegate {
     pub awake: Arc<SuspendDetector>,
     /// Answers to questions of other agents.
     pub responder: Arc<QueryResponder>,
+    /// Changes for detached hosts.
+    pub feed: Arc<Feed>,
 }
 
 impl memberlist::Delegate for CatalogDelegate {
@@ -47,6 +52,9 @@ impl memberlist::Delegate for CatalogDelegate {
     }
 
     fn reply(&self, theirs: &Bytes, join: bool) -> Bytes {
+        if let Some(position) = Position::of_request(theirs) {
+            return self.feed.reply(position).unwrap_or_default();
+        }
         if !anti_entropy::Message::is(theirs) {
             return self.local_state(join);
         }
@@ -58,6 +66,10 @@ impl memberlist::Delegate for CatalogDelegate {
         self.responder.answer(Topic::Keys, theirs)
     }
 
+    fn hold(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
+        self.feed.hold(theirs)
+    }
+
     fn brief_opening(&self, peer: &Member, members: u64) -> Option<Bytes> {
         let snapshot = self.view_rx.borrow().catalog.clone();
         let clock = SystemTime::now().into();
@@ -66,6 +78,9 @@ impl memberlist::Delegate for CatalogDelegate {
     }
 
     fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
+        if let Some(position) = Position::of_request(theirs) {
+            return (position.members == members).then(|| self.feed.reply(position))?;
+        }
         let snapshot = self.view_rx.borrow().catalog.clone();
         let reply = self.responder.reply(&snapshot, theirs);
         reply.or_else(|| {

@@ -2,6 +2,7 @@
 //! of peers, and joins the seeds.
 
 pub mod anti_entropy;
+pub mod attachment;
 mod change_log;
 pub mod claims_file;
 pub mod clock;
@@ -10,6 +11,8 @@ pub mod departures;
 pub mod departures_file;
 pub mod drains;
 pub mod drains_file;
+pub mod feed;
+pub mod follower;
 pub mod initial_sync;
 pub mod introductions;
 pub mod join;

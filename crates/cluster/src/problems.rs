@@ -48,6 +48,19 @@ pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem 
     problem.fix(remedy).run("SIDECAR_ADVERTISE_IP=")
 }
 
+/// Returns the problem of [`unreachable_address`] for a detached host. That is no failure unless it has instances.
+pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
+    let cause = format!(
+        "{}; this host can use services and offer none",
+        problem.cause
+    );
+    let problem = problem.because(cause);
+    match has_instances {
+        true => problem,
+        false => problem.demoted(),
+    }
+}
+
 fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
     let (peer, address, reason) = (&path.peer, path.address, &path.reason);
     Problem::failed(

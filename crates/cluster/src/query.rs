@@ -105,7 +105,7 @@ pub async fn ask_at<T: DeserializeOwned>(
         let message = match question.topic {
             // Keys never travel in plain text, even while gossip does.
             Topic::Keys => return gossip.ask_secret(address, body).await,
-            Topic::Reach => Message::Reach,
+            Topic::Reach => Message::Reach { address: body },
             Topic::History | Topic::Traffic | Topic::Departures => {
                 Message::Query { question: body }
             }
@@ -128,17 +128,17 @@ pub async fn ask_at<T: DeserializeOwned>(
     serde_json::from_slice(&answer).map_err(|_| malformed())
 }
 
-fn malformed() -> JoinError {
+pub(crate) fn malformed() -> JoinError {
     failure("stream_unexpected", "malformed response")
 }
 
-fn failure(kind: &'static str, reason: &str) -> JoinError {
+pub(crate) fn failure(kind: &'static str, reason: &str) -> JoinError {
     let reason = reason.to_owned();
     JoinError { kind, reason }
 }
 
 /// Returns the answer to the content of a question; `None` if there is none. Called on blocking threads. For
-/// [`Topic::Reach`], the content is the name of the asking host.
+/// [`Topic::Reach`], the content is the address of the asking host, which may be empty, a space, and its name.
 pub type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Passes the questions of other agents to the answerer of their topic.
@@ -166,8 +166,11 @@ impl QueryResponder {
     /// Returns the reply to `message`, if it is a question that needs no encryption.
     pub fn reply(&self, snapshot: &Snapshot, message: &Bytes) -> Option<Bytes> {
         let reply = match Message::decode(message).ok()? {
-            (head, Message::Reach) => Message::Reached {
-                report: self.answer(Topic::Reach, &head.from.into())?,
+            (head, Message::Reach { address }) => Message::Reached {
+                report: self.answer(
+                    Topic::Reach,
+                    &[&address, &b" "[..], head.from.as_bytes()].concat().into(),
+                )?,
             },
             (_, Message::Query { question }) => Message::QueryAnswer {
                 // These topics share one message. Each answerer recognises its own questions.

@@ -1,20 +1,17 @@
 //! Reachability test: peers test whether they can connect to this host, as only they can know.
 //!
 //! The request goes to members that support it according to their metadata. A peer connects to the requesting host's
-//! gossip address and to endpoints of its instances, both as listed in the peer's own tables, so that no request can
-//! direct it to another target. The report returns on the connection of the request: a host that peers cannot reach
-//! still gets it. A missing report is not an error.
+//! gossip address, and to endpoints of its instances as listed in the peer's own catalog. The request names the address,
+//! since a host that peers cannot reach is dead or detached for them; an announcement would direct their probes there as
+//! well. The report returns on the connection of the request. A missing report is not an error.
+//!
+//! The results decide whether this host is a member, see [`super::attachment`].
 
-use std::{
-    collections::BTreeSet,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+mod prober;
+
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::{Protocol, Service, Snapshot};
-use memberlist::Member;
 use problem::Problem;
 use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
@@ -22,34 +19,21 @@ use tokio::{
     net::TcpStream,
     sync::{Semaphore, watch},
     task::JoinSet,
-    time::{Instant, timeout},
+    time::timeout,
 };
 
-use super::{
-    metadata,
-    problems::unreachable_address,
-    query::{self, Answerer, Question, Topic},
-};
-use crate::status::{ClusterStatus, Reachability, ReachabilityState, UnreachableInstance};
+pub use self::prober::ReachProber;
+use super::{problems::unreachable_address, query::Answerer};
+use crate::status::{Reachability, ReachabilityState, UnreachableInstance};
 use net::half_open;
 use routes::{View, is_loopback};
 
-/// Peers asked after a change or a failure. One peer is enough to confirm a result.
-const PEERS_PER_ROUND: usize = 3;
 /// Maximum endpoints that a peer tests for one request, chosen at random.
 const ENDPOINTS_MAX: usize = 16;
 /// Maximum concurrent requests that a host handles; others get no answer.
 const TESTS_MAX: usize = 4;
 /// Connect timeout. Linux repeats a lost connection request after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Timeout for a report, including the connection of the request.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval of the checks whether a round is due.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Time between rounds while all is reachable, and otherwise. No event tells that a failure is over.
-const ROUND_INTERVAL: Duration = Duration::from_secs(90);
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
 /// Report of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -123,13 +107,15 @@ pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) 
 /// Returns the answerer for test requests of other hosts. It blocks until the connections are tested.
 pub fn answerer(gossip: memberlist::Handle, view_rx: watch::Receiver<Arc<View>>) -> Answerer {
     let tests = Semaphore::new(TESTS_MAX);
-    Box::new(move |host| {
-        let member = gossip.member(str::from_utf8(host).ok()?)?;
+    Box::new(move |request| {
+        let (address, name) = str::from_utf8(request).ok()?.split_once(' ')?;
+        let listed = gossip.member(name).map(|member| member.addr);
+        let address = address.parse().ok().or(listed)?;
         let _permit = tests.try_acquire().ok()?;
         let view = view_rx.borrow().clone();
-        let all = direct_endpoints(&view, &member.name);
+        let all = direct_endpoints(&view, name);
         let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
-        let test = test(member.addr, chosen.collect());
+        let test = test(address, chosen.collect());
         let report = tokio::runtime::Handle::current().block_on(test);
         Some(serde_json::to_vec(&report).ok()?.into())
     })
@@ -157,117 +143,6 @@ async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachRe
         address: Some(address),
         gossip,
         instances,
-    }
-}
-
-/// Requests reachability tests from peers periodically.
-#[derive(Debug)]
-pub struct ReachProber {
-    /// Gossip of this host.
-    pub gossip: memberlist::Handle,
-    /// The catalog.
-    pub view_rx: watch::Receiver<Arc<View>>,
-    /// Address at which peers reach this host.
-    pub advertise_rx: watch::Receiver<IpAddr>,
-    /// Receives the result.
-    pub status_tx: watch::Sender<ClusterStatus>,
-}
-
-impl ReachProber {
-    /// Sends requests until it is dropped.
-    pub async fn run(self) {
-        let mut round = 0;
-        let mut due = Instant::now();
-        let mut tested: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;
-        loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let snapshot = self.view_rx.borrow().catalog.clone();
-            let identity =
-                metadata::cluster_of(&snapshot.hostname, &self.gossip.members_changed().borrow());
-            self.status_tx.send_modify(|cluster| {
-                cluster.identity = identity.map(|identity| identity.to_string());
-            });
-            let facts = (
-                *self.advertise_rx.borrow(),
-                endpoints(&snapshot, &snapshot.hostname),
-            );
-            if Instant::now() < due && tested.as_ref() == Some(&facts) {
-                continue;
-            }
-            let mut peers = self.peers(&snapshot.hostname, round);
-            if peers.is_empty() {
-                continue;
-            }
-            let others = peers.split_off(1);
-            let mut reports = self.request_reports(&snapshot.hostname, peers).await;
-            let is_confirmed = tested.as_ref() == Some(&facts) && self.confirms_result(&reports);
-            if !is_confirmed {
-                reports.extend(self.request_reports(&snapshot.hostname, others).await);
-            }
-            reports.sort_by(|a, b| a.0.cmp(&b.0));
-            let is_reachable = self.publish_result(reports);
-            due = Instant::now()
-                + if is_reachable {
-                    ROUND_INTERVAL
-                } else {
-                    RETRY_INTERVAL
-                };
-            tested = Some(facts);
-            round += 1;
-        }
-    }
-
-    /// Whether a peer reaches the gossip address, and finds unreachable instances only if some are known.
-    fn confirms_result(&self, reports: &[(String, ReachReport)]) -> bool {
-        let has_none = self.status_tx.borrow().unreachable_instances.is_empty();
-        reports
-            .iter()
-            .any(|(_, report)| report.gossip.is_none() && report.instances.is_empty() == has_none)
-    }
-
-    fn own_address(&self) -> SocketAddr {
-        SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port())
-    }
-
-    /// Returns the next members by name that support the request, so that all hosts get equally many.
-    fn peers(&self, us: &str, round: usize) -> Vec<Member> {
-        let mut members = self.gossip.members();
-        members.retain(|member| member.name != *us && metadata::tests_reach(&member.meta));
-        let first = members.partition_point(|member| *member.name < *us) + round;
-        let first = first.checked_rem(members.len()).unwrap_or_default();
-        members.rotate_left(first);
-        members.truncate(PEERS_PER_ROUND);
-        members
-    }
-
-    async fn request_reports(&self, from: &str, peers: Vec<Member>) -> Vec<(String, ReachReport)> {
-        let (topic, body, own) = (Topic::Reach, &[], self.own_address());
-        let question = Question { from, topic, body };
-        let answers = query::ask(&self.gossip, peers, question, REPORT_TIMEOUT).await;
-        let reports = answers.into_iter().filter_map(|(peer, report)| {
-            let report: ReachReport = report.ok()?;
-            // The peer may not know the new address of this host yet.
-            (report.address == Some(own)).then_some((peer.name, report))
-        });
-        reports.collect()
-    }
-
-    /// Publishes the result of the reports. Returns whether the gossip
-    /// address and all tested instances are reachable.
-    fn publish_result(&self, reports: Vec<(String, ReachReport)>) -> bool {
-        let address = self.own_address();
-        let reachability = evaluate_reports(&reports, address);
-        let instances = unreachable_instances(&reports);
-        let state = reachability.state;
-        let is_reachable = state == ReachabilityState::Reachable && instances.is_empty();
-        self.status_tx.send_modify(|cluster| {
-            // Without a report, the previous result stands.
-            if state != ReachabilityState::Unknown {
-                cluster.reachability = reachability;
-                cluster.unreachable_instances = instances;
-            }
-        });
-        is_reachable
     }
 }
 

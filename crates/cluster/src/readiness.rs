@@ -123,10 +123,11 @@ impl ReadinessGate {
 }
 
 /// Publishes the pending parts for `/ready`: those of the start, and then the data plane unless it is `following` the
-/// newest routes.
+/// newest routes, and the cluster unless this host's catalog `is_current`.
 pub async fn publish(
     mut view_rx: watch::Receiver<Arc<View>>,
     mut following_rx: watch::Receiver<bool>,
+    mut is_current_rx: watch::Receiver<bool>,
     ready_tx: watch::Sender<Vec<&'static str>>,
 ) {
     loop {
@@ -136,10 +137,14 @@ pub async fn publish(
         if view.is_routing && !is_following {
             awaited.push("proxy");
         }
+        if !*is_current_rx.borrow_and_update() {
+            awaited.push("changes from a member");
+        }
         ready_tx.send_if_modified(|current| std::mem::replace(current, awaited.clone()) != awaited);
         tokio::select! {
             changed = view_rx.changed() => if changed.is_err() { return },
             changed = following_rx.changed() => if changed.is_err() { return },
+            Ok(()) = is_current_rx.changed() => {}
         }
     }
 }
@@ -205,7 +210,12 @@ mod tests {
         let (view_tx, view_rx) = watch::channel(Arc::new(view.clone()));
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());
         let (following_tx, following_rx) = watch::channel(false);
-        let task = tokio::spawn(publish(view_rx, following_rx, ready_tx));
+        let task = tokio::spawn(publish(
+            view_rx,
+            following_rx,
+            watch::channel(true).1,
+            ready_tx,
+        ));
         let awaits = |part| move |awaited: &Vec<&str>| *awaited == [part];
         ready_rx.wait_for(awaits("start")).await.unwrap();
         view_tx.send_replace(Arc::new(View {

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use bytes::Bytes;
 use catalog::{Change, DepartedHost, LocalHost, Now};
 use host::journal::SharedJournal;
 use routes::{RouteDeriver, View};
@@ -44,6 +45,8 @@ pub enum WriterCommand {
     MergeDeparted(Vec<DepartedHost>),
     /// This host has moved to another cluster.
     ClusterChanged,
+    /// Merge a state that this detached host has fetched, and reply whether it has the records of the sender.
+    Fetched(Bytes, oneshot::Sender<bool>),
 }
 
 /// A drain command for one instance of this host.
@@ -218,9 +221,10 @@ impl Registry {
     }
 
     /// Handles an input. Before the end of the join, it first handles the queued gossip events:
-    /// they contain the status of this host's services before the restart of the agent.
+    /// they contain the status of this host's services before the restart of the agent. Likewise the members of
+    /// a fetched table precede their records.
     fn take(&mut self, input: Input, inputs: &mut Inputs) {
-        if let Input::WriterCommand(WriterCommand::Joined) = input {
+        if let Input::WriterCommand(WriterCommand::Joined | WriterCommand::Fetched(..)) = input {
             for _ in 0..inputs.gossip_rx.len() {
                 if let Ok(event) = inputs.gossip_rx.try_recv() {
                     self.handle(Input::Gossip(event));
@@ -270,6 +274,10 @@ impl Registry {
                 self.core.merge_departed(hosts, now);
             }
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
+            Input::WriterCommand(WriterCommand::Fetched(state, is_same_tx)) => {
+                // The host may have attached meanwhile.
+                let _ = is_same_tx.send(self.core.fetched(&state, now));
+            }
             Input::Tick => self.core.tick(now),
         }
         if let Some(timing) = timing {

@@ -333,6 +333,29 @@ impl Replica {
         better
     }
 
+    /// Merges the records that a detached host has fetched. If they are the whole catalog, all others have ended: their
+    /// tombstones may be forgotten by now.
+    pub(crate) fn followed(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
+        let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
+        for record in records {
+            // The origin cannot be asked to confirm a record.
+            self.remote_by(Author::Origin, Arc::new(record), now);
+        }
+        if !is_whole {
+            return;
+        }
+        let hosts = self.snapshot().hosts.clone();
+        for record in hosts.values().flat_map(|host| host.live()) {
+            let key = key_of(record);
+            let is_own = record.hostname == self.hostname || self.instances.contains_key(&key);
+            if !is_own && !listed.contains(&key) {
+                self.effects
+                    .changes
+                    .extend(self.state.forget_record(record, now));
+            }
+        }
+    }
+
     /// Merges all live records that a peer holds in some buckets. Returns the records that the peer
     /// lacks.
     pub fn offered(

@@ -55,6 +55,9 @@ pub(crate) struct Holding {
     pub(crate) survives_restart: bool,
     /// Names of members that it misses, see [`KeyStore::absent`].
     pub(crate) absent: BTreeSet<String>,
+    /// Names of the detached hosts that have fetched its key, see [`KeyStore::supplied`].
+    #[serde(default)]
+    pub(crate) supplied: BTreeSet<String>,
 }
 
 /// Use of the keys that an operator manages, compared with those of the caller.
@@ -240,6 +243,7 @@ impl KeyStore {
         let (trust, own) = (self.trust(), self.own());
         Greeting {
             expulsions: Some(trust.roster.expulsions_digest()),
+            is_detached: self.gossip().is_some_and(Handle::is_detached),
             ..own.greeting(trust.passes(own.fingerprint))
         }
     }
@@ -271,10 +275,17 @@ impl KeyStore {
         let holding = Holding {
             survives_restart: blocking(move || store.survives_restart()).await,
             absent: self.absent().await,
+            supplied: self.supplied(),
         };
-        let share = Share::of(&self.trust(), &peer, theirs.expulsions);
+        let trust = self.trust();
+        let share = Share::of(&trust, &peer, theirs.expulsions);
+        let is_supplied = theirs.is_detached && share.is_ok();
         call.send(&share.map(|share| Answer { share, holding }))
-            .await
+            .await?;
+        if is_supplied {
+            self.note_supplied(peer.name, &trust.document);
+        }
+        Ok(())
     }
 
     /// Enrols a client by its passes or its invitation.

@@ -86,6 +86,7 @@ pub(crate) async fn exchange_at(
     Ok(Outcome::Shared(Holding {
         survives_restart: answer.survives_restart,
         absent: answer.absent,
+        ..Holding::default()
     }))
 }
 

@@ -27,6 +27,9 @@ use crate::{
     trust::{Refusal, Trust},
 };
 
+/// Maximum number of detached hosts that are noted for one key. Further ones count as away.
+const SUPPLIED_MAX: usize = 1024;
+
 /// The keys of this agent.
 #[derive(Debug)]
 pub struct KeyStore {
@@ -42,6 +45,8 @@ pub struct KeyStore {
     missed: Mutex<BTreeSet<String>>,
     /// Notified when one is added.
     pub(crate) missed_call: Notify,
+    /// Names of the detached hosts that have fetched the keys, and the key that was in use.
+    supplied: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// The expulsion of this host, while members refuse it for that.
     pub(crate) expelled_tx: watch::Sender<Option<Act>>,
     /// Set once gossip has started.
@@ -162,6 +167,7 @@ impl KeyStore {
             }),
             missed: Mutex::default(),
             missed_call: Notify::new(),
+            supplied: Mutex::default(),
             expelled_tx: watch::Sender::default(),
             gossip: OnceLock::new(),
         };
@@ -267,6 +273,26 @@ impl KeyStore {
         names
             .filter(|name| !trust.roster.is_expelled_name(name))
             .collect()
+    }
+
+    /// Returns the names of the detached hosts that have fetched the key in use from this one. They are absent, but need no old key.
+    pub(crate) fn supplied(&self) -> BTreeSet<String> {
+        let (names, key) = &*lock(&self.supplied);
+        match key.as_ref() == Some(self.document().primary()) {
+            true => names.clone(),
+            false => BTreeSet::new(),
+        }
+    }
+
+    /// Records that a detached host has fetched these keys.
+    pub(crate) fn note_supplied(&self, name: String, document: &KeyDocument) {
+        let (names, key) = &mut *lock(&self.supplied);
+        if key.replace(document.primary().clone()).as_ref() != Some(document.primary()) {
+            names.clear();
+        }
+        if names.len() < SUPPLIED_MAX {
+            names.insert(name);
+        }
     }
 
     /// Records the result of a call to a member.

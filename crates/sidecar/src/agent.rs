@@ -238,8 +238,9 @@ impl Agent {
         let traffic = self.start_traffic(&planes, &handle, &responder);
         self.start_guests(keys.clone(), &handle, visitors_rx, &views_rx, &traffic.own);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
-        let ready_rx = self.start_readiness(&views_rx, is_following_rx);
         let commands_tx = writer.commands_tx.clone();
+        let is_current_rx = self.start_attachment(&handle, &views_rx, &commands_tx, keys.clone());
+        let ready_rx = self.start_readiness(&views_rx, is_following_rx, is_current_rx);
         #[cfg(target_os = "linux")]
         self.spawn(systemd::run(
             self.proxy_ready.clone(),

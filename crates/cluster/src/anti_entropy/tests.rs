@@ -512,3 +512,31 @@ fn confirmation_request_encoding_is_stable() {
         assert_eq!(Message::decode(&bytes), Ok((head.clone(), message)));
     }
 }
+
+#[test]
+fn messages_of_detached_hosts_survive_encoding_and_reject_truncation() {
+    let head = MessageHeader {
+        from: "laptop".to_owned(),
+        clock: Timestamp::EPOCH,
+    };
+    let position = Position {
+        root: 1,
+        version: 2,
+        members: 3,
+        keys: 4,
+    };
+    let follow = Message::Follow {
+        position,
+        host_key: Bytes::new(),
+    };
+    let news = Message::News {
+        position,
+        is_whole: true,
+        records: Bytes::new(),
+    };
+    for message in [follow, news] {
+        let bytes = message.encode(&head);
+        assert!(Message::decode(&bytes.slice(..bytes.len() - 1)).is_err());
+        assert_eq!(Message::decode(&bytes), Ok((head.clone(), message)));
+    }
+}

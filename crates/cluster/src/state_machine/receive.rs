@@ -98,6 +98,35 @@ impl Core {
         self.replica.exchanged(None, records, now);
     }
 
+    /// Merges a state that this host has fetched while it is detached. Returns whether it then has the same records as the
+    /// sender, as far as the state tells.
+    pub fn fetched(&mut self, state: &Bytes, own: Now) -> bool {
+        let mut now = self.time(own);
+        let mut root = None;
+        if let Ok((
+            head,
+            Message::News {
+                position,
+                is_whole,
+                records,
+            },
+        )) = Message::decode(state)
+        {
+            now = self.record_peer_clock(&head, now);
+            let records = self.records(&records, now);
+            self.replica.followed(records, is_whole, now);
+            root = Some(position.root);
+        } else {
+            self.remote_state(state, false, now);
+        }
+        self.apply_effects(now);
+        let is_same = root.is_none_or(|root| root == self.snapshot().root_of_others());
+        if is_same && root.is_some() {
+            self.paused_total = Duration::ZERO;
+        }
+        is_same
+    }
+
     /// Handles one step of an exchange with another agent.
     fn handle_exchange(&mut self, bytes: &Bytes, join: bool, now: Now) {
         let (head, message) = match Message::decode(bytes) {
@@ -127,7 +156,9 @@ impl Core {
         match message {
             // These are answered on the connection of the request.
             Message::Root { .. }
-            | Message::Reach
+            | Message::Follow { .. }
+            | Message::News { .. }
+            | Message::Reach { .. }
             | Message::Reached { .. }
             | Message::Query { .. }
             | Message::QueryAnswer { .. } => {}

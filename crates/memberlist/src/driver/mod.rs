@@ -24,6 +24,7 @@ mod streams;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,7 +45,7 @@ pub use self::stats::Stats;
 pub use self::streams::{CALL_MARK, Call, Entrances, Turn};
 pub use crate::node::{Config, Event, Lost, Member, UdpClosed};
 
-/// Application side of state exchanges. All methods are called on blocking threads, possibly several at once.
+/// Application side of state exchanges. All methods but one are called on blocking threads, possibly several at once.
 pub trait Delegate: Send + Sync + 'static {
     /// Returns the complete application state for a state exchange; empty for none. `join` is true for an
     /// explicit join.
@@ -85,6 +86,13 @@ pub trait Delegate: Send + Sync + 'static {
     /// local table all the same. `members` is the digest of the local table. By default, the table is sent.
     fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let _ = (theirs, members);
+        None
+    }
+
+    /// Returns the wait before the reply to `theirs`, if that is a request of [`Handle::fetch`]. Its result tells whether to reply
+    /// at all. The application limits the number and the time of these waits. It is called on the runtime, and must not block.
+    fn hold(&self, theirs: &Bytes) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
+        let _ = theirs;
         None
     }
 }
@@ -404,6 +412,50 @@ impl Handle {
         reply.map_err(|error| (&error).into())
     }
 
+    /// Detaches or attaches this node, see [`Node::detach`].
+    pub async fn set_detached(&self, is_detached: bool) {
+        let change = move |core: &mut CoreTask, now| match is_detached {
+            true => core.node.detach(now),
+            false => core.node.attach(now),
+        };
+        // The core is gone only after a shutdown.
+        let _ = self.inner.core.send(change).await;
+    }
+
+    /// Whether this node is detached.
+    pub fn is_detached(&self) -> bool {
+        self.inner.stats.snapshot().is_detached
+    }
+
+    /// Opens an exchange for a detached node, in which the peer learns nothing but `request`. Returns the peer's state. If its
+    /// table comes with it, that replaces the local one, and its digest is returned. Every kind of peer answers an empty request
+    /// with both.
+    ///
+    /// # Errors
+    /// No connection, no answer, or a peer of another cluster. Nothing has changed.
+    pub async fn fetch(
+        &self,
+        to: SocketAddr,
+        request: Bytes,
+    ) -> Result<(Bytes, Option<u64>), JoinError> {
+        let reply = self.inner.streams.fetch(to, request).await;
+        reply.map_err(|error| (&error).into())
+    }
+
+    /// Returns the digest of the member table, see [`Node::table_digest`].
+    pub async fn table_digest(&self) -> u64 {
+        let digest = self.inner.core.call(|core, _| core.node.table_digest());
+        // The core is gone only after a shutdown.
+        digest.await.unwrap_or_default()
+    }
+
+    /// Returns the addresses of the seeds.
+    pub async fn seeds(&self) -> Vec<SocketAddr> {
+        let seeds = self.inner.core.call(|core, _| core.node.seeds());
+        // The core is gone only after a shutdown.
+        seeds.await.unwrap_or_default()
+    }
+
     /// Sends messages to one member by stream, sequentially and in the background. Messages that cannot be
     /// delivered are dropped and counted.
     pub fn send(&self, to: SocketAddr, payloads: Vec<Bytes>) {
@@ -487,8 +539,13 @@ impl Handle {
     }
 
     /// Returns a receiver that wakes after each replacement of the keys.
-    pub fn keys_changed(&self) -> watch::Receiver<()> {
+    pub fn keys_changed(&self) -> watch::Receiver<u64> {
         self.inner.security.changed_tx.subscribe()
+    }
+
+    /// Returns the number of replacements of the keys since the start.
+    pub fn key_changes(&self) -> u64 {
+        *self.inner.security.changed_tx.borrow()
     }
 
     /// Whether sent messages are encrypted.

@@ -17,7 +17,8 @@ use crate::wire::{Envelope, Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 #[derive(Debug)]
 pub(super) struct Security {
     envelope: Mutex<Envelope>,
-    pub(super) changed_tx: watch::Sender<()>,
+    /// Number of replacements of the keys.
+    pub(super) changed_tx: watch::Sender<u64>,
 }
 
 /// Gossip keys, the primary one first, and how they are used.
@@ -42,7 +43,7 @@ impl Security {
     pub(super) fn new(envelope: Envelope) -> Self {
         Self {
             envelope: Mutex::new(envelope),
-            changed_tx: watch::Sender::new(()),
+            changed_tx: watch::Sender::new(0),
         }
     }
 
@@ -80,7 +81,7 @@ impl Security {
             envelope.verify_incoming = verify_incoming;
             envelope.verify_outgoing = verify_outgoing;
         }
-        self.changed_tx.send_replace(());
+        self.changed_tx.send_modify(|changes| *changes += 1);
         Ok(())
     }
 

@@ -67,6 +67,8 @@ pub struct Stats {
     pub membership_queue: usize,
     /// User broadcasts still to be transmitted.
     pub user_queue: usize,
+    /// Whether the node is detached.
+    pub is_detached: bool,
 }
 
 /// Statistics that all tasks update and [`Handle::stats`](super::Handle::stats) reads.
@@ -108,6 +110,7 @@ impl SharedStats {
     pub(super) fn publish(&self, node: &Node, members: usize) {
         self.update(|stats| {
             stats.node = *node.counters();
+            stats.is_detached = node.is_detached();
             stats.health_score = node.health_score();
             stats.members = members;
             stats.membership_queue = node.membership_queue_len();

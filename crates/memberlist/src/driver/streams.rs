@@ -71,6 +71,8 @@ struct Exchange {
     join: bool,
     /// Whether this node may omit its member table.
     may_be_brief: bool,
+    /// Whether a detached node has asked, which copies the table.
+    is_fetch: bool,
     role: ExchangeRole,
 }
 
@@ -177,7 +179,12 @@ impl Streams {
     /// Encodes the member table and the application's state. Serialising, compressing and
     /// encrypting run on a blocking thread, since they would delay the threads that answer pings.
     async fn encode_own_state(&self, exchange: Exchange) -> Result<Vec<u8>, StreamError> {
-        let Exchange { join, role, .. } = exchange;
+        let Exchange {
+            join,
+            role,
+            is_fetch,
+            ..
+        } = exchange;
         if exchange.may_be_brief
             && let Some(brief) = self.encode_without_table(&role).await?
         {
@@ -186,12 +193,18 @@ impl Streams {
         let (peer, side) = role.side();
         let own_state = move |core: &mut CoreTask, _| {
             let peer = peer.and_then(|addr| core.node.known_at(addr));
-            (core.node.push_pull(join), peer)
+            let table = match is_fetch {
+                true => core.node.table_for_copy(),
+                false => core.node.push_pull(join),
+            };
+            (table, peer, core.node.is_detached())
         };
-        let (mut ours, peer) = self.core.call(own_state).await?;
+        let (mut ours, peer, is_detached) = self.core.call(own_state).await?;
         let (delegate, encode) = (self.delegate.clone(), self.encoder(role.request()));
         let sealed = tokio::task::spawn_blocking(move || {
             ours.user_state = match role {
+                // Peers would use the state of a node that they cannot reach.
+                _ if is_detached => Bytes::new(),
                 ExchangeRole::Initiator(_) => delegate.opening(peer.as_ref(), join),
                 ExchangeRole::Responder { theirs, .. } => delegate.reply(&theirs, join),
             };

@@ -216,7 +216,8 @@ impl Node {
         }
     }
 
-    fn is_banned(&self, meta: &[u8]) -> bool {
+    /// Whether metadata, or a request that repeats a part of it, has the mark of a banned node.
+    pub fn is_banned(&self, meta: &[u8]) -> bool {
         let has_mark = |mark: &Bytes| meta.windows(mark.len().max(1)).any(|part| part == mark);
         self.identity.banned.iter().any(has_mark)
     }

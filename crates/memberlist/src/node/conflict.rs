@@ -287,7 +287,9 @@ impl Node {
             let member = entry.member();
             self.events.push_back(Event::Updated(member));
         }
-        self.announce_move(&name, left_at);
+        if !self.is_detached {
+            self.announce_move(&name, left_at);
+        }
     }
 
     /// Sends a leave message of incarnation `left_at` and the current announcement of a node, in

@@ -8,6 +8,8 @@ pub struct Counters {
     pub probes_succeeded: u64,
     /// Pings repeated after a missing ack.
     pub pings_repeated: u64,
+    /// Pings of others that have arrived by datagram.
+    pub pings_answered: u64,
     /// Probe rounds in which only the stream answered: the UDP path to that member is broken.
     pub probes_answered_by_tcp_only: u64,
     /// Members found to be reachable only by TCP.

@@ -50,7 +50,7 @@ impl Node {
     /// Like [`Node::broadcast`], with a source and an urgency. When the queue exceeds the available
     /// bandwidth, sources take turns and urgent messages go first.
     pub fn broadcast_with(&mut self, key: Option<String>, payload: Bytes, priority: &Priority) {
-        if payload.is_empty() {
+        if payload.is_empty() || self.is_detached {
             return;
         }
         let key = self.user_key(key);

@@ -17,7 +17,6 @@ use rand::RngExt;
 
 use super::cluster_id::{ClusterId, Membership};
 use super::membership::Urgency;
-use super::queue::TransmitQueue;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, LEAVE_TARGETS_MAX, Member, Node};
@@ -144,9 +143,7 @@ impl Node {
         self.abandon_probe();
         self.rate_limits.clear();
         self.rejoin.forget_cluster();
-        (self.membership, self.user) = (TransmitQueue::new(), TransmitQueue::new());
-        self.eager.clear();
-        self.eager_urgent = 0;
+        self.drop_broadcasts();
         self.set_cluster(cluster);
         self.timers.arm(Timer::JoinSeeds, now + MOVE_PAUSE);
     }

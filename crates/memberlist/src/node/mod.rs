@@ -27,6 +27,7 @@
 //! | `sync` | state exchanges and their checks |
 //! | `rejoin` | contact with failed members and seeds |
 //! | `identity`, `admission`, `seed_choice` | separation of clusters of equal name |
+//! | `detachment` | a node that others cannot reach |
 //! | `digest` | digest to compare two tables |
 
 mod admission;
@@ -38,6 +39,7 @@ mod conflict_check;
 mod counters;
 mod datagram;
 mod dedup;
+mod detachment;
 mod digest;
 mod gossip;
 mod identity;
@@ -243,6 +245,7 @@ pub struct Node {
     digest: digest::CachedDigest,
     incarnation: u32,
     leaving: bool,
+    is_detached: bool,
 
     awareness: Awareness,
     seq_no: u32,
@@ -309,6 +312,7 @@ impl Node {
             digest: digest::CachedDigest::default(),
             incarnation: 0,
             leaving: false,
+            is_detached: false,
             awareness: Awareness::new(config.awareness_max_multiplier),
             // A random start makes it harder to forge acks blindly.
             seq_no: rng.next_u32(),
@@ -392,6 +396,9 @@ impl Node {
         datagram: &[u8],
     ) -> Vec<WireError> {
         self.note_time(now);
+        if self.is_detached {
+            return Vec::new();
+        }
         self.udp_paths.note_datagram(from);
         let filter = self.filter.clone();
         let mut requests = 0;
@@ -499,7 +506,7 @@ impl Node {
 
     /// Whether gossip rounds are enabled.
     fn gossip_enabled(&self) -> bool {
-        !self.config.gossip_interval.is_zero() && self.config.gossip_nodes > 0
+        !self.config.gossip_interval.is_zero() && self.config.gossip_nodes > 0 && !self.is_detached
     }
 
     /// Whether any broadcast is queued.
@@ -566,6 +573,7 @@ impl Node {
     /// Whether the leave message still has to be sent to a live member.
     pub fn leave_pending(&self) -> bool {
         self.leaving
+            && !self.is_detached
             && self.membership.contains(&self.config.name)
             && self.table.iter().any(table::MemberEntry::is_live)
     }
@@ -575,7 +583,7 @@ impl Node {
     /// Returns the next datagram to send. Poll until `None` after every input. Pass inputs that
     /// arrive together before polling, so that their broadcasts share datagrams.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
-        if self.transmits.is_empty() {
+        if self.transmits.is_empty() && !self.is_detached {
             self.send_eager();
         }
         self.transmits.pop_front()

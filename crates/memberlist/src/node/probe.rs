@@ -507,6 +507,7 @@ impl Node {
         if self.handle_own_ping(now, ping.seq_no) {
             return;
         }
+        self.counters.pings_answered += 1;
         let to = self.reply_to(from, ping.source.as_ref());
         if self.identity.own.is_some() && !self.table.knows_addr(to) {
             self.send_identity(to, ping.seq_no);

@@ -96,6 +96,18 @@ impl Rejoin {
         };
     }
 
+    /// Remembers a member that is dead in a copied table. A detached node has no other occasion to let entries expire.
+    pub(super) fn remember_death(&mut self, entry: &MemberEntry, now: Instant) {
+        self.failed.retain(|_, failed| failed.until > now);
+        let failed = FailedMember {
+            addr: entry.addr(),
+            until: now + FAILED_TTL,
+            was_live: false,
+            has_left: false,
+        };
+        self.remember(entry.name.clone(), failed);
+    }
+
     fn remember(&mut self, name: String, failed: FailedMember) {
         self.failed.insert(name, failed);
         if self.failed.len() > FAILED_MAX {
@@ -126,6 +138,11 @@ impl Node {
             }
         }
         self.arm_rejoin(now);
+    }
+
+    /// Addresses of the seeds.
+    pub fn seeds(&self) -> Vec<SocketAddr> {
+        self.rejoin.seeds.keys().copied().collect()
     }
 
     /// Replaces the seeds. They include the advertised address if this node is one of them.
@@ -239,7 +256,7 @@ impl Node {
     }
 
     pub(super) fn rejoin_tick(&mut self, now: Instant) {
-        if self.leaving {
+        if self.leaving || self.is_detached {
             return;
         }
         self.rejoin.attempts_alone += 1;

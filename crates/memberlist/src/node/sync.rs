@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use super::detachment::alive_of;
 use super::membership::{AccusationSource, Urgency};
 use super::timers::Timer;
 use super::{Event, Node, Profile, StreamRequest};
-use crate::wire::message::{
-    Accusation, Alive, NodeState, PushNode, PushPull, Versions, socket_addr,
-};
+use crate::wire::message::{Accusation, NodeState, PushNode, PushPull, Versions, socket_addr};
 
 /// Table size up to which every member exchanges states once per interval.
 const PUSH_PULL_SCALE_FROM: usize = 32;
@@ -37,13 +36,25 @@ impl Node {
     /// Returns the local state for an exchange. Take it before merging the peer's state: a
     /// restarted node learns from its stale entry here that it must refute.
     pub fn push_pull(&self, join: bool) -> PushPull {
+        self.push_pull_in(join, self.config.profile)
+    }
+
+    /// Like [`Node::push_pull`], for a detached node. It has no other way to tell a leave from a death.
+    pub fn table_for_copy(&self) -> PushPull {
+        self.push_pull_in(false, Profile::HashiCorp)
+    }
+
+    fn push_pull_in(&self, join: bool, profile: Profile) -> PushPull {
         let nodes = self
             .table
             .iter()
             .filter(|entry| entry.incarnation < u32::MAX || entry.state == NodeState::Alive)
             .map(|entry| {
                 let mut node = entry.push_node();
-                if node.state == NodeState::Left && self.config.profile == Profile::GoSidecar {
+                if self.is_detached && node.name == self.config.name {
+                    node.state = NodeState::Left;
+                }
+                if node.state == NodeState::Left && profile == Profile::GoSidecar {
                     node.state = NodeState::Dead;
                 }
                 node
@@ -62,6 +73,9 @@ impl Node {
     /// Protocol versions do not fit; nothing was merged.
     pub fn merge(&mut self, now: Instant, remote: PushPull, join: bool) -> Result<(), MergeError> {
         self.note_time(now);
+        if self.is_detached {
+            return Ok(());
+        }
         // A peer that omits its table has no versions to check.
         if !remote.nodes.is_empty()
             && let Err(error) = self.check_versions(&remote.nodes)
@@ -111,17 +125,7 @@ impl Node {
             _ => {}
         }
         match node.state {
-            NodeState::Alive => self.alive(
-                now,
-                Alive {
-                    incarnation: node.incarnation,
-                    node: node.name,
-                    addr: node.addr,
-                    port: node.port,
-                    meta: node.meta,
-                    versions: node.versions,
-                },
-            ),
+            NodeState::Alive => self.alive(now, alive_of(node)),
             NodeState::Suspect | NodeState::Dead => self.suspect(
                 now,
                 Accusation {

@@ -53,15 +53,17 @@ pub(super) struct ApiInputs {
 }
 
 impl Agent {
-    /// Publishes the parts that `/ready` waits for: the steps of the start, and a data plane that does not apply new
-    /// routes.
+    /// Publishes the parts that `/ready` waits for: the steps of the start, a data plane that does not apply new
+    /// routes, and a stale catalog.
     pub(super) fn start_readiness(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
         is_following_rx: watch::Receiver<bool>,
+        is_current_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
         let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().awaited.clone());
-        let publish = readiness::publish(views_rx.clone(), is_following_rx, awaited_tx);
+        let publish =
+            readiness::publish(views_rx.clone(), is_following_rx, is_current_rx, awaited_tx);
         self.spawn(publish);
         awaited_rx
     }

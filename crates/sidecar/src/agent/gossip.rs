@@ -4,8 +4,11 @@
 use std::sync::Arc;
 
 use cluster::{
+    attachment::Attachment,
     delegate::CatalogDelegate,
-    join::Joiner,
+    feed::Feed,
+    follower::Follower,
+    join::{Joiner, KeyRenewal},
     known_members::KnownMembers,
     metadata, paths, problems,
     query::{QueryResponder, Topic},
@@ -53,7 +56,9 @@ impl Agent {
     ) -> anyhow::Result<(Gossip, mpsc::Receiver<Visitor>)> {
         let awake = Arc::new(SuspendDetector::new());
         let responder = Arc::new(QueryResponder::default());
+        let feed = Arc::new(Feed::new(views_rx.clone()));
         let state = CatalogDelegate {
+            feed: feed.clone(),
             view_rx: views_rx.clone(),
             awake: awake.clone(),
             responder: responder.clone(),
@@ -86,13 +91,7 @@ impl Agent {
         self.start_address_monitor(selector, handle.clone(), advertised);
         let tester = reach::answerer(handle.clone(), views_rx.clone());
         responder.start(Topic::Reach, tester);
-        let asker = ReachProber {
-            gossip: handle.clone(),
-            view_rx: views_rx.clone(),
-            advertise_rx: self.advertise_tx.subscribe(),
-            status_tx: status_tx.clone(),
-        };
-        self.spawn(asker.run());
+        feed.start(handle.clone());
         self.spawn(paths::watch(
             handle.clone(),
             status_tx.clone(),
@@ -158,6 +157,38 @@ impl Agent {
             seed: rand::random(),
             ..memberlist::Config::lan(&config.node_name, advertised.ip)
         })
+    }
+
+    /// Starts the tests of this host's address, and the fetching of changes while it fails them. Returns whether the catalog is
+    /// current.
+    pub(super) fn start_attachment(
+        &self,
+        gossip: &memberlist::Handle,
+        views_rx: &watch::Receiver<Arc<View>>,
+        commands_tx: &mpsc::Sender<WriterCommand>,
+        keys: Option<Arc<KeyStore>>,
+    ) -> watch::Receiver<bool> {
+        let (attachment_tx, attachment_rx) = watch::channel(Attachment::Member);
+        let (is_current_tx, is_current_rx) = watch::channel(true);
+        let prober = ReachProber {
+            gossip: gossip.clone(),
+            view_rx: views_rx.clone(),
+            advertise_rx: self.advertise_tx.subscribe(),
+            status_tx: self.statuses.cluster_tx.clone(),
+            attachment_tx,
+            is_current_rx: is_current_rx.clone(),
+        };
+        self.spawn(prober.run());
+        let follower = Follower {
+            gossip: gossip.clone(),
+            view_rx: views_rx.clone(),
+            advertise_rx: self.advertise_tx.subscribe(),
+            commands_tx: commands_tx.clone(),
+            keys: keys.map(|keys| Box::new(SeedKeys(keys)) as Box<dyn KeyRenewal>),
+            is_current_tx,
+        };
+        self.spawn(follower.run(attachment_rx));
+        is_current_rx
     }
 
     pub(super) fn start_join(

@@ -160,10 +160,7 @@ impl Streams {
             return None;
         };
         let streams = self.clone();
-        Some(async move {
-            streams.serve(stream, peer).await;
-            drop(admitted);
-        })
+        Some(async move { streams.serve(stream, peer, admitted).await })
     }
 
     fn connections_by_ip(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {

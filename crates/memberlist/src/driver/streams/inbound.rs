@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use super::budget::{Reservation, with_reservation};
 use super::reading::Received;
-use super::{Exchange, ExchangeRole, StreamError, Streams};
+use super::{Exchange, ExchangeRole, StreamError, Streams, Turn};
 use crate::driver::core::CoreTask;
 use crate::node::Event;
 use crate::wire::error::EncryptionProblem;
@@ -21,9 +21,9 @@ const DRAIN_BYTES_MAX: u64 = 256 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Streams {
-    pub(super) async fn serve(&self, mut stream: TcpStream, peer: SocketAddr) {
+    pub(super) async fn serve(&self, mut stream: TcpStream, peer: SocketAddr, turn: Turn) {
         self.stats.update(|stats| stats.streams_in += 1);
-        if let Err(error) = self.handle_request(&mut stream, peer).await {
+        if let Err(error) = self.handle_request(&mut stream, peer, turn).await {
             if self.is_about_keys(&error, peer).await {
                 tracing::debug!(%peer, %error, "a member asks for gossip keys");
             } else {
@@ -51,6 +51,7 @@ impl Streams {
         &self,
         stream: &mut TcpStream,
         peer: SocketAddr,
+        turn: Turn,
     ) -> Result<(), StreamError> {
         let Received {
             message,
@@ -89,7 +90,18 @@ impl Streams {
                 Ok(())
             }
             StreamMessage::PushPull(remote) => {
-                self.handle_push_pull(stream, remote, reserved, protection)
+                let hold = self.delegate.hold(&remote.user_state);
+                let is_fetch = hold.is_some();
+                if let Some(hold) = hold {
+                    // Many detached nodes may share an address, and must not use up its limit.
+                    drop(turn);
+                    let request = remote.user_state.clone();
+                    let is_banned = move |core: &mut CoreTask, _| core.node.is_banned(&request);
+                    if !hold.await || self.core.call(is_banned).await? {
+                        return Ok(());
+                    }
+                }
+                self.handle_push_pull(stream, remote, reserved, protection, is_fetch)
                     .await
             }
             StreamMessage::User(payload) => {
@@ -134,7 +146,12 @@ impl Streams {
         remote: PushPull,
         reserved: Reservation,
         protection: Protection,
+        is_fetch: bool,
     ) -> Result<(), StreamError> {
+        // The table of a detached node still leads a joining one to the cluster.
+        if !remote.join && self.core.call(|core, _| core.node.is_detached()).await? {
+            return Ok(());
+        }
         let _permit = self
             .inbound_exchanges
             .try_acquire()
@@ -158,6 +175,7 @@ impl Streams {
             join,
             // A complete member table is never empty: it contains its owner.
             may_be_brief: !join && remote.nodes.is_empty(),
+            is_fetch,
             role: ExchangeRole::Responder {
                 theirs: remote.user_state.clone(),
                 protection,

@@ -1,7 +1,7 @@
 //! Outgoing connections for state exchanges, pings, queries and messages.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::net::TcpStream;
@@ -14,6 +14,10 @@ use crate::driver::stats::micros;
 use crate::node::{StreamRequest, TcpOutcome};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{Envelope, Protection, StreamSide};
+
+/// Time for the connection of a fetch, after which another member is the better choice. Linux repeats a lost connection request
+/// after 1 s.
+const FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Streams {
     /// Carries out a request of the node and reports the outcome.
@@ -73,10 +77,16 @@ impl Streams {
     ) -> Result<(), StreamError> {
         let own_address = |core: &mut CoreTask, _| {
             let config = core.node.config();
-            SocketAddr::new(config.advertise, config.port())
+            let address = SocketAddr::new(config.advertise, config.port());
+            (address, core.node.is_detached())
         };
-        if to == self.config.bind || to == self.core.call(own_address).await? {
+        let (own_address, is_detached) = self.core.call(own_address).await?;
+        if to == self.config.bind || to == own_address {
             return Err(StreamError::Ourselves);
+        }
+        // A detached node merges nothing, but a join tells it the state and the cluster of a seed.
+        if is_detached && !join {
+            return Ok(());
         }
         let _permit = self
             .outbound
@@ -87,6 +97,7 @@ impl Streams {
         let exchange = Exchange {
             join,
             may_be_brief: !join && !full,
+            is_fetch: false,
             role: ExchangeRole::Initiator(to),
         };
         let ours = self.encode_own_state(exchange).await?;
@@ -115,15 +126,51 @@ impl Streams {
             envelope = envelope.only(keyring.primary().clone());
         }
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
-        let mut stream = self.dial(to).await?;
+        let stream = self.dial(to).await?;
+        let (remote, reserved) = self.request(stream, question, envelope).await?;
+        Ok(with_reservation(remote.user_state, reserved))
+    }
+
+    /// See [`Handle::fetch`](crate::Handle::fetch).
+    pub(in crate::driver) async fn fetch(
+        &self,
+        to: SocketAddr,
+        request: Bytes,
+    ) -> Result<(Bytes, Option<u64>), StreamError> {
+        let dialled = tokio::time::timeout(FETCH_CONNECT_TIMEOUT, self.dial(to)).await;
+        let stream =
+            dialled.map_err(|_| StreamError::Timeout(FETCH_CONNECT_TIMEOUT, "connecting"))??;
+        let (mut remote, reserved) = self
+            .request(stream, request, self.security.envelope())
+            .await?;
+        let state = with_reservation(std::mem::take(&mut remote.user_state), reserved);
+        if remote.nodes.is_empty() {
+            return Ok((state, None));
+        }
+        let copy = move |core: &mut CoreTask, now| {
+            core.node.admit_reply(now, to, &remote)?;
+            let digest = core.node.copy_table(now, remote.nodes);
+            // The application needs the members before their state.
+            core.deliver_events();
+            Ok::<_, StreamError>(digest)
+        };
+        Ok((state, Some(self.core.call(copy).await??)))
+    }
+
+    /// Sends a state without a table, and returns the reply.
+    async fn request(
+        &self,
+        mut stream: TcpStream,
+        question: Bytes,
+        envelope: Envelope,
+    ) -> Result<(PushPull, Reservation), StreamError> {
         let question = StreamMessage::PushPull(PushPull {
             user_state: question,
             ..PushPull::default()
         });
         let question = self.encoder_in(envelope.clone())(&question, StreamSide::Dialling)?;
         self.write(&mut stream, &question).await?;
-        let (remote, reserved) = self.read_push_pull(&mut stream, envelope).await?;
-        Ok(with_reservation(remote.user_state, reserved))
+        self.read_push_pull(&mut stream, envelope).await
     }
 
     async fn read_push_pull(

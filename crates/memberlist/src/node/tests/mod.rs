@@ -3,6 +3,7 @@
 mod conflicts;
 mod contradictions;
 mod datagrams;
+mod detaching;
 mod forgery;
 mod go_safety;
 mod gossiping;

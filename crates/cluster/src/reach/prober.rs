@@ -1,0 +1,328 @@
+//! The asking side of the reachability test: the times of its rounds, the choice of peers, and the effects of the results.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use catalog::Snapshot;
+use memberlist::Member;
+use routes::View;
+use tokio::{sync::watch, time::Instant};
+use tracing::info;
+
+use super::{AnnouncedEndpoint, ReachReport, endpoints, evaluate_reports, unreachable_instances};
+use crate::{
+    attachment::{Attachment, Decision, ProbeCounts},
+    metadata,
+    problems::detached,
+    query::{self, Question, Topic},
+    status::{ClusterStatus, Reachability, ReachabilityState},
+};
+
+/// Peers asked after a change or a failure. One peer is enough to confirm a result.
+const PEERS_PER_ROUND: usize = 3;
+/// Timeout for a report, including the connection of the request.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval of the checks whether a round is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between rounds while all is reachable, and otherwise. No event tells that a failure is over.
+const ROUND_INTERVAL: Duration = Duration::from_secs(90);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Requests reachability tests from peers periodically.
+#[derive(Debug)]
+pub struct ReachProber {
+    /// Gossip of this host.
+    pub gossip: memberlist::Handle,
+    /// The catalog.
+    pub view_rx: watch::Receiver<Arc<View>>,
+    /// Address at which peers reach this host.
+    pub advertise_rx: watch::Receiver<IpAddr>,
+    /// Receives the result.
+    pub status_tx: watch::Sender<ClusterStatus>,
+    /// Receives the decision that follows from the results.
+    pub attachment_tx: watch::Sender<Attachment>,
+    /// Whether the catalog of this host is current.
+    pub is_current_rx: watch::Receiver<bool>,
+}
+
+/// The subjects of a round of tests. A change of one makes the next round due.
+#[derive(Debug, PartialEq, Eq)]
+struct Subjects {
+    ip: IpAddr,
+    endpoints: BTreeSet<AnnouncedEndpoint>,
+    has_instances: bool,
+}
+
+/// Circumstances of a round of tests.
+#[derive(Debug, Clone, Copy)]
+struct Round {
+    number: usize,
+    /// Whether one peer may confirm the last result.
+    is_routine: bool,
+    /// Whether only seeds count if one answers. Hosts behind one NAT reach each other, and would keep each other in a cluster
+    /// that reaches none of them. A host with instances does not rely on seeds: they may be the ones at fault.
+    trusts_seeds: bool,
+    is_detached: bool,
+}
+
+impl ReachProber {
+    /// Sends requests, and detaches or attaches this host by their results, until it is dropped.
+    pub async fn run(self) {
+        let mut decision = Decision::new(Instant::now().into_std());
+        let (mut number, mut tested) = (0, None::<Subjects>);
+        let (mut last_round, mut pause) = (Instant::now(), Duration::ZERO);
+        let (mut at_last_ping, mut at_last_round) = <(ProbeCounts, ProbeCounts)>::default();
+        let mut exchanges_in = 0;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let snapshot = self.view_rx.borrow().catalog.clone();
+            let subjects = self.subjects(&snapshot);
+            let (counts, answered) = self.counts();
+            let is_detached = decision.attachment == Attachment::Detached;
+            if counts.pings != at_last_ping.pings || is_detached {
+                at_last_ping = counts;
+            }
+            let is_called = std::mem::replace(&mut exchanges_in, answered) != answered;
+            if is_detached && self.must_attach(&decision, is_called) {
+                decision.attachment = Attachment::Member;
+                self.apply(&decision, false).await;
+                tested = None;
+                continue;
+            }
+            let is_accused = counts.refutations != at_last_round.refutations;
+            let is_same = tested.as_ref() == Some(&subjects);
+            let wait = if is_accused {
+                pause.min(RETRY_INTERVAL)
+            } else {
+                pause
+            };
+            if is_same && last_round.elapsed() < wait {
+                continue;
+            }
+            decision.was_reached &= tested
+                .as_ref()
+                .is_some_and(|tested| tested.ip == subjects.ip);
+            let is_member = decision.attachment == Attachment::Member;
+            let is_in_doubt = is_accused || !is_member || !decision.was_reached;
+            let round = Round {
+                number,
+                is_routine: is_same && is_member && !is_accused,
+                trusts_seeds: is_in_doubt && !subjects.has_instances,
+                is_detached,
+            };
+            let reports = self.collect_reports(&snapshot.hostname, round).await;
+            let is_one_way = counts.show_one_way_path(&at_last_ping);
+            let has_asked = reports.is_some();
+            let mut reports = reports.unwrap_or_default();
+            if reports.is_empty() && is_one_way {
+                reports.push(one_way_report());
+            }
+            decision.was_reached |=
+                !reports.is_empty() && reports.iter().all(|(_, report)| report.gossip.is_none());
+            let (state, is_flawless) =
+                self.publish_result(reports, is_detached.then_some(&subjects));
+            decision.tested(state, Instant::now().into_std());
+            self.apply(&decision, subjects.has_instances).await;
+            pause = match decision.attachment {
+                Attachment::Member if is_flawless => ROUND_INTERVAL,
+                Attachment::Member if !has_asked => Duration::ZERO,
+                Attachment::Doubtful if !decision.was_reached => Duration::ZERO,
+                _ => RETRY_INTERVAL,
+            };
+            (last_round, at_last_round, tested) = (Instant::now(), counts, Some(subjects));
+            number += usize::from(has_asked);
+        }
+    }
+
+    /// Returns the subjects of the next round, and publishes the identity of the cluster.
+    fn subjects(&self, snapshot: &Snapshot) -> Subjects {
+        let identity =
+            metadata::cluster_of(&snapshot.hostname, &self.gossip.members_changed().borrow());
+        self.status_tx.send_modify(|cluster| {
+            cluster.identity = identity.map(|identity| identity.to_string());
+        });
+        let own = snapshot.hosts.get(&snapshot.hostname);
+        Subjects {
+            ip: *self.advertise_rx.borrow(),
+            endpoints: endpoints(snapshot, &snapshot.hostname),
+            has_instances: own.is_some_and(|host| host.live().next().is_some()),
+        }
+    }
+
+    /// Returns the counts of probes, and the number of answered state exchanges.
+    fn counts(&self) -> (ProbeCounts, u64) {
+        let stats = self.gossip.stats();
+        let counts = ProbeCounts {
+            acks: stats.node.probes_succeeded,
+            pings: stats.node.pings_answered,
+            refutations: stats.node.refutations,
+        };
+        (counts, stats.exchanges_in)
+    }
+
+    /// Whether a detached host attaches without a test: its cluster is gone while it `is_called` by another host, or no member can
+    /// test it.
+    fn must_attach(&self, decision: &Decision, is_called: bool) -> bool {
+        if !*self.is_current_rx.borrow() {
+            return is_called;
+        }
+        decision.is_trial_due(Instant::now().into_std())
+            && self.peers(&self.own_name(), 0, true).is_empty()
+    }
+
+    fn own_name(&self) -> Arc<str> {
+        self.view_rx.borrow().catalog.hostname.clone()
+    }
+
+    /// Gives a change of the attachment to gossip, the follower and the status.
+    async fn apply(&self, decision: &Decision, has_instances: bool) {
+        let (before, after) = (*self.attachment_tx.borrow(), decision.attachment);
+        if before == after {
+            return;
+        }
+        self.gossip
+            .set_detached(after == Attachment::Detached)
+            .await;
+        self.attachment_tx.send_replace(after);
+        if after == Attachment::Detached {
+            info!(
+                "leaving gossip, since other hosts cannot connect; fetching changes from a member instead"
+            );
+            self.status_tx.send_modify(|cluster| {
+                cluster.unreachable_instances.clear();
+                let problem = &mut cluster.reachability.problem;
+                *problem = problem
+                    .take()
+                    .map(|problem| detached(problem, has_instances));
+            });
+        } else if before == Attachment::Detached {
+            info!("joining gossip again");
+            self.status_tx.send_modify(|cluster| {
+                if cluster.reachability.state == ReachabilityState::Unreachable {
+                    cluster.reachability = Reachability::default();
+                }
+            });
+        }
+    }
+
+    /// Returns the reports of a round that count, by name; `None` if no member can be asked.
+    async fn collect_reports(&self, us: &str, round: Round) -> Option<Vec<(String, ReachReport)>> {
+        let mut peers = self.peers(us, round.number, round.is_detached);
+        let mut seeds = Vec::new();
+        if round.trusts_seeds {
+            let addresses = self.gossip.seeds().await;
+            seeds.extend(
+                peers
+                    .iter()
+                    .filter(|peer| addresses.contains(&peer.addr))
+                    .map(|peer| peer.name.clone()),
+            );
+        }
+        // Starting hosts do not all ask the seeds.
+        if !round.is_routine
+            && round.number > 0
+            && let Some(at) = peers.iter().position(|peer| seeds.contains(&peer.name))
+        {
+            peers.swap(0, at);
+        }
+        peers.truncate(if round.is_detached {
+            1
+        } else {
+            PEERS_PER_ROUND
+        });
+        peers.first()?;
+        let others = peers.split_off(if round.is_routine { 1 } else { peers.len() });
+        let mut reports = self.request_reports(us, peers).await;
+        if !self.confirms_result(&reports) {
+            reports.extend(self.request_reports(us, others).await);
+        }
+        if reports.iter().any(|(peer, _)| seeds.contains(peer))
+            && reports
+                .iter()
+                .all(|(peer, report)| report.gossip.is_some() || !seeds.contains(peer))
+        {
+            reports.retain(|(peer, _)| seeds.contains(peer));
+        }
+        reports.sort_by(|a, b| a.0.cmp(&b.0));
+        Some(reports)
+    }
+
+    /// Whether a peer reaches the gossip address, and finds unreachable instances only if some are known.
+    fn confirms_result(&self, reports: &[(String, ReachReport)]) -> bool {
+        let has_none = self.status_tx.borrow().unreachable_instances.is_empty();
+        reports
+            .iter()
+            .any(|(_, report)| report.gossip.is_none() && report.instances.is_empty() == has_none)
+    }
+
+    fn own_address(&self) -> SocketAddr {
+        SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port())
+    }
+
+    /// Returns the members that support the request, beginning with the next by name, so that all hosts get equally many.
+    fn peers(&self, us: &str, round: usize, is_detached: bool) -> Vec<Member> {
+        let mut members = self.gossip.members();
+        members.retain(|member| {
+            member.name != *us
+                && metadata::tests_reach(&member.meta)
+                && (!is_detached || metadata::serves_detached_hosts(&member.meta))
+        });
+        let first = members.partition_point(|member| *member.name < *us) + round;
+        let first = first.checked_rem(members.len()).unwrap_or_default();
+        members.rotate_left(first);
+        members
+    }
+
+    async fn request_reports(&self, from: &str, peers: Vec<Member>) -> Vec<(String, ReachReport)> {
+        let own = self.own_address();
+        let address = own.to_string();
+        let (topic, body) = (Topic::Reach, address.as_bytes());
+        let question = Question { from, topic, body };
+        let answers = query::ask(&self.gossip, peers, question, REPORT_TIMEOUT).await;
+        let reports = answers.into_iter().filter_map(|(peer, report)| {
+            let report: ReachReport = report.ok()?;
+            // The peer may not know the new address of this host yet.
+            (report.address == Some(own)).then_some((peer.name, report))
+        });
+        reports.collect()
+    }
+
+    /// Publishes the result of the reports. Returns that for the gossip address, and whether it and all tested instances are
+    /// reachable. `while_detached` has the subjects of a detached host.
+    fn publish_result(
+        &self,
+        reports: Vec<(String, ReachReport)>,
+        while_detached: Option<&Subjects>,
+    ) -> (ReachabilityState, bool) {
+        let address = self.own_address();
+        let mut reachability = evaluate_reports(&reports, address);
+        let instances = unreachable_instances(&reports);
+        if let Some(subjects) = while_detached {
+            let problem = reachability.problem.take();
+            reachability.problem = problem.map(|problem| detached(problem, subjects.has_instances));
+        }
+        let state = reachability.state;
+        let is_reachable = state == ReachabilityState::Reachable && instances.is_empty();
+        self.status_tx.send_modify(|cluster| {
+            // Without a report, the previous result stands.
+            if state != ReachabilityState::Unknown {
+                cluster.reachability = reachability;
+                cluster.unreachable_instances = instances;
+            }
+        });
+        (state, is_reachable)
+    }
+}
+
+/// Returns the report that stands for a one-way path.
+fn one_way_report() -> (String, ReachReport) {
+    let report = ReachReport {
+        gossip: Some("members answer this host, and none of their pings arrives".to_owned()),
+        ..ReachReport::default()
+    };
+    ("all members".to_owned(), report)
+}

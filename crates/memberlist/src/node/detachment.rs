@@ -1,0 +1,155 @@
+//! The detached state of a node that others cannot reach, as behind address translation. As a member it would be declared dead
+//! and refute without end, and receive no gossip.
+//!
+//! A detached node has left as far as the others know. It neither probes, gossips nor merges. Its table is a copy of a member's,
+//! which the application fetches. The application also decides when the node detaches and attaches.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use super::digest::row_hash;
+use super::membership::Urgency;
+use super::queue::TransmitQueue;
+use super::table::MemberEntry;
+use super::timers::Timers;
+use super::{Event, Member, Node, StreamRequest};
+use crate::wire::message::{Accusation, Alive, Message, NodeState, PushNode};
+
+/// Members that receive the leave message directly. The others receive it by gossip.
+const TARGETS_MAX: usize = 1024;
+
+impl Node {
+    /// Whether this node is detached.
+    pub fn is_detached(&self) -> bool {
+        self.is_detached
+    }
+
+    /// Leaves the cluster until [`Node::attach`].
+    pub fn detach(&mut self, now: Instant) {
+        self.note_time(now);
+        if self.is_detached || self.leaving {
+            return;
+        }
+        self.is_detached = true;
+        self.abandon_probe();
+        self.timers = Timers::default();
+        self.requests.clear();
+        self.relays.clear();
+        self.address_conflicts.clear();
+        self.drop_broadcasts();
+        for entry in self.table.iter() {
+            self.udp_paths.clear(&entry.name);
+        }
+        self.send_detachment(self.incarnation);
+    }
+
+    /// Makes a detached node a member again.
+    pub fn attach(&mut self, now: Instant) {
+        self.note_time(now);
+        if self.leaving || !std::mem::take(&mut self.is_detached) {
+            return;
+        }
+        self.drop_broadcasts();
+        self.incarnation = self.incarnation.saturating_add(1);
+        self.members_version += 1;
+        self.announce_self(Urgency::Immediate);
+        self.arm_periodic_timers(now);
+        self.postpone_founding(now);
+        // The members lack the application's state of this node.
+        let partner = self.sample_live(1).into_iter();
+        self.requests
+            .extend(partner.map(|target| StreamRequest::join(target.to)));
+    }
+
+    /// Replaces the table of a detached node by that of a member. Returns the digest that the table has at that member.
+    pub fn copy_table(&mut self, now: Instant, rows: Vec<PushNode>) -> u64 {
+        self.note_time(now);
+        let Some(own) = self.table.find(&self.config.name) else {
+            return 0;
+        };
+        if !self.is_detached {
+            return 0;
+        }
+        let own = MemberEntry::new(own.alive(), now);
+        let own_address = own.addr();
+        let old = std::mem::take(&mut self.table);
+        self.table.insert(own, &mut self.rng);
+        let (mut digest, mut listed_at, mut departures) = (0_u64, None, BTreeMap::new());
+        for row in rows {
+            let state = row.state;
+            if !matches!(state, NodeState::Alive | NodeState::Suspect) {
+                departures.insert(row.name, state);
+                continue;
+            }
+            // Suspects count as alive: the member decides their fate.
+            let entry = MemberEntry::new(alive_of(row), now);
+            digest = digest.wrapping_add(row_hash(entry.hash, entry.incarnation, state));
+            if entry.name == self.config.name && entry.addr() == own_address {
+                listed_at = Some(entry.incarnation);
+            }
+            let has_room = self.table.len() < self.config.members_max;
+            if !has_room || self.table.find(&entry.name).is_some() || self.is_banned(&entry.meta) {
+                continue;
+            }
+            match old.find(&entry.name).filter(|known| known.is_live()) {
+                None => self.events.push_back(Event::Joined(entry.member())),
+                Some(known) if known.hash == entry.hash => {}
+                Some(_) => self.events.push_back(Event::Updated(entry.member())),
+            }
+            self.rejoin.remove(&entry.name);
+            self.table.insert(entry, &mut self.rng);
+        }
+        for entry in old.iter() {
+            if entry.is_live() && self.table.find(&entry.name).is_none() {
+                // A member that was reaped meanwhile must not raise an alarm.
+                let state = *departures.get(&entry.name).unwrap_or(&NodeState::Left);
+                if state == NodeState::Dead {
+                    self.rejoin.remember_death(entry, now);
+                }
+                let member = entry.member();
+                self.events
+                    .push_back(Event::Left(Member { state, ..member }));
+            }
+        }
+        self.members_version += 1;
+        if let Some(incarnation) = listed_at {
+            self.send_detachment(incarnation);
+        }
+        digest
+    }
+
+    /// Sends the leave message, with a higher incarnation than `listed`. An announcement precedes it in the datagram: a member
+    /// that has declared this node dead would ignore the leave, and look for the node for days.
+    fn send_detachment(&mut self, listed: u32) {
+        // A leave message at the highest incarnation could never be refuted.
+        self.incarnation = self.incarnation.max(listed).min(u32::MAX - 2) + 1;
+        let Some(own) = self.table.find_mut(&self.config.name) else {
+            return;
+        };
+        own.incarnation = self.incarnation;
+        self.members_version += 1;
+        let alive = Message::Alive(own.alive());
+        let leave = Message::Dead(Accusation::leave(&self.config.name, self.incarnation));
+        let parts = [self.encode(&alive), self.encode(&leave)];
+        for target in self.sample_live(TARGETS_MAX) {
+            self.send(target.to, &parts, target.crc);
+        }
+    }
+
+    pub(super) fn drop_broadcasts(&mut self) {
+        (self.membership, self.user) = (TransmitQueue::new(), TransmitQueue::new());
+        self.eager.clear();
+        self.eager_urgent = 0;
+    }
+}
+
+pub(super) fn alive_of(row: PushNode) -> Alive {
+    Alive {
+        incarnation: row.incarnation,
+        node: row.name,
+        addr: row.addr,
+        port: row.port,
+        meta: row.meta,
+        versions: row.versions,
+    }
+}

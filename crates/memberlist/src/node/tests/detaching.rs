@@ -1,0 +1,51 @@
+//! A node that others cannot reach: its leave, its copy of a member's table, and its return.
+
+use super::*;
+
+fn detached() -> Bench {
+    let mut bench = Bench::with(|_| {});
+    bench.fill(3);
+    bench.events();
+    bench.node.detach(bench.now);
+    bench
+}
+
+#[test]
+fn detached_node_leaves_and_is_silent_until_it_attaches() {
+    let mut bench = detached();
+    let leave = Message::Dead(Accusation::leave("us", 2));
+    assert_eq!(receivers(&bench.transmits(), &leave).len(), 2);
+    assert_eq!(bench.node.table_for_copy().nodes[0].state, NodeState::Left);
+    bench.broadcast("record");
+    bench.receive(&Message::Ping(Ping::new(1, "us".to_owned())));
+    bench.merge(vec![push_node(9, 1, NodeState::Alive)]);
+    assert_eq!(bench.node.poll_timeout(), None);
+    assert!(bench.transmits().is_empty() && bench.events().is_empty());
+
+    bench.node.attach(bench.now);
+    let back = Message::Alive(us_at(1, 3));
+    assert_eq!(receivers(&bench.transmits(), &back).len(), 2);
+    assert_eq!(bench.requests().len(), 1);
+}
+
+#[test]
+fn copy_of_a_table_has_its_members_and_its_digest() {
+    let mut member = Bench::only(|config| config.name = "other".to_owned());
+    member.fill(2);
+    member.announce(alive(4, 7));
+    let mut rows = member.node.push_pull(false).nodes;
+    rows.push(push_node(3, 1, NodeState::Dead));
+    let mut bench = detached();
+    let digest = bench.node.copy_table(bench.now, rows);
+    assert_eq!(digest, member.node.table_digest());
+    let changes = bench.events().into_iter().map(|event| match event {
+        Event::Joined(member) | Event::Left(member) => {
+            format!("{} {:?}", member.name, member.state)
+        }
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(
+        Vec::from_iter(changes),
+        ["other Alive", "n4 Alive", "n3 Dead"]
+    );
+}
