@@ -89,9 +89,9 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
     move_behind_nat(&lab, &[1]);
     let _web = Responder::on_each(&lab, PORT);
     let server = agent(&lab, 0).services(&[service("kept", 9400)]).start();
-    let mut laptop = agent(&lab, 1).services(&[service("own", 9401)]).start();
+    let mut laptop = agent(&lab, 1).start();
     await_detached(&laptop);
-    operate(&lab, 1, "doctor").prints(1, &[DETACHED]);
+    operate(&lab, 1, "doctor").prints(0, &[DETACHED]);
     replace_service(&lab, &server, &laptop, 9500, PROMPTLY);
     wait("it is served", || serves(&laptop.host, 9500, "server"));
 
@@ -99,8 +99,7 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
     let (log, bytes) = (server.mentions("laptop"), bytes_of(&laptop));
     steadily("nothing flaps", idle, || {
         laptop.expect_ready()?;
-        server.expect_members(&["server"])?;
-        expect_endpoints(&server, "own", &[])
+        server.expect_members(&["server"])
     });
     let rate = (bytes_of(&laptop) - bytes) / idle.as_secs();
     assert!(rate < 360, "an idle laptop costs {rate} B/s");
@@ -184,30 +183,34 @@ fn laptop_leaves_a_member_that_is_cut_off() {
 }
 
 #[test]
-fn host_offers_its_services_once_its_firewall_is_open() {
+fn host_with_services_is_a_member_although_its_tcp_port_is_closed() {
     let lab = Lab::new(&["a", "b", "walled"]);
     let rules = format!(
         "table inet wall {{ chain incoming {{ type filter hook input priority 0; ct direction reply accept; \
-         iifname eth0 meta l4proto {{ tcp, udp }} th dport {GOSSIP_PORT} drop; }}; }}"
+         iifname eth0 tcp dport {GOSSIP_PORT} drop; }}; }}"
     );
     let firewall = |command: &str| lab.host(2).output(&["nft", command]);
     firewall(&rules);
     let servers = [0, 1].map(|host| agent(&lab, host).start());
-    let walled = agent(&lab, 2).services(&[service("old", 9400)]).start();
+    let walled = agent(&lab, 2).services(&[]).start();
     await_detached(&walled);
     write_services(&lab, &walled.host, &[service("new", 9401)]);
-    wait("it has the service", || {
-        expect_endpoints(&walled, "new", &["walled"])
-    });
-    on_all("no other host routes to it", &servers, |server| {
-        expect_endpoints(server, "old", &[])?;
-        expect_endpoints(server, "new", &[])
-    });
+    let is_routed = |server: &Agent| expect_endpoints(server, "new", &["walled"]);
+    on_all("all route to it", &servers, is_routed);
+    steadily(
+        "failed tests withdraw nothing",
+        Duration::from_secs(20),
+        || {
+            walled.expect_ready()?;
+            servers.iter().try_for_each(is_routed)
+        },
+    );
 
+    write_services(&lab, &walled.host, &[]);
+    await_detached(&walled);
     firewall("delete table inet wall");
-    on_all("all route to it", &servers, |server| {
-        expect_endpoints(server, "new", &["walled"])?;
-        expect_endpoints(server, "old", &[])
+    on_all("it is a member again", &servers, |server| {
+        server.expect_members(&["a", "b", "walled"])
     });
     wait("the problem is over", || {
         ensure(reports(&walled, DETACHED).is_err(), DETACHED)

@@ -1,7 +1,8 @@
 //! One Compose file on several hosts.
 
-mod example;
+pub(crate) mod example;
 mod files;
+mod guest;
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -286,6 +286,41 @@ fn reboot_and_retirement_work_as_shown() {
 }
 
 #[test]
+fn laptop_page_works_as_shown() {
+    require("psql");
+    let lab = hosts(&["web-01", "laptop"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut reader = private_cluster(&lab);
+    let engine = Engine::start(&lab, lab.host(0), "");
+    let image = crate::compose::example::postgres(&lab);
+    engine.import(
+        &image,
+        "postgres",
+        &[
+            "EXPOSE 5432",
+            "VOLUME /var/lib/postgresql/data",
+            r#"CMD ["/start"]"#,
+        ],
+    );
+    engine.cli("run -d -l SidecarCompose=shop/db postgres");
+    reader.has_engine(0, &engine);
+    agent(
+        &mut reader,
+        0,
+        &[service("mail", "mail:1", 10025)],
+        "SIDECAR_DISCOVERY=docker,static",
+    );
+    await_output(&reader, 0, "sidecar services shop/db", " Alive ", 1);
+    follow(&mut reader, "docs/laptop.md");
+    await_output(&reader, 1, "curl -sf 127.0.0.1:10025", "web-01", 1);
+    await_output(&reader, 0, "sidecar expel guest-ana", "is expelled", 1);
+    assert!(
+        Page::read("docs/laptop.md").text.lines().count() <= 30,
+        "it fits on one screen"
+    );
+}
+
+#[test]
 fn dns_page_works_as_shown() {
     for program in ["dig", "python3"] {
         require(program);

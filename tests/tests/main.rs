@@ -46,6 +46,7 @@ mod go_and_back;
 mod go_clients;
 mod gossip_keys;
 mod grpc;
+mod guests;
 mod haproxy_api;
 mod haproxy_classic;
 mod haproxy_runtime;

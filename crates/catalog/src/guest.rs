@@ -4,22 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Timestamp, TunnelKey};
-
 /// The services that a guest sees and reaches: names of services and of projects. Without a name, it is all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope(pub Vec<String>);
-
-/// All that a proxy knows of a guest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GuestAccess {
-    /// Key of the passes by which members prove themselves to it. It admits nobody.
-    pub key: TunnelKey,
-    /// End of its invitation, by the clock of each member.
-    pub until: Timestamp,
-    /// Its services.
-    pub only: Scope,
-}
 
 impl Scope {
     /// Whether it has the service of this name.

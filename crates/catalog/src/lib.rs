@@ -44,7 +44,7 @@ pub use digest::{
 };
 pub use entry::{DRAINING_LIFESPAN, LIFESPAN, TOMBSTONE_LIFESPAN};
 pub use fingerprint::Fingerprint;
-pub use guest::{GuestAccess, Scope};
+pub use guest::Scope;
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;
@@ -60,4 +60,4 @@ pub use state::{
 pub use sticky::Sticky;
 pub use timestamp::{InvalidTimestamp, Timestamp};
 pub use traits::Traits;
-pub use tunnel::{TunnelHost, TunnelKey, TunnelTrust};
+pub use tunnel::{GuestAccess, TunnelHost, TunnelKey, TunnelTrust};

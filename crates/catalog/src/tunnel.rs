@@ -8,7 +8,18 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Fingerprint, GuestAccess};
+use crate::{Fingerprint, Scope, Timestamp};
+
+/// All that a proxy knows of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestAccess {
+    /// Key of the passes by which members prove themselves to it. It admits nobody.
+    pub key: TunnelKey,
+    /// End of its invitation, by the clock of each member.
+    pub until: Timestamp,
+    /// Its services.
+    pub only: Scope,
+}
 
 /// A member that accepts tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

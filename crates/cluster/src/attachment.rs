@@ -1,7 +1,7 @@
 //! Decision whether this host is a member, or detached because others cannot reach it. Pure.
 //!
-//! Only positive evidence detaches a host: a peer that it reaches reports that it cannot connect back. A partition or an
-//! overloaded host yields no report at all.
+//! A host with instances stays a member. Only positive evidence detaches another one: a peer that it reaches reports that it
+//! cannot connect back. A partition or an overloaded host yields no report at all.
 
 use std::time::{Duration, Instant};
 

@@ -214,7 +214,7 @@ impl Follower {
         current_until: &Mutex<Duration>,
         repair_from: &mut Duration,
     ) -> Result<(), JoinError> {
-        let (asked, before) = (boot_time(), source.position);
+        let (asked_at, before) = (boot_time(), source.position);
         let state = self.fetch_in_time(source).await?;
         let is_whole = source.note_reply(&state)?;
         let is_same = self.merge(state).await;
@@ -224,7 +224,7 @@ impl Follower {
         };
         // A difference that lasts must not keep a stale host from becoming current, nor a passing one make it stale.
         if is_same || is_whole || *self.is_current_tx.borrow() {
-            let answered = boot_time().min(asked + HOLD + REPLY_WITHIN);
+            let answered = boot_time().min(asked_at + HOLD + REPLY_WITHIN);
             let until = answered + interval + REPLY_WITHIN + CHANGE_WITHIN;
             *lock(current_until) = until;
             self.set_current(boot_time() < until);
@@ -236,7 +236,7 @@ impl Follower {
         let mut pause = PAUSE;
         if source.protocol != Protocol::Feed || source.position == before {
             // The member has not held the request, unless this time has passed.
-            pause = (asked + interval).saturating_sub(boot_time());
+            pause = (asked_at + interval).saturating_sub(boot_time());
         } else if source.position.members != before.members {
             pause += PAUSE_PER_MEMBER * self.gossip.members_changed().borrow().len() as u32;
         }

@@ -48,17 +48,13 @@ pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem 
     problem.fix(remedy).run("SIDECAR_ADVERTISE_IP=")
 }
 
-/// Returns the problem of [`unreachable_address`] for a detached host. That is no failure unless it has instances.
-pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
+/// Returns the problem of [`unreachable_address`] for a detached host. That is no failure, since it has no instances.
+pub(crate) fn detached(problem: Problem) -> Problem {
     let cause = format!(
         "{}; this host can use services and offer none",
         problem.cause
     );
-    let problem = problem.because(cause);
-    match has_instances {
-        true => problem,
-        false => problem.demoted(),
-    }
+    problem.because(cause).demoted()
 }
 
 fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {

@@ -163,6 +163,7 @@ impl Follower {
                     if reporting.is_answered && reporting.sent.elapsed() >= REPORT_INTERVAL {
                         report = Some(Report::default());
                         self.traffic.refresh();
+                        self.paths.trim();
                         probes.start(&self.search, mirror, &visit.member);
                     }
                 }

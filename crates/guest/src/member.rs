@@ -40,6 +40,8 @@ pub struct Reception {
     pub gossip: Handle,
     /// The catalog.
     pub views_rx: watch::Receiver<Arc<View>>,
+    /// Whether changes reach the catalog.
+    pub is_current_rx: watch::Receiver<bool>,
     /// Receives the calls of the guests.
     pub traffic: HostTraffic,
 }
@@ -63,7 +65,7 @@ impl Reception {
 
     /// Whether the catalog of this host is complete and current.
     fn is_current(&self) -> bool {
-        self.views_rx.borrow().is_routing
+        self.views_rx.borrow().is_routing && *self.is_current_rx.borrow()
     }
 
     async fn receive(self, visitor: Visitor, has_room: bool) -> io::Result<()> {

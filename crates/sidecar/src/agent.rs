@@ -236,10 +236,11 @@ impl Agent {
             self.start_proxy(&self.start_plane_views(&views_rx), stored.directory.path());
         let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
         let traffic = self.start_traffic(&planes, &handle, &responder);
-        self.start_guests(keys.clone(), &handle, visitors_rx, &views_rx, &traffic.own);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
         let is_current_rx = self.start_attachment(&handle, &views_rx, &commands_tx, keys.clone());
+        let catalog = (views_rx.clone(), is_current_rx.clone());
+        self.start_guests(keys.clone(), &handle, visitors_rx, catalog, &traffic.own);
         let ready_rx = self.start_readiness(&views_rx, is_following_rx, is_current_rx);
         #[cfg(target_os = "linux")]
         self.spawn(systemd::run(

@@ -152,7 +152,7 @@ fn engines(lab: &Lab) -> [Engine; 3] {
     engines
 }
 
-fn postgres(lab: &Lab) -> Image {
+pub(crate) fn postgres(lab: &Lab) -> Image {
     let programs = blackbox::postgres_programs();
     let start = format!(
         "#!/bin/sh

@@ -89,7 +89,7 @@ impl ReachProber {
             let is_called = std::mem::replace(&mut exchanges_in, answered) != answered;
             if is_detached && self.must_attach(&decision, is_called) {
                 decision.attachment = Attachment::Member;
-                self.apply(&decision, false).await;
+                self.apply(&decision).await;
                 tested = None;
                 continue;
             }
@@ -123,10 +123,14 @@ impl ReachProber {
             }
             decision.was_reached |=
                 !reports.is_empty() && reports.iter().all(|(_, report)| report.gossip.is_none());
-            let (state, is_flawless) =
-                self.publish_result(reports, is_detached.then_some(&subjects));
-            decision.tested(state, Instant::now().into_std());
-            self.apply(&decision, subjects.has_instances).await;
+            let (state, is_flawless) = self.publish_result(reports, is_detached);
+            if subjects.has_instances {
+                // The fault may be that of the reporting peer, or of one port. Detaching would withdraw services that work.
+                decision.attachment = Attachment::Member;
+            } else {
+                decision.tested(state, Instant::now().into_std());
+            }
+            self.apply(&decision).await;
             pause = match decision.attachment {
                 Attachment::Member if is_flawless => ROUND_INTERVAL,
                 Attachment::Member if !has_asked => Duration::ZERO,
@@ -179,7 +183,7 @@ impl ReachProber {
     }
 
     /// Gives a change of the attachment to gossip, the follower and the status.
-    async fn apply(&self, decision: &Decision, has_instances: bool) {
+    async fn apply(&self, decision: &Decision) {
         let (before, after) = (*self.attachment_tx.borrow(), decision.attachment);
         if before == after {
             return;
@@ -195,9 +199,7 @@ impl ReachProber {
             self.status_tx.send_modify(|cluster| {
                 cluster.unreachable_instances.clear();
                 let problem = &mut cluster.reachability.problem;
-                *problem = problem
-                    .take()
-                    .map(|problem| detached(problem, has_instances));
+                *problem = problem.take().map(detached);
             });
         } else if before == Attachment::Detached {
             info!("joining gossip again");
@@ -292,18 +294,18 @@ impl ReachProber {
     }
 
     /// Publishes the result of the reports. Returns that for the gossip address, and whether it and all tested instances are
-    /// reachable. `while_detached` has the subjects of a detached host.
+    /// reachable.
     fn publish_result(
         &self,
         reports: Vec<(String, ReachReport)>,
-        while_detached: Option<&Subjects>,
+        is_detached: bool,
     ) -> (ReachabilityState, bool) {
         let address = self.own_address();
         let mut reachability = evaluate_reports(&reports, address);
         let instances = unreachable_instances(&reports);
-        if let Some(subjects) = while_detached {
+        if is_detached {
             let problem = reachability.problem.take();
-            reachability.problem = problem.map(|problem| detached(problem, subjects.has_instances));
+            reachability.problem = problem.map(detached);
         }
         let state = reachability.state;
         let is_reachable = state == ReachabilityState::Reachable && instances.is_empty();

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
+use catalog::{GuestAccess, Scope, TunnelKey};
+
 use super::*;
 use crate::{
     document::{Protection, StoredKeys},
@@ -206,6 +208,44 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     a.invite(b"open", 1);
     a.expel(100, x.fingerprint);
     assert_eq!(a.admit(b"open", 9, NOW).unwrap_err(), Refusal::Cancelled);
+}
+
+#[test]
+fn end_of_a_guest_or_of_its_inviter_survives_a_host_that_was_away() {
+    let [mut first, mut second, mut away] = cluster();
+    let hour = Duration::from_secs(3600);
+    for (number, inviter) in [(1, first.act()), (2, first.act()), (3, second.act())] {
+        let access = GuestAccess {
+            key: TunnelKey([0; 32]),
+            until: NOW.plus(hour),
+            only: Scope::default(),
+        };
+        let guest = Guest {
+            made: inviter,
+            name: String::new(),
+            access,
+            ended: None,
+        };
+        first.trust.roster.guests.insert(id(number), guest);
+    }
+    away.meet(&mut first).unwrap();
+    second.meet(&mut first).unwrap();
+    first.trust.roster.guests.get_mut(&id(2)).unwrap().ended = Some(first.act());
+    first.expel(100, second.peer().fingerprint);
+    away.meet(&mut first).unwrap();
+    let ended = Err(Refusal::GuestExpelled(first.act()));
+    for host in [&first, &away] {
+        let judge = |number, now| host.trust.judge_guest(id(number), now).map(drop);
+        assert_eq!(
+            [1, 2, 3].map(|number| judge(number, NOW)),
+            [Ok(()), ended.clone(), ended.clone()]
+        );
+        assert_eq!(
+            judge(1, NOW.plus(hour)),
+            Err(Refusal::Expired(NOW.plus(hour)))
+        );
+        assert_eq!(judge(4, NOW), Err(Refusal::UnknownGuest));
+    }
 }
 
 #[test]

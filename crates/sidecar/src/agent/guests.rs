@@ -17,14 +17,15 @@ impl Agent {
         keys: Option<Arc<KeyStore>>,
         gossip: &memberlist::Handle,
         visitors_rx: mpsc::Receiver<Visitor>,
-        views_rx: &watch::Receiver<Arc<View>>,
+        (views_rx, is_current_rx): (watch::Receiver<Arc<View>>, watch::Receiver<bool>),
         traffic: &HostTraffic,
     ) {
         let Some(store) = keys else { return };
         let reception = Reception {
             store,
             gossip: gossip.clone(),
-            views_rx: views_rx.clone(),
+            views_rx,
+            is_current_rx,
             traffic: traffic.clone(),
         };
         self.spawn(reception.run(visitors_rx));

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{Fingerprint, TunnelKey};
+use catalog::{Fingerprint, GuestAccess, Scope, Timestamp, TunnelKey};
 use net::host_key::{KeyPair, derive_key};
-use routes::{Endpoint, Target, Tunneled, Tunnels};
+use routes::{Endpoint, GuestTarget, Target, Tunneled, Tunnels};
 
 use tokio_util::task::AbortOnDropHandle;
 
@@ -377,6 +377,80 @@ async fn expelled_host_loses_its_streams_and_gets_no_others_despite_a_valid_key(
         assert!(reason.contains("expelled"), "{reason}");
         assert_eq!(pair.far.until(|_| true).await.streams_total, 1);
     }
+}
+
+/// A guest whose own routes are of its choosing, a member with an instance, and another host with one.
+#[tokio::test]
+async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
+    let [mut guest, mut member, mut far] = [
+        Host::start().await,
+        Host::start().await,
+        Host::start().await,
+    ];
+    let own = member.announce(Protocol::Tcp, echo("own").await).await;
+    let secret = member.announce(Protocol::Tcp, echo("secret").await).await;
+    let distant = far.announce(Protocol::Tcp, echo("distant").await).await;
+    let onward = serde_json::json!({ "protocol": "tcp", "address": distant.address, "tunnel": distant.tunnel });
+    let onward = serde_json::from_value(onward).unwrap();
+    let targets = [
+        (&own, "shop/web", None),
+        (&secret, "payroll", None),
+        (&distant, "shop/db", onward),
+    ];
+    let targets = targets.map(|(endpoint, service, onward)| {
+        let service = service.to_owned();
+        (
+            endpoint.tunnel.unwrap().tag,
+            GuestTarget { service, onward },
+        )
+    });
+    let relayed = Endpoint {
+        address: member.gossip,
+        ..distant.clone()
+    };
+    let (fingerprint, now) = (
+        guest.fingerprint(),
+        Timestamp::from(std::time::SystemTime::now()),
+    );
+    let invite = |tunnels: &mut Tunnels, until| {
+        let (key, only) = (derive_key(b"passes"), Scope(vec!["shop".to_owned()]));
+        tunnels.trust.guests = [(fingerprint, GuestAccess { key, until, only })].into();
+        tunnels.guest_targets = targets.clone().into();
+    };
+    member
+        .change(|tunnels| invite(tunnels, now.plus(Duration::from_secs(3600))))
+        .await;
+    guest.use_keys(&["passes"]).await;
+    let is_served = async |client: &mut Host, endpoint: &Endpoint| {
+        client.route(ProxyMode::Tcp, vec![endpoint.clone()]).await;
+        client.rig.listening().await;
+        let mut stream = client.rig.connect().await;
+        let _ = stream.shutdown().await;
+        read_to_end(&mut stream).await.1.is_ok()
+    };
+    assert!(is_served(&mut guest, &own).await && is_served(&mut guest, &relayed).await);
+    assert!(
+        !is_served(&mut guest, &secret).await,
+        "outside its invitation"
+    );
+    assert!(
+        !is_served(&mut guest, &distant).await,
+        "a host that does not know it"
+    );
+    assert!(is_served(&mut far, &secret).await);
+    assert!(
+        !is_served(&mut far, &relayed).await,
+        "only guests are led on"
+    );
+
+    // No further routes come: the agent may be away.
+    guest.route(ProxyMode::Tcp, vec![relayed.clone()]).await;
+    let mut open = guest.rig.connect().await;
+    ping(&mut open).await;
+    let soon = Timestamp::from(std::time::SystemTime::now()).plus(Duration::from_millis(300));
+    member.change(|tunnels| invite(tunnels, soon)).await;
+    assert_eq!(read_to_end(&mut open).await.1, RESET.1);
+    assert!(!is_served(&mut guest, &own).await);
 }
 
 #[tokio::test]

@@ -12,8 +12,11 @@ use net::bind_address;
 use super::{Channel, Tunnels, channel::Identity};
 use crate::{builtin::socket::set_socket_options, lock};
 
-/// Time in which the peer of a doubted connection has to acknowledge data or a keep-alive probe.
-const DOUBT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time in which the peer of a doubted connection has to acknowledge data or a keep-alive probe. It counts from the start
+/// of an outage, so it has to cover a short one and the pause before the next retransmission.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum idle time of a guest's connection: less than the time before its first keep-alive probe.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(50);
 
 /// Returns the guest with this key, while its invitation lasts. The agent may be away at its end.
 pub(super) fn valid_guest(settings: &routes::Tunnels, guest: Fingerprint) -> Option<&GuestAccess> {
@@ -53,6 +56,13 @@ impl Tunnels {
 pub struct Paths(pub(in crate::builtin) Arc<Tunnels>);
 
 impl Paths {
+    /// Closes idle connections before they cost traffic. A burst may leave hundreds.
+    pub fn trim(&self) {
+        for pool in lock(&self.0.pools).values() {
+            pool.keep_younger(IDLE_TIME_MAX);
+        }
+    }
+
     /// Gives new clients new connections, and ends those open ones that no longer work: this machine has slept, or has been
     /// in another network. Without that, their clients would wait for minutes.
     pub fn doubt(&self) {

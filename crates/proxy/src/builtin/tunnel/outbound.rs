@@ -380,7 +380,7 @@ impl Pool {
     }
 
     /// Closes the connections that have been idle for this time.
-    fn keep_younger(&self, age: Duration) {
+    pub(super) fn keep_younger(&self, age: Duration) {
         lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
     }
 

@@ -52,7 +52,7 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
         .filter(|name| plan.is_skipped_job(name))
     {
         notes.push(format!(
-            "{name} is a job, which a guest leaves to the cluster. Name it to run it here."
+            "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
         ));
     }
     let mut awaited = Vec::new();

@@ -7,11 +7,16 @@ mod program;
 mod report;
 mod settings;
 
-use std::{ffi::OsString, time::Duration};
+use std::{
+    ffi::OsString,
+    io::ErrorKind,
+    net::{Ipv6Addr, TcpListener},
+    time::Duration,
+};
 
 use api::http::CHANGES_MAX;
 use clap::Args;
-use guest::{Board, Follower, GuestStatus, Outputs, Search, Serving, Wish};
+use guest::{Board, Follower, GuestPort, GuestStatus, Outputs, PortState, Search, Serving, Wish};
 use host::{compact::boxed, process::raise_descriptor_limit};
 use keys::{trust::Refusal, visit::GuestHost};
 use net::{connector::Dialer, resolver::Resolver};
@@ -22,14 +27,15 @@ use proxy::{
 };
 use tokio::{
     sync::{mpsc, watch},
+    task::JoinHandle,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 use traffic::{HostTraffic, Recorder};
 
-use self::{local_api::LocalApi, settings::GuestSettings};
+use self::{local_api::LocalApi, program::Stops, settings::GuestSettings};
 use super::{Exit, Failure, Output, output::tell};
-use crate::{logging, signals::Signals};
+use crate::logging;
 
 /// Time for which a program waits for the first member. Without a program, the guest waits until it is stopped.
 const PROGRAM_PATIENCE: Duration = Duration::from_secs(10);
@@ -48,12 +54,17 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    let mut signals = Signals::listen().map_err(|error| Failure::no(format!("{error:#}")))?;
+    let mut stops = Stops::listen()
+        .map_err(|error| Failure::no(format!("cannot listen for signals: {error}")))?;
     let has_program = !options.program.is_empty();
     let settings = GuestSettings::read(has_program)?;
     logging::start(settings.config.log_level, settings.config.log_format);
     raise_descriptor_limit();
-    let outcome = connect(options, &settings, &mut signals, output).await;
+    let guest = start(&settings, options.wishes.clone())?;
+    let outcome = connect(options, &settings, guest.parts, &mut stops, output).await;
+    // The proxy resets its connections. The end of the process would close them, as if their data were complete.
+    guest.proxy_shutdown.cancel();
+    let _ = guest.proxy.await;
     logging::flush();
     outcome
 }
@@ -61,11 +72,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 async fn connect(
     options: &Options,
     settings: &GuestSettings,
-    signals: &mut Signals,
+    (follower, mut board, local_api): (Follower, Board, LocalApi),
+    stops: &mut Stops,
     output: &mut Output,
 ) -> Result<Exit, Failure> {
     let has_program = !options.program.is_empty();
-    let (follower, mut board, local_api) = start(settings, options.wishes.clone())?;
     let mut following = boxed(follower.run());
     let patience = if has_program {
         PROGRAM_PATIENCE
@@ -75,7 +86,7 @@ async fn connect(
     let first = tokio::select! {
         first = timeout(patience, board.next()) => first.map_err(|_| Failure::new(Exit::Unreachable, "no member has answered"))?,
         refusal = &mut following => return Err(ended(refusal)),
-        _ = signals.stop() => return Ok(Exit::No),
+        _ = stops.next() => return Ok(Exit::No),
     };
     if !options.wishes.is_empty() {
         require_ports(&first, has_program)?;
@@ -88,37 +99,44 @@ async fn connect(
     logging::flush();
     output.lines(&[report::heading(&name, &first)])?;
     output.table(&report::table(&first.ports))?;
+    warn_of_localhost(&first.ports);
     if has_program {
         tokio::spawn(boxed(
             async move { tell(&ended(following.await).to_string()) },
         ));
-        return Err(program::run(&options.program).await);
+        match program::run(&options.program, stops).await {}
     }
     tokio::select! {
         never = print_changes(board, first, output) => match never {},
         refusal = following => Err(ended(refusal)),
-        _ = signals.stop() => Ok(Exit::Ok),
+        _ = stops.next() => Ok(Exit::Ok),
     }
 }
 
+/// A guest whose proxy runs.
+struct Started {
+    parts: (Follower, Board, LocalApi),
+    proxy_shutdown: CancellationToken,
+    proxy: JoinHandle<()>,
+}
+
 /// Starts the proxy and the recorder of its calls.
-fn start(
-    settings: &GuestSettings,
-    wishes: Vec<Wish>,
-) -> Result<(Follower, Board, LocalApi), Failure> {
+fn start(settings: &GuestSettings, wishes: Vec<Wish>) -> Result<Started, Failure> {
+    let proxy_shutdown = CancellationToken::new();
     let outputs = Outputs::new(CHANGES_MAX);
     let planes = Planes {
         // Their remedies are those for a host. The table has the guest's.
         reports_problems: false,
-        ..Planes::new(outputs.plane_views_tx.subscribe(), CancellationToken::new())
+        ..Planes::new(outputs.plane_views_tx.subscribe(), proxy_shutdown.clone())
     };
     let stand_in_directory = settings
         .stand_ins
         .as_ref()
-        .map(|held| held.directory.clone());
+        .map(|stand_ins| stand_ins.directory.clone());
     let plane_options = builtin::Options {
         limits: builtin::Limits {
             response_timeout: settings.config.proxy_response_timeout,
+            drain_deadline: Duration::ZERO,
             ..builtin::Limits::default()
         },
         stand_in_directory: stand_in_directory.clone(),
@@ -126,7 +144,7 @@ fn start(
     };
     let plane = BuiltinPlane::new(&plane_options, Serving::BIND, None);
     let (paths, plane_rx) = (plane.paths(), plane.status());
-    tokio::spawn(boxed(planes.drive(plane)));
+    let proxy = tokio::spawn(boxed(planes.drive(plane)));
 
     let (traffic, (member_tx, calls_rx)) = (HostTraffic::default(), mpsc::channel(READINGS_MAX));
     let recorder = Recorder {
@@ -153,7 +171,27 @@ fn start(
         traffic,
         calls_rx,
     };
-    Ok((follower, board, local_api))
+    Ok(Started {
+        parts: (follower, board, local_api),
+        proxy_shutdown,
+        proxy,
+    })
+}
+
+/// Names the ports that another program has at ::1. Clients try that address first for `localhost`.
+fn warn_of_localhost(ports: &[GuestPort]) {
+    let served = ports
+        .iter()
+        .filter(|port| port.state == PortState::Served && !port.udp);
+    for port in served.filter_map(|port| port.local_port) {
+        let bound = TcpListener::bind((Ipv6Addr::LOCALHOST, port));
+        if bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+            tell(&format!(
+                "localhost:{port} leads to another program, at ::1: use {}:{port}",
+                Serving::BIND
+            ));
+        }
+    }
 }
 
 fn ended(refusal: Refusal) -> Failure {

@@ -96,13 +96,13 @@ fn of_guest(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Find
         )
         .into(),
     };
-    let asked = guest
+    let wanted_ports = guest
         .ports
         .iter()
         .filter(|port| port.state != PortState::Unasked);
     let problems = problems
         .into_iter()
-        .chain(asked.filter_map(GuestPort::problem));
+        .chain(wanted_ports.filter_map(GuestPort::problem));
     [link]
         .into_iter()
         .chain(problems.map(Finding::from))

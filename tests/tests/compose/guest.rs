@@ -1,0 +1,72 @@
+//! A developer's laptop runs one service of a project against the cluster's others.
+
+use super::*;
+use crate::invitations::invite;
+
+/// `web` writes to its source directory, waits for a migration, and is called by `worker`.
+fn services() -> String {
+    let service = |rest: &str| format!("{{ image: {IMAGE}, stop_signal: SIGKILL, {rest} }}");
+    let migrate = service(
+        "entrypoint: [/bin/busybox, touch, /source/migrated], volumes: ['./jobs:/source'], labels: [SidecarData=false]",
+    );
+    let after = "depends_on: { db: { condition: service_healthy }, migrate: { condition: service_completed_successfully } }";
+    let web = service(&format!("volumes: ['./web:/source'], {after}"));
+    let (db, worker) = (
+        service(
+            "volumes: [/data], healthcheck: { test: [CMD, /bin/busybox, 'true'], interval: 1s }",
+        ),
+        service(""),
+    );
+    format!("services:\n  web: {web}\n  migrate: {migrate}\n  db: {db}\n  worker: {worker}\n")
+}
+
+#[test]
+fn laptop_calls_the_cluster_and_gets_none_of_its_traffic() {
+    let lab = Lab::new(&["server", "laptop"]);
+    let engines =
+        [0, 1].map(|host| Engine::start_newest(&lab, lab.host(host), &lab.host(host).name));
+    let _agents = agents(&lab, &engines[..1]);
+    let [server, laptop] =
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    for project in [&server, &laptop] {
+        project.write("compose.yaml", &services());
+    }
+    server.types("sidecar compose web db worker && docker compose up -d && sidecar wait shop/db");
+    assert!(server.path().join("jobs/migrated").exists());
+    let line = invite(&lab, 0, "--guest --only shop");
+    let command = format!("env SIDECAR_JOIN={line} {} connect", sidecar().display());
+    let guest = spawn(&lab, 1, "guest", &command);
+    wait("the guest has the project", || {
+        contains(guest.log(), "shop/db:80")
+    });
+
+    let refusal = laptop
+        .attempts("sidecar compose -p checkout web")
+        .unwrap_err();
+    assert_says(
+        &refusal,
+        &[
+            "sees no service of the project checkout",
+            "it sees only shop",
+        ],
+    );
+    assert_says(
+        &laptop.types("sidecar compose web && docker compose up -d"),
+        &["leaves to the cluster"],
+    );
+    assert!(!laptop.path().join("jobs/migrated").exists());
+    let call = |from: &str, to: &str| {
+        format!("docker exec shop-{from}-1 /bin/busybox wget -qO- http://{to}/")
+    };
+    assert_eq!(laptop.types(&call("web", "db")), "server");
+    assert_says(&laptop.types("sidecar explain shop/db"), &["its stand-in"]);
+
+    laptop.types("sidecar compose web worker && docker compose up -d");
+    wait("the laptop's worker calls its web", || {
+        equals(laptop.attempts(&call("worker", "web"))?, "laptop")
+    });
+    for _ in 0..4 {
+        assert_eq!(server.types(&call("worker", "web")), "server");
+    }
+    assert!(!server.types("sidecar services shop/web").contains("laptop"));
+}
