@@ -27,10 +27,12 @@ const DB: u16 = 9400;
 /// The command line of an ordinary user.
 fn as_user(line: &str, arguments: &str) -> Vec<String> {
     let user = "setpriv --reuid=65534 --regid=65534 --clear-groups --pdeathsig=KILL";
-    let command = format!(
-        "env HOME=/ SIDECAR_JOIN={line} {user} {} {arguments}",
-        sidecar().display()
-    );
+    // That user may be unable to enter the directories above the program.
+    let program = sidecar();
+    let directory = program.parent().unwrap().display();
+    let name = program.file_name().unwrap().display();
+    let command =
+        format!("env -C {directory} HOME=/ SIDECAR_JOIN={line} {user} ./{name} {arguments}");
     command.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -189,7 +191,7 @@ fn guest_follows_its_services_directly_and_through_its_member() {
     );
     types(&lab, "", "drain --host").fails(4, &["this is a guest"]);
     let _at_localhost = laptop(&lab).listen((Ipv6Addr::LOCALHOST, 7000).into());
-    for (program, code) in [("false", 1), ("misspelled", 127)] {
+    for (program, code) in [("false", 1), ("/misspelled", 127)] {
         let run = types(&lab, &line, &format!("connect 7000:far -- {program}"));
         let lines = [
             "127.0.0.1:7000  far:9502",

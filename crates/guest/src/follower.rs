@@ -128,7 +128,7 @@ impl Follower {
         let first = timeout(TRANSFER_TIMEOUT, visit.call.receive()).await;
         let first = unless_refused(first.map_err(io::Error::from)??)?;
         let welcome = first.welcome.clone();
-        let welcome = welcome.ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
+        let welcome = welcome.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
         let mirror = mirror.get_or_insert_with(|| Mirror::new(welcome));
         mirror.apply(first);
         info!(member = visit.member, address = %visit.address, "following a member");

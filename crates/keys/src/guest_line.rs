@@ -113,7 +113,7 @@ mod tests {
         let pass_key = net::host_key::fingerprint_of(&line.pass_key().0);
         assert_eq!(
             [line.fingerprint(), pass_key].map(Fingerprint::short),
-            ["AAA", "BBB"]
+            ["4e4aabd7416e", "5c994b548b43"]
         );
         assert_ne!(line.host_key(), line.pass_key());
     }

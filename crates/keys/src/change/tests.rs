@@ -106,9 +106,7 @@ impl Agent {
         let answering = store.clone();
         let answer = move |question: &Bytes| released::answer(&answering, question);
         responder.0.start(Topic::Keys, Box::new(answer));
-        tokio::spawn(
-            Answerer::Store(store.clone(), tokio::sync::mpsc::channel(1).0).serve(calls_rx),
-        );
+        tokio::spawn(Answerer::Store(store.clone(), mpsc::channel(1).0).serve(calls_rx));
         Self {
             name,
             gossip,
