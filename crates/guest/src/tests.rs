@@ -185,9 +185,9 @@ fn service_ports_get_their_numbers_and_the_member_is_the_last_way() {
 #[test]
 fn each_wish_is_served_or_explained() {
     let wishes =
-        "shop/db:5432 15432:mail 8443:web:9443 8080:web web:80 db maill hr/db 15432:shop/db";
+        "shop/db:5432 15432:mail 8443:web:9443 8080:web web:80 db mial hr/db 15432:shop/db";
     assert_eq!(
-        Pair::new(&["shop", "mail", "web", "db", "maill"], wishes).ports(),
+        Pair::new(&["shop", "mail", "web", "db", "mial"], wishes).ports(),
         [
             "5432 shop/db:5432",
             "15432 mail:9025",
@@ -195,8 +195,8 @@ fn each_wish_is_served_or_explained() {
             "web: it has several ports: 9080, 9443",
             "web:80: it has only port 9080, 9443",
             "db: no host runs it now; did you mean shop/db?",
-            "maill: no host runs it now; did you mean mail?",
-            "hr/db: the invitation allows only shop, mail, web, db, maill",
+            "mial: no host runs it now",
+            "hr/db: the invitation allows only shop, mail, web, db, mial",
             "shop/db:5432: port 15432 is taken by mail sidecar connect 25432:shop/db:5432",
         ]
     );
