@@ -151,6 +151,8 @@ pub(super) struct Drains {
     restores_from_records: bool,
     /// Whether the drains to store have changed.
     changed: bool,
+    /// Whether this agent or a previous one has stored the drains.
+    is_stored: bool,
 }
 
 impl Drains {
@@ -162,6 +164,7 @@ impl Drains {
             returns: BTreeMap::new(),
             restores_from_records: kept.is_none(),
             changed: false,
+            is_stored: kept.is_some(),
         };
         for drain in kept.unwrap_or_default() {
             let key = (drain.hostname, drain.id);
@@ -176,8 +179,14 @@ impl Drains {
     }
 
     /// Returns the drains to store, if they have changed since the last call.
-    pub(super) fn take_changed(&mut self) -> Option<Vec<Drain>> {
-        std::mem::take(&mut self.changed).then(|| self.list())
+    ///
+    /// An empty list is stored too, once it `is_complete`. Paused and stopping containers also have the status `Draining`, and
+    /// an agent without a stored list would drain them for good.
+    pub(super) fn take_changed(&mut self, is_complete: bool) -> Option<Vec<Drain>> {
+        let is_due = self.changed || (is_complete && !self.is_stored);
+        self.changed = false;
+        self.is_stored |= is_due;
+        is_due.then(|| self.list())
     }
 
     fn list(&self) -> Vec<Drain> {
@@ -349,11 +358,11 @@ mod tests {
         let kept = drains.list();
         let mut next = Drains::new(Some(kept.clone()), now(200));
         assert_eq!(next.list(), kept);
-        assert_eq!(next.take_changed(), None, "nothing to write");
+        assert_eq!(next.take_changed(true), None, "nothing to write");
         next.claim(&key("2"));
         assert_eq!(next.due(now(699)), (vec![], vec![]));
         assert_eq!(next.due(now(700)), (vec![key("2")], vec![]));
-        assert!(next.take_changed().is_some());
+        assert!(next.take_changed(true).is_some());
     }
 
     #[test]

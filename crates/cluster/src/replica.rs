@@ -196,7 +196,7 @@ impl Replica {
 
     /// Returns the drains to store for the next agent, if they have changed since the last call.
     pub fn take_changed_drains(&mut self) -> Option<Vec<Drain>> {
-        self.drains.take_changed()
+        self.drains.take_changed(self.settled())
     }
 
     /// Name of this host, and of its node.

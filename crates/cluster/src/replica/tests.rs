@@ -605,6 +605,24 @@ fn unstored_drain_is_restored_from_the_cluster() {
 }
 
 #[test]
+fn pause_before_a_restart_does_not_become_a_drain() {
+    let mut starting = Observed::new("me", "c", [SourceName::Static], now(100));
+    assert_eq!(starting.take_changed_drains(), None, "it may find some");
+    let mut first = settled();
+    first.check("1", Draining, 102);
+    let kept = first.take_changed_drains();
+    assert_eq!(first.take_changed_drains(), None, "stored once");
+
+    let second = Replica::new("me", "c", [SourceName::Static], now(170));
+    let mut second = Observed(second.with_drains(kept, now(170)));
+    second.discover("1", 170);
+    second.remote(service("me", "1", 102, Draining), now(170));
+    second.joined(now(171));
+    second.check("1", Alive, 172);
+    assert_eq!(status_of(&second, "me", "1"), Some(Alive));
+}
+
+#[test]
 fn drain_is_restored_if_the_check_precedes_the_join() {
     let checked = present("1", Alive, true);
     // Members may hold different versions: the newest record counts, in any order.
