@@ -156,11 +156,13 @@ fn guest_follows_its_services_directly_and_through_its_member() {
     wait("the table is printed", || {
         contains(&guest.log(), &["127.0.0.1:9502", taken])
     });
-    assert_ends(
-        &types(&lab, &line, "connect near"),
-        1,
-        &["port 9501 is taken"],
-    );
+    for (command, port) in [("connect near", 9501), ("connect -- true", DB)] {
+        assert_ends(
+            &types(&lab, &line, command),
+            1,
+            &[&format!("port {port} is taken")],
+        );
+    }
     drop(other_program);
     wait("the free port is served", || answers(&lab, 9501, "near"));
     await_entrance(&lab, "near", 1);

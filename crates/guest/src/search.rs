@@ -186,9 +186,9 @@ fn address_of(socket: SocketAddr) -> Address {
 
 fn no_member(errors: &BTreeMap<String, VisitError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
-        // A connection that is closed unanswered is all that these two show.
+        // A connection that is closed unanswered is all that these three show.
         VisitError::Failed(error) if is_closed(error) => {
-            format!("{address} hangs up, as before version 0.4.0, or for an address outside its SIDECAR_GOSSIP_ALLOW")
+            format!("{address} hangs up: its agent is away, is older than 0.4.0, or lacks this address in SIDECAR_GOSSIP_ALLOW")
         }
         error => format!("{address}: {error}"),
     });

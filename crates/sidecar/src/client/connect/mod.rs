@@ -60,22 +60,39 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let settings = GuestSettings::read(has_program)?;
     logging::start(settings.config.log_level, settings.config.log_format);
     raise_descriptor_limit();
-    let guest = start(&settings, options.wishes.clone())?;
-    let outcome = connect(options, &settings, guest.parts, &mut stops, output).await;
+    let proxy_shutdown = CancellationToken::new();
+    let (guest, proxy) = start(&settings, options.wishes.clone(), proxy_shutdown.clone())?;
+    let end = connect(options, &settings, guest, &mut stops, output).await;
     // The proxy resets its connections. The end of the process would close them, as if their data were complete.
-    guest.proxy_shutdown.cancel();
-    let _ = guest.proxy.await;
+    proxy_shutdown.cancel();
+    let _ = proxy.await;
     logging::flush();
-    outcome
+    match end? {
+        End::Stopped(exit) => Ok(exit),
+        End::OfProgram(code) => std::process::exit(code),
+    }
+}
+
+/// The end of a guest that has not failed.
+enum End {
+    /// By a signal.
+    Stopped(Exit),
+    /// With its program, which has this exit code.
+    OfProgram(i32),
 }
 
 async fn connect(
     options: &Options,
     settings: &GuestSettings,
-    (follower, mut board, local_api): (Follower, Board, LocalApi),
+    guest: Guest,
     stops: &mut Stops,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<End, Failure> {
+    let Guest {
+        follower,
+        mut board,
+        local_api,
+    } = guest;
     let has_program = !options.program.is_empty();
     let mut following = boxed(follower.run());
     let patience = if has_program {
@@ -86,11 +103,9 @@ async fn connect(
     let first = tokio::select! {
         first = timeout(patience, board.next()) => first.map_err(|_| Failure::new(Exit::Unreachable, "no member has answered"))?,
         refusal = &mut following => return Err(ended(refusal)),
-        _ = stops.next() => return Ok(Exit::No),
+        _ = stops.next() => return Ok(End::Stopped(Exit::No)),
     };
-    if !options.wishes.is_empty() {
-        require_ports(&first, has_program)?;
-    }
+    require_ports(&first.ports, options)?;
     // The standard output is the program's.
     let mut errors = Output::stderr();
     let output = if has_program { &mut errors } else { output };
@@ -104,30 +119,33 @@ async fn connect(
         tokio::spawn(boxed(
             async move { tell(&ended(following.await).to_string()) },
         ));
-        match program::run(&options.program, stops).await {}
+        return Ok(End::OfProgram(program::run(&options.program, stops).await));
     }
     tokio::select! {
         never = print_changes(board, first, output) => match never {},
         refusal = following => Err(ended(refusal)),
-        _ = stops.next() => Ok(Exit::Ok),
+        _ = stops.next() => Ok(End::Stopped(Exit::Ok)),
     }
 }
 
 /// A guest whose proxy runs.
-struct Started {
-    parts: (Follower, Board, LocalApi),
-    proxy_shutdown: CancellationToken,
-    proxy: JoinHandle<()>,
+struct Guest {
+    follower: Follower,
+    board: Board,
+    local_api: LocalApi,
 }
 
-/// Starts the proxy and the recorder of its calls.
-fn start(settings: &GuestSettings, wishes: Vec<Wish>) -> Result<Started, Failure> {
-    let proxy_shutdown = CancellationToken::new();
+/// Starts the proxy and the recorder of its calls. Returns the guest, and the task of its proxy.
+fn start(
+    settings: &GuestSettings,
+    wishes: Vec<Wish>,
+    proxy_shutdown: CancellationToken,
+) -> Result<(Guest, JoinHandle<()>), Failure> {
     let outputs = Outputs::new(CHANGES_MAX);
     let planes = Planes {
         // Their remedies are those for a host. The table has the guest's.
         reports_problems: false,
-        ..Planes::new(outputs.plane_views_tx.subscribe(), proxy_shutdown.clone())
+        ..Planes::new(outputs.plane_views_tx.subscribe(), proxy_shutdown)
     };
     let stand_in_directory = settings
         .stand_ins
@@ -171,11 +189,12 @@ fn start(settings: &GuestSettings, wishes: Vec<Wish>) -> Result<Started, Failure
         traffic,
         calls_rx,
     };
-    Ok(Started {
-        parts: (follower, board, local_api),
-        proxy_shutdown,
-        proxy,
-    })
+    let guest = Guest {
+        follower,
+        board,
+        local_api,
+    };
+    Ok((guest, proxy))
 }
 
 /// Names the ports that another program has at ::1. Clients try that address first for `localhost`.
@@ -199,10 +218,21 @@ fn ended(refusal: Refusal) -> Failure {
     Failure::of(Exit::Refused, problem.run("sudo sidecar invite --guest"))
 }
 
-/// Fails for a port of the command line that will not work by itself. A program would reach whatever else has its number.
-fn require_ports(status: &GuestStatus, has_program: bool) -> Result<(), Failure> {
-    let ports = status.ports.iter();
-    let mut required = ports.filter(|port| has_program || port.state.needs_user());
+/// Fails for a port of the command line that will not work by itself. With a program, any port of another program is a failure
+/// too: it would reach that in place of the service.
+fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Failure> {
+    let has_program = !options.program.is_empty();
+    // A service that loses its port to another one is at that number on no host.
+    let is_foreign = |port: &GuestPort| {
+        let mut same = ports
+            .iter()
+            .filter(|other| (other.local_port, other.udp) == (port.local_port, port.udp));
+        same.all(|other| other.state == PortState::Taken)
+    };
+    let mut required = ports.iter().filter(|port| match options.wishes.is_empty() {
+        true => has_program && port.state == PortState::Taken && is_foreign(port),
+        false => has_program || port.state.needs_user(),
+    });
     match required.find_map(|port| port.problem()) {
         Some(problem) => Err(Failure::of(Exit::No, problem)),
         None => Ok(()),

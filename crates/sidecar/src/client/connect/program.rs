@@ -1,7 +1,6 @@
 //! The program after `--`, and the signals that end a guest or are meant for that program.
 
 use std::{
-    convert::Infallible,
     ffi::OsString,
     fs::File,
     io::{self, ErrorKind},
@@ -16,7 +15,7 @@ use tokio::{
     signal::unix::{self, SignalKind, signal},
 };
 
-use crate::{client::output::tell, logging};
+use crate::client::output::tell;
 
 /// The exit codes of shells: for a program that cannot be run or found, and the base for one that a signal has ended.
 const NOT_RUNNABLE: i32 = 126;
@@ -46,9 +45,9 @@ impl Stops {
     }
 }
 
-/// Runs a program, and ends this process with its exit code.
-pub(super) async fn run(words: &[OsString], stops: &mut Stops) -> Infallible {
-    let code = match wait_for(words, stops).await {
+/// Runs a program, and returns its exit code.
+pub(super) async fn run(words: &[OsString], stops: &mut Stops) -> i32 {
+    match wait_for(words, stops).await {
         Ok(status) => {
             let of_signal = status.signal().map(|signal| SIGNALLED + signal);
             status.code().or(of_signal).unwrap_or(1)
@@ -60,9 +59,7 @@ pub(super) async fn run(words: &[OsString], stops: &mut Stops) -> Infallible {
                 _ => NOT_RUNNABLE,
             }
         }
-    };
-    logging::flush();
-    std::process::exit(code)
+    }
 }
 
 /// Passes signals on. The program may still need its ports while it handles them.
