@@ -9,12 +9,12 @@ use super::{
     cluster::{Cluster, command, lock},
     docker::{Container, State},
     judge::Condition,
-    layout::{HOSTS, Plane, Ports, SERVICES, STEADY_HOST},
+    layout::{HOSTS, Plane, Ports, Protocol, SERVICES, STEADY_HOST, service_of},
     node::Node,
     now,
     schedule::{Change, Event, Fault, Kind},
 };
-use crate::{Engine, eventually};
+use crate::{Engine, eventually, sidecar};
 
 /// Time that an agent has for its restart: "the suspicion timeout" in `docs/operation.md`.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,6 +22,8 @@ const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
 const STALE_FOR: Duration = Duration::from_secs(3);
 /// Share of lost packets. Gossip tolerates a third.
 const LOSS_PERCENT: u8 = 20;
+/// Local port of a guest.
+const GUEST_PORT: u16 = 11_000;
 
 impl Cluster<'_> {
     pub(super) fn execute(&self, event: &Event) {
@@ -66,6 +68,7 @@ impl Cluster<'_> {
             Change::SwitchPlane => {
                 self.roll_out(event, |node| self.switch(host, node, event.plane));
             }
+            Change::HostGuest => self.host_guest(event),
             Change::RotateKey => {
                 let _keys = lock(&self.keys);
                 self.announce(event, HOSTS[host]);
@@ -218,6 +221,50 @@ impl<'lab> Cluster<'lab> {
             // The next expulsion would cancel an unused invitation.
             node.await_peers();
         });
+    }
+
+    /// The guest runs on the steady host, and its invitation names the event's host.
+    fn host_guest(&self, event: &Event) {
+        let _keys = lock(&self.keys);
+        let mut services = SERVICES.iter().cycle().skip(event.service);
+        let service = services.find(|service| service.protocols.contains(&Protocol::Http));
+        let service = service.expect("there are two");
+        self.announce(
+            event,
+            &format!("{} through {}", service.name, HOSTS[event.host]),
+        );
+        let (name, via) = (now().as_millis(), self.lab.host(event.host).ip);
+        let invite = format!(
+            "invite --guest --name {name} --only {} --via {via}",
+            service.name
+        );
+        let line = eventually("an invitation", PATIENCE, || {
+            command(self.lab, STEADY_HOST, &invite)
+        });
+        let call = format!(
+            "env HOME= {line} {} connect {GUEST_PORT}:{}:{} -- curl -fsm 10 127.0.0.1:{GUEST_PORT}",
+            sidecar().display(),
+            service.name,
+            service.port
+        );
+        let call = || {
+            self.lab
+                .host(STEADY_HOST)
+                .run(&Vec::from_iter(call.split_whitespace()))
+        };
+        let await_exit = |what, code| {
+            eventually(what, PATIENCE, || match call() {
+                output if output.status.code() == Some(code) => Ok(output.stdout),
+                output => Err(format!("{output:?}")),
+            })
+        };
+        let answer = await_exit("the guest is served", 0);
+        assert_eq!(
+            service_of(&String::from_utf8_lossy(&answer)),
+            service.stem()
+        );
+        self.insist(STEADY_HOST, &format!("expel guest-{name}"));
+        await_exit("the guest is refused", 4);
     }
 
     fn drain(&self, container: &Container<'_>) {

@@ -43,6 +43,8 @@ kinds! {
         ReplaceProxy,
         SwitchPlane,
         RotateKey,
+        /// A guest is invited, calls its service, and is expelled.
+        HostGuest,
     }
 }
 
