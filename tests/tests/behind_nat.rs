@@ -91,7 +91,11 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
     let server = agent(&lab, 0).services(&[service("kept", 9400)]).start();
     let mut laptop = agent(&lab, 1).start();
     await_detached(&laptop);
-    operate(&lab, 1, "doctor").prints(0, &[DETACHED]);
+    let doctor = operate(&lab, 1, "doctor").prints(0, &[DETACHED]).stdout;
+    assert!(
+        !doctor.contains("other hosts reach this one at"),
+        "{doctor}"
+    );
     replace_service(&lab, &server, &laptop, 9500, PROMPTLY);
     wait("it is served", || serves(&laptop.host, 9500, "server"));
 
@@ -163,6 +167,44 @@ fn two_laptops_behind_one_address_outlast_the_members_that_they_follow() {
 }
 
 #[test]
+fn laptop_with_a_service_detaches_and_keeps_it_for_itself() {
+    let lab = Lab::new(&["server", "laptop", "router"]);
+    move_behind_nat(&lab, &[1]);
+    let _web = Responder::on_each(&lab, PORT);
+    let server = agent(&lab, 0).services(&[]).start();
+    let laptop = agent(&lab, 1).services(&[service("own", 9400)]).start();
+    replace_service(&lab, &server, &laptop, 9500, SETTLED);
+    await_detached(&laptop);
+    operate(&lab, 1, "doctor").prints(1, &[DETACHED]);
+
+    write_services(&lab, &laptop.host, &[service("next", 9401)]);
+    wait("it is served", || serves(&laptop.host, 9401, "laptop"));
+    replace_service(&lab, &server, &laptop, 9501, PROMPTLY);
+    steadily("nothing flaps", Duration::from_secs(15), || {
+        laptop.expect_ready()?;
+        server.expect_members(&["server"])?;
+        expect_endpoints(&server, "next", &[])
+    });
+}
+
+#[test]
+fn hosts_behind_one_address_stay_current_and_serve_each_other() {
+    let lab = Lab::new(&["server", "one", "two", "router"]);
+    move_behind_nat(&lab, &[1, 2]);
+    let server = agent(&lab, 0).services(&[]).start();
+    let pair = [1, 2].map(|host| agent(&lab, host).services(&[service("own", 9400)]).start());
+    for (port, within) in [(9500, NOTICED), (9501, SETTLED), (9502, SETTLED)] {
+        for host in &pair {
+            replace_service(&lab, &server, host, port, within);
+        }
+    }
+    on_all("they serve each other", &pair, |host| {
+        host.expect_ready()?;
+        expect_endpoints(host, "own", &["one", "two"])
+    });
+}
+
+#[test]
 fn laptop_leaves_a_member_that_is_cut_off() {
     let lab = Lab::new(&["a", "b", "c", "laptop", "router"]);
     move_behind_nat(&lab, &[3]);
@@ -197,6 +239,7 @@ fn host_with_services_is_a_member_although_its_tcp_port_is_closed() {
     write_services(&lab, &walled.host, &[service("new", 9401)]);
     let is_routed = |server: &Agent| expect_endpoints(server, "new", &["walled"]);
     on_all("all route to it", &servers, is_routed);
+    wait("it is ready", || walled.expect_ready());
     steadily(
         "failed tests withdraw nothing",
         Duration::from_secs(20),

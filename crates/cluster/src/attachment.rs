@@ -1,7 +1,10 @@
 //! Decision whether this host is a member, or detached because others cannot reach it. Pure.
 //!
-//! A host with instances stays a member. Only positive evidence detaches another one: a peer that it reaches reports that it
-//! cannot connect back. A partition or an overloaded host yields no report at all.
+//! Only positive evidence counts: a peer that this host reaches reports that it cannot connect back. A partition or an
+//! overloaded host yields no report at all.
+//!
+//! The fault may be that of the reporting peer, or of one port, and detaching would then withdraw services that work. So a host
+//! with instances detaches only if no ping reaches it either, which makes the members declare it dead anyway.
 
 use std::time::{Duration, Instant};
 
@@ -22,18 +25,32 @@ pub enum Attachment {
     /// It takes part in gossip.
     #[default]
     Member,
-    /// It has failed a test, so it may miss changes.
+    /// It takes part in gossip, but has failed a test. It may miss changes, so it also fetches them.
     Doubtful,
     /// It is no member, and fetches changes; see [`super::follower`].
     Detached,
 }
 
+/// Findings of a round of tests.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Evidence {
+    /// Result of the reports that count.
+    pub(crate) result: ReachabilityState,
+    /// Whether there are reports, and all of them are successes.
+    pub(crate) is_reached_by_all: bool,
+    /// See [`ProbeCounts::show_one_way_path`].
+    pub(crate) is_one_way: bool,
+    pub(crate) has_instances: bool,
+}
+
 /// The attachment, and the results that led to it.
 #[derive(Debug)]
 pub(crate) struct Decision {
-    pub(crate) attachment: Attachment,
+    attachment: Attachment,
     /// Whether all asked peers have once reached the present address.
-    pub(crate) was_reached: bool,
+    was_reached: bool,
+    /// Whether no ping reached this host while it last took part in gossip.
+    is_one_way: bool,
     since: Instant,
     trials: Backoff,
     trial_after: Duration,
@@ -44,24 +61,54 @@ impl Decision {
         Self {
             attachment: Attachment::Member,
             was_reached: false,
+            is_one_way: false,
             since: now,
             trials: TRIALS,
             trial_after: Duration::ZERO,
         }
     }
 
-    /// Applies the result of a round of tests.
-    pub(crate) fn tested(&mut self, result: ReachabilityState, now: Instant) {
+    pub(crate) fn attachment(&self) -> Attachment {
+        self.attachment
+    }
+
+    pub(crate) fn was_reached(&self) -> bool {
+        self.was_reached
+    }
+
+    /// Forgets the successes at the previous address.
+    pub(crate) fn address_changed(&mut self) {
+        self.was_reached = false;
+    }
+
+    /// Makes this host a member without a test.
+    pub(crate) fn attach(&mut self) {
+        self.attachment = Attachment::Member;
+    }
+
+    /// Applies a round of tests.
+    pub(crate) fn tested(&mut self, evidence: Evidence, now: Instant) {
         use {Attachment::*, ReachabilityState::*};
-        match (self.attachment, result) {
-            (_, Reachable) | (Doubtful, Unknown) => self.attachment = Member,
-            (Member, Unreachable) => (self.attachment, self.since) = (Doubtful, now),
-            (Doubtful, Unreachable) if !self.was_reached || now >= self.since + OUTAGE_MIN => {
-                (self.attachment, self.since) = (Detached, now);
-                self.trial_after = self.trials.next_pause();
-                self.was_reached = false;
-            }
-            (Doubtful | Detached, Unreachable) | (Member | Detached, Unknown) => {}
+        self.was_reached |= evidence.is_reached_by_all;
+        if self.attachment != Detached {
+            self.is_one_way = evidence.is_one_way;
+        }
+        let may_be_detached = !evidence.has_instances || self.is_one_way;
+        let is_lasting = !self.was_reached || now >= self.since + OUTAGE_MIN;
+        let next = match (self.attachment, evidence.result) {
+            (_, Reachable) | (Member | Doubtful, Unknown) => Member,
+            (Doubtful, Unreachable) if may_be_detached && is_lasting => Detached,
+            (Detached, _) if may_be_detached => Detached,
+            (Member | Doubtful, Unreachable) | (Detached, _) => Doubtful,
+        };
+        if next == self.attachment {
+            return;
+        }
+        self.attachment = next;
+        self.since = now;
+        if next == Detached {
+            self.trial_after = self.trials.next_pause();
+            self.was_reached = false;
         }
     }
 
@@ -92,16 +139,61 @@ impl ProbeCounts {
 mod tests {
     use super::{Attachment::*, ReachabilityState::*, *};
 
-    /// Returns the attachment after results that are ten seconds apart.
-    fn after(was_reached: bool, results: &[ReachabilityState]) -> Attachment {
+    const FAILED: Evidence = Evidence {
+        result: Unreachable,
+        is_reached_by_all: false,
+        is_one_way: false,
+        has_instances: false,
+    };
+    const FAILED_WITH_INSTANCES: Evidence = Evidence {
+        has_instances: true,
+        ..FAILED
+    };
+
+    /// Returns the attachments after rounds that are ten seconds apart.
+    fn course(rounds: impl IntoIterator<Item = Evidence>) -> Vec<Attachment> {
         let mut now = Instant::now();
         let mut decision = Decision::new(now);
-        decision.was_reached = was_reached;
-        for result in results {
+        let attachments = rounds.into_iter().map(|evidence| {
             now += Duration::from_secs(10);
-            decision.tested(*result, now);
-        }
-        decision.attachment
+            decision.tested(evidence, now);
+            decision.attachment()
+        });
+        attachments.collect()
+    }
+
+    /// Returns the last attachment of a host without instances.
+    fn after(was_reached: bool, results: &[ReachabilityState]) -> Attachment {
+        let first = Evidence {
+            result: Reachable,
+            is_reached_by_all: was_reached,
+            ..FAILED
+        };
+        let rounds = results.iter().map(|&result| Evidence { result, ..FAILED });
+        *course([first].into_iter().chain(rounds)).last().unwrap()
+    }
+
+    #[test]
+    fn host_with_instances_detaches_only_without_pings() {
+        assert_eq!(course([FAILED_WITH_INSTANCES; 9]), [Doubtful; 9]);
+        let one_way = Evidence {
+            is_one_way: true,
+            ..FAILED_WITH_INSTANCES
+        };
+        // A detached host sends no pings, so the evidence does not recur.
+        let rounds = [
+            FAILED_WITH_INSTANCES,
+            one_way,
+            FAILED,
+            FAILED_WITH_INSTANCES,
+        ];
+        assert_eq!(course(rounds), [Doubtful, Detached, Detached, Detached]);
+    }
+
+    #[test]
+    fn first_instance_of_a_detached_host_gets_a_chance() {
+        let rounds = [FAILED, FAILED, FAILED_WITH_INSTANCES];
+        assert_eq!(course(rounds), [Doubtful, Detached, Doubtful]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Changes for detached hosts: a member holds each request until it has news, and replies with the records that have changed.
-//! [`super::follower`] is the other side.
+//! Changes for hosts that others cannot reach: a member holds each request until it has news, and replies with the records that
+//! have changed. [`super::follower`] is the other side.
 //!
 //! A member keeps no state for a follower. It keeps the last snapshots that it has served, which share most of their memory
 //! with the catalog, and finds a follower's by the root of its digest. Gossip adds the member table if that has changed.
@@ -31,7 +31,7 @@ const HELD_MAX: usize = 128;
 /// Number of served snapshots that are kept.
 const SERVED_MAX: usize = 32;
 
-/// Answers the requests of detached hosts.
+/// Answers the requests of followers.
 #[derive(Debug)]
 pub struct Feed {
     view_rx: watch::Receiver<Arc<View>>,
@@ -100,7 +100,8 @@ impl Feed {
         let base = base_of(&mut lock(&self.served), &catalog, position);
         let changed = base.and_then(|base| changed_records(&base, &catalog));
         let is_whole = changed.is_none();
-        let all = || Vec::from_iter(catalog.hosts.values().flat_map(|host| host.live()));
+        // With the tombstones, since a follower in gossip keeps the records that a reply lacks.
+        let all = || Vec::from_iter(catalog.hosts.values().flat_map(|host| host.written()));
         let records = changed.unwrap_or_else(all).into_iter();
         let records = Vec::from_iter(records.map(|record| json::encode_service(record)));
         let news = Message::News {

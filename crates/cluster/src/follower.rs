@@ -1,4 +1,4 @@
-//! Fetching of changes by a detached host, over connections that it opens. It follows one member until that fails.
+//! Fetching of changes by a host that others cannot reach, over connections that it opens. It follows one member until that fails.
 //!
 //! | member | request | delay of a change |
 //! |---|---|---|
@@ -57,7 +57,7 @@ const RETRIES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 /// Longest sleep without a look at the time: timers stop during a suspend.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps the catalog of this host current while it is detached.
+/// Keeps the catalog of this host current while others cannot reach it.
 pub struct Follower {
     /// Gossip of this host.
     pub gossip: Handle,
@@ -65,6 +65,8 @@ pub struct Follower {
     pub view_rx: watch::Receiver<Arc<View>>,
     /// Address of this host. Connections do not survive its change.
     pub advertise_rx: watch::Receiver<IpAddr>,
+    /// Relation of this host to its cluster.
+    pub attachment_rx: watch::Receiver<Attachment>,
     /// Receives the fetched records.
     pub commands_tx: mpsc::Sender<WriterCommand>,
     /// Source of newer gossip keys. No member can bring them to this host.
@@ -104,18 +106,31 @@ struct Source {
 }
 
 impl Follower {
-    /// Follows the cluster whenever this host is detached, until it is dropped.
-    pub async fn run(self, mut attachment_rx: watch::Receiver<Attachment>) {
+    /// Follows the cluster whenever this host fails its tests, until it is dropped.
+    pub async fn run(self) {
+        let mut attachment_rx = self.attachment_rx.clone();
         loop {
-            let attachment = *attachment_rx.borrow_and_update();
-            self.set_current(attachment == Attachment::Member);
+            let is_reached = *attachment_rx.borrow_and_update() == Attachment::Member;
+            self.set_current(is_reached);
             let current_until = Mutex::default();
-            let is_detached = attachment == Attachment::Detached;
             tokio::select! {
                 changed = attachment_rx.changed() => if changed.is_err() { return },
-                () = self.follow(&current_until), if is_detached => {}
-                () = self.expire(&current_until), if is_detached => {}
+                () = self.follow(&current_until), if !is_reached => {}
+                () = self.expire(&current_until), if !is_reached => {}
             }
+        }
+    }
+
+    fn is_detached(&self) -> bool {
+        *self.attachment_rx.borrow() == Attachment::Detached
+    }
+
+    /// Returns the root of a member that has the same records as this host.
+    fn expected_root(&self) -> u64 {
+        let catalog = self.view_rx.borrow().catalog.clone();
+        match self.is_detached() {
+            true => catalog.root_of_others(),
+            false => catalog.digest.root(),
         }
     }
 
@@ -143,8 +158,7 @@ impl Follower {
                 None => (self.choose(last, failures).await, self.members()),
             };
             if let Some((address, protocol)) = chosen {
-                let root = self.view_rx.borrow().catalog.root_of_others();
-                let mut source = Source::new(address, protocol, root);
+                let mut source = Source::new(address, protocol, self.expected_root());
                 last = Some(address);
                 while witness.is_none() {
                     if let Err(error) = self
@@ -158,11 +172,10 @@ impl Follower {
                         break;
                     }
                     (retries, failures) = (RETRIES, 0);
-                    let members = self.members();
-                    if source.is_outdone_in(&members) {
+                    if source.is_outdone_in(&self.suitable_members().await) {
                         break;
                     }
-                    witness = witness_of_loss(&mut known, members);
+                    witness = witness_of_loss(&mut known, self.members());
                 }
             }
             failures += 1;
@@ -187,6 +200,17 @@ impl Follower {
         members.collect()
     }
 
+    /// Returns the members that are worth following. A host in gossip keeps to its seeds if one is a member: another member may
+    /// be behind the same NAT, and follow this host.
+    async fn suitable_members(&self) -> Vec<Candidate> {
+        let (mut members, seeds) = (self.members(), self.gossip.seeds().await);
+        let is_seed = |(address, _): &Candidate| seeds.contains(address);
+        if !self.is_detached() && members.iter().any(is_seed) {
+            members.retain(is_seed);
+        }
+        members
+    }
+
     /// Chooses a random member of the best kind, other than the `last` one. After several `failures` in a row, all kinds and the
     /// seeds are candidates: the table may be outdated.
     async fn choose(&self, last: Option<SocketAddr>, failures: u32) -> Option<Candidate> {
@@ -198,6 +222,7 @@ impl Follower {
                 }
             }
         } else {
+            candidates = self.suitable_members().await;
             let best = candidates.iter().map(|(_, protocol)| *protocol).min();
             candidates.retain(|(_, protocol)| Some(*protocol) == best);
         }
@@ -271,7 +296,7 @@ impl Follower {
         let catalog = self.view_rx.borrow().catalog.clone();
         let (head, position) = (MessageHeader::of(&catalog, now().wall), source.position);
         if source.protocol == Protocol::Roots {
-            let (records, members) = (catalog.root_of_others(), Some(position.members));
+            let (records, members) = (self.expected_root(), Some(position.members));
             let root = Message::Root { records, members }.encode(&head);
             let (reply, _) = self.gossip.fetch(source.address, root).await?;
             let members = TableComparison::Same;
@@ -297,10 +322,11 @@ impl Follower {
     /// Returns whether this host has the records of the sender afterwards.
     async fn merge(&self, state: Bytes) -> bool {
         let (is_same_tx, is_same_rx) = oneshot::channel();
+        let attachment = *self.attachment_rx.borrow();
         // The writer is gone only when the agent ends.
         let _ = self
             .commands_tx
-            .send(WriterCommand::Fetched(state, is_same_tx))
+            .send(WriterCommand::Fetched(state, attachment, is_same_tx))
             .await;
         is_same_rx.await.unwrap_or_default()
     }

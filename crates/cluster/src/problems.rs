@@ -48,13 +48,18 @@ pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem 
     problem.fix(remedy).run("SIDECAR_ADVERTISE_IP=")
 }
 
-/// Returns the problem of [`unreachable_address`] for a detached host. That is no failure, since it has no instances.
-pub(crate) fn detached(problem: Problem) -> Problem {
+/// Returns the problem of [`unreachable_address`] for a detached host. That is a failure only if it has instances.
+pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
     let cause = format!(
         "{}; this host can use services and offer none",
         problem.cause
     );
-    problem.because(cause).demoted()
+    let problem = problem.because(cause);
+    if has_instances {
+        problem
+    } else {
+        problem.demoted()
+    }
 }
 
 fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {

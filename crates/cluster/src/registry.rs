@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub use super::drains::{DrainOrder, InstanceKey};
 use super::{
+    attachment::Attachment,
     change_log::ChangeLog,
     claims_file::StoredTenures,
     drains_file::Kept,
@@ -45,8 +46,8 @@ pub enum WriterCommand {
     MergeDeparted(Vec<DepartedHost>),
     /// This host has moved to another cluster.
     ClusterChanged,
-    /// Merge a state that this detached host has fetched, and reply whether it has the records of the sender.
-    Fetched(Bytes, oneshot::Sender<bool>),
+    /// Merge a state that this host has fetched, and reply whether it has the records of the sender.
+    Fetched(Bytes, Attachment, oneshot::Sender<bool>),
 }
 
 /// A drain command for one instance of this host.
@@ -274,9 +275,9 @@ impl Registry {
                 self.core.merge_departed(hosts, now);
             }
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
-            Input::WriterCommand(WriterCommand::Fetched(state, is_same_tx)) => {
+            Input::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
                 // The host may have attached meanwhile.
-                let _ = is_same_tx.send(self.core.fetched(&state, now));
+                let _ = is_same_tx.send(self.core.fetched(&state, attachment, now));
             }
             Input::Tick => self.core.tick(now),
         }

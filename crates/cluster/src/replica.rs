@@ -333,8 +333,8 @@ impl Replica {
         better
     }
 
-    /// Merges the records that a detached host has fetched. If they are the whole catalog, all others have ended: their
-    /// tombstones may be forgotten by now.
+    /// Merges the records that this host has fetched. If they are the whole catalog, all others have ended: their tombstones may
+    /// be forgotten by now.
     pub(crate) fn followed(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {

@@ -122,11 +122,11 @@ impl Seeds {
         let problem = Problem::failed("seeds", "this host is alone");
         if !self.has_join_line {
             return problem
-                .because("SIDECAR_SEEDS names only this host, and no other host has joined it")
+                .because("SIDECAR_SEEDS names only this host, and no other host is a member")
                 .fix("add another host to SIDECAR_SEEDS, or start the next host with this one as its seed");
         }
         problem
-            .because("its join line was made on this host, and no other host has joined with it")
+            .because("its join line was made on this host, and no other host is a member")
             .fix(
                 "start the next host with the same line; or, if other hosts have a line of their own, run this \
                  on one of them, and restart this agent with the line that it prints",

@@ -15,11 +15,11 @@ use tracing::info;
 
 use super::{AnnouncedEndpoint, ReachReport, endpoints, evaluate_reports, unreachable_instances};
 use crate::{
-    attachment::{Attachment, Decision, ProbeCounts},
+    attachment::{Attachment, Decision, Evidence, ProbeCounts},
     metadata,
     problems::detached,
     query::{self, Question, Topic},
-    status::{ClusterStatus, Reachability, ReachabilityState},
+    status::{ClusterStatus, Reachability, ReachabilityState, UnreachableInstance},
 };
 
 /// Peers asked after a change or a failure. One peer is enough to confirm a result.
@@ -63,8 +63,8 @@ struct Round {
     number: usize,
     /// Whether one peer may confirm the last result.
     is_routine: bool,
-    /// Whether only seeds count if one answers. Hosts behind one NAT reach each other, and would keep each other in a cluster
-    /// that reaches none of them. A host with instances does not rely on seeds: they may be the ones at fault.
+    /// Whether the failures of seeds outweigh the successes of other peers. Hosts behind one NAT reach each other, and would
+    /// keep each other in a cluster that reaches none of them.
     trusts_seeds: bool,
     is_detached: bool,
 }
@@ -82,13 +82,16 @@ impl ReachProber {
             let snapshot = self.view_rx.borrow().catalog.clone();
             let subjects = self.subjects(&snapshot);
             let (counts, answered) = self.counts();
-            let is_detached = decision.attachment == Attachment::Detached;
+            let before = decision.attachment();
+            let is_detached = before == Attachment::Detached;
             if counts.pings != at_last_ping.pings || is_detached {
                 at_last_ping = counts;
             }
             let is_called = std::mem::replace(&mut exchanges_in, answered) != answered;
             if is_detached && self.must_attach(&decision, is_called) {
-                decision.attachment = Attachment::Member;
+                decision.attach();
+                self.status_tx
+                    .send_modify(|cluster| cluster.reachability = Reachability::default());
                 self.apply(&decision).await;
                 tested = None;
                 continue;
@@ -103,38 +106,49 @@ impl ReachProber {
             if is_same && last_round.elapsed() < wait {
                 continue;
             }
-            decision.was_reached &= tested
-                .as_ref()
-                .is_some_and(|tested| tested.ip == subjects.ip);
-            let is_member = decision.attachment == Attachment::Member;
-            let is_in_doubt = is_accused || !is_member || !decision.was_reached;
+            if tested.is_none_or(|tested| tested.ip != subjects.ip) {
+                decision.address_changed();
+            }
+            let is_undisputed = before == Attachment::Member && !is_accused;
             let round = Round {
                 number,
-                is_routine: is_same && is_member && !is_accused,
-                trusts_seeds: is_in_doubt && !subjects.has_instances,
+                is_routine: is_same && is_undisputed,
+                trusts_seeds: !is_undisputed || !decision.was_reached(),
                 is_detached,
             };
-            let reports = self.collect_reports(&snapshot.hostname, round).await;
+            let seeds = self.trusted_seeds(round).await;
+            let reports = self
+                .collect_reports(&snapshot.hostname, round, &seeds)
+                .await;
             let is_one_way = counts.show_one_way_path(&at_last_ping);
             let has_asked = reports.is_some();
             let mut reports = reports.unwrap_or_default();
             if reports.is_empty() && is_one_way {
                 reports.push(one_way_report());
             }
-            decision.was_reached |=
-                !reports.is_empty() && reports.iter().all(|(_, report)| report.gossip.is_none());
-            let (state, is_flawless) = self.publish_result(reports, is_detached);
-            if subjects.has_instances {
-                // The fault may be that of the reporting peer, or of one port. Detaching would withdraw services that work.
-                decision.attachment = Attachment::Member;
-            } else {
-                decision.tested(state, Instant::now().into_std());
+            let decisive = decisive_reports(&reports, &seeds);
+            let evidence = Evidence {
+                result: evaluate_reports(&decisive, self.own_address()).state,
+                is_reached_by_all: !reports.is_empty()
+                    && reports.iter().all(|(_, report)| report.gossip.is_none()),
+                is_one_way,
+                has_instances: subjects.has_instances,
+            };
+            decision.tested(evidence, Instant::now().into_std());
+            let is_flawless = evidence.result == ReachabilityState::Reachable
+                && unreachable_instances(&reports).is_empty();
+            match decision.attachment() {
+                Attachment::Detached => self.publish_detached(&decisive, subjects.has_instances),
+                // A seed may be the one at fault, which is no problem of this host.
+                Attachment::Member | Attachment::Doubtful => self.publish_result(&reports),
             }
             self.apply(&decision).await;
-            pause = match decision.attachment {
-                Attachment::Member if is_flawless => ROUND_INTERVAL,
-                Attachment::Member if !has_asked => Duration::ZERO,
-                Attachment::Doubtful if !decision.was_reached => Duration::ZERO,
+            pause = match (before, decision.attachment()) {
+                (_, Attachment::Member) if is_flawless => ROUND_INTERVAL,
+                (_, Attachment::Member) if !has_asked => Duration::ZERO,
+                (Attachment::Member, Attachment::Doubtful) if !decision.was_reached() => {
+                    Duration::ZERO
+                }
                 _ => RETRY_INTERVAL,
             };
             (last_round, at_last_round, tested) = (Instant::now(), counts, Some(subjects));
@@ -182,9 +196,9 @@ impl ReachProber {
         self.view_rx.borrow().catalog.hostname.clone()
     }
 
-    /// Gives a change of the attachment to gossip, the follower and the status.
+    /// Gives a change of the attachment to gossip and the follower.
     async fn apply(&self, decision: &Decision) {
-        let (before, after) = (*self.attachment_tx.borrow(), decision.attachment);
+        let (before, after) = (*self.attachment_tx.borrow(), decision.attachment());
         if before == after {
             return;
         }
@@ -196,34 +210,30 @@ impl ReachProber {
             info!(
                 "leaving gossip, since other hosts cannot connect; fetching changes from a member instead"
             );
-            self.status_tx.send_modify(|cluster| {
-                cluster.unreachable_instances.clear();
-                let problem = &mut cluster.reachability.problem;
-                *problem = problem.take().map(detached);
-            });
         } else if before == Attachment::Detached {
             info!("joining gossip again");
-            self.status_tx.send_modify(|cluster| {
-                if cluster.reachability.state == ReachabilityState::Unreachable {
-                    cluster.reachability = Reachability::default();
-                }
-            });
         }
     }
 
-    /// Returns the reports of a round that count, by name; `None` if no member can be asked.
-    async fn collect_reports(&self, us: &str, round: Round) -> Option<Vec<(String, ReachReport)>> {
-        let mut peers = self.peers(us, round.number, round.is_detached);
-        let mut seeds = Vec::new();
-        if round.trusts_seeds {
-            let addresses = self.gossip.seeds().await;
-            seeds.extend(
-                peers
-                    .iter()
-                    .filter(|peer| addresses.contains(&peer.addr))
-                    .map(|peer| peer.name.clone()),
-            );
+    /// Returns the names of the seeds, if the round trusts them.
+    async fn trusted_seeds(&self, round: Round) -> Vec<String> {
+        if !round.trusts_seeds {
+            return Vec::new();
         }
+        let addresses = self.gossip.seeds().await;
+        let members = self.gossip.members().into_iter();
+        let seeds = members.filter(|member| addresses.contains(&member.addr));
+        seeds.map(|seed| seed.name).collect()
+    }
+
+    /// Returns the reports of a round, by name; `None` if no member can be asked.
+    async fn collect_reports(
+        &self,
+        us: &str,
+        round: Round,
+        seeds: &[String],
+    ) -> Option<Vec<(String, ReachReport)>> {
+        let mut peers = self.peers(us, round.number, round.is_detached);
         // Starting hosts do not all ask the seeds.
         if !round.is_routine
             && round.number > 0
@@ -241,13 +251,6 @@ impl ReachProber {
         let mut reports = self.request_reports(us, peers).await;
         if !self.confirms_result(&reports) {
             reports.extend(self.request_reports(us, others).await);
-        }
-        if reports.iter().any(|(peer, _)| seeds.contains(peer))
-            && reports
-                .iter()
-                .all(|(peer, report)| report.gossip.is_some() || !seeds.contains(peer))
-        {
-            reports.retain(|(peer, _)| seeds.contains(peer));
         }
         reports.sort_by(|a, b| a.0.cmp(&b.0));
         Some(reports)
@@ -293,31 +296,41 @@ impl ReachProber {
         reports.collect()
     }
 
-    /// Publishes the result of the reports. Returns that for the gossip address, and whether it and all tested instances are
-    /// reachable.
-    fn publish_result(
-        &self,
-        reports: Vec<(String, ReachReport)>,
-        is_detached: bool,
-    ) -> (ReachabilityState, bool) {
-        let address = self.own_address();
-        let mut reachability = evaluate_reports(&reports, address);
-        let instances = unreachable_instances(&reports);
-        if is_detached {
-            let problem = reachability.problem.take();
-            reachability.problem = problem.map(detached);
-        }
-        let state = reachability.state;
-        let is_reachable = state == ReachabilityState::Reachable && instances.is_empty();
-        self.status_tx.send_modify(|cluster| {
-            // Without a report, the previous result stands.
-            if state != ReachabilityState::Unknown {
+    fn publish_result(&self, reports: &[(String, ReachReport)]) {
+        let reachability = evaluate_reports(reports, self.own_address());
+        self.publish(reachability, unreachable_instances(reports));
+    }
+
+    fn publish_detached(&self, reports: &[(String, ReachReport)], has_instances: bool) {
+        let mut reachability = evaluate_reports(reports, self.own_address());
+        let problem = reachability.problem.take();
+        reachability.problem = problem.map(|problem| detached(problem, has_instances));
+        self.publish(reachability, Vec::new());
+    }
+
+    fn publish(&self, reachability: Reachability, instances: Vec<UnreachableInstance>) {
+        // Without a report, the previous result stands.
+        if reachability.state != ReachabilityState::Unknown {
+            self.status_tx.send_modify(|cluster| {
                 cluster.reachability = reachability;
                 cluster.unreachable_instances = instances;
-            }
-        });
-        (state, is_reachable)
+            });
+        }
     }
+}
+
+/// Returns the reports of the `seeds` if all of these are failures, and otherwise all reports.
+fn decisive_reports(
+    reports: &[(String, ReachReport)],
+    seeds: &[String],
+) -> Vec<(String, ReachReport)> {
+    let mut of_seeds = reports.to_vec();
+    of_seeds.retain(|(peer, _)| seeds.contains(peer));
+    let has_success = of_seeds.iter().any(|(_, report)| report.gossip.is_none());
+    if of_seeds.is_empty() || has_success {
+        return reports.to_vec();
+    }
+    of_seeds
 }
 
 /// Returns the report that stands for a one-way path.

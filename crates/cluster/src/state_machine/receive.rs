@@ -9,6 +9,7 @@ use tracing::{debug, warn};
 use super::{Action, Core, JOINS_BEFORE_SYNC, add};
 use crate::{
     anti_entropy::{self, Message, TableComparison},
+    attachment::Attachment,
     route_ack::Expected,
     status_update::StatusUpdate,
 };
@@ -98,9 +99,9 @@ impl Core {
         self.replica.exchanged(None, records, now);
     }
 
-    /// Merges a state that this host has fetched while it is detached. Returns whether it then has the same records as the
-    /// sender, as far as the state tells.
-    pub fn fetched(&mut self, state: &Bytes, own: Now) -> bool {
+    /// Merges a state that this host has fetched. Returns whether it then has the same records as the sender, as far as the
+    /// state tells.
+    pub fn fetched(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
         let mut now = self.time(own);
         let mut root = None;
         if let Ok((
@@ -114,13 +115,20 @@ impl Core {
         {
             now = self.record_peer_clock(&head, now);
             let records = self.records(&records, now);
-            self.replica.followed(records, is_whole, now);
+            // A host in gossip may know of hosts that the sender cannot reach.
+            let is_complete = is_whole && attachment == Attachment::Detached;
+            self.replica.followed(records, is_complete, now);
             root = Some(position.root);
         } else {
             self.remote_state(state, false, now);
         }
         self.apply_effects(now);
-        let is_same = root.is_none_or(|root| root == self.snapshot().root_of_others());
+        // The sender has the records of this host only while it lists it as alive.
+        let own_roots = [
+            self.snapshot().root_of_others(),
+            self.snapshot().digest.root(),
+        ];
+        let is_same = root.is_none_or(|root| own_roots.contains(&root));
         if is_same && root.is_some() {
             self.paused_total = Duration::ZERO;
         }

@@ -427,9 +427,8 @@ impl Handle {
         self.inner.stats.snapshot().is_detached
     }
 
-    /// Opens an exchange for a detached node, in which the peer learns nothing but `request`. Returns the peer's state. If its
-    /// table comes with it, that replaces the local one, and its digest is returned. Every kind of peer answers an empty request
-    /// with both.
+    /// Opens an exchange in which the peer learns nothing but `request`. Returns the peer's state. If its table comes with it,
+    /// [`Node::copy_table`] applies that, and its digest is returned. Every kind of peer answers an empty request with both.
     ///
     /// # Errors
     /// No connection, no answer, or a peer of another cluster. Nothing has changed.

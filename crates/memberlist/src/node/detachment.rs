@@ -61,20 +61,40 @@ impl Node {
             .extend(partner.map(|target| StreamRequest::join(target.to)));
     }
 
-    /// Replaces the table of a detached node by that of a member. Returns the digest that the table has at that member.
+    /// Applies the fetched table of a member. Returns the digest that the table has at that member.
     pub fn copy_table(&mut self, now: Instant, rows: Vec<PushNode>) -> u64 {
         self.note_time(now);
-        let Some(own) = self.table.find(&self.config.name) else {
-            return 0;
-        };
-        if !self.is_detached {
-            return 0;
+        let live = rows
+            .iter()
+            .filter(|row| matches!(row.state, NodeState::Alive | NodeState::Suspect));
+        let hashes = live.map(|row| {
+            let entry = MemberEntry::new(alive_of(row.clone()), now);
+            row_hash(entry.hash, entry.incarnation, row.state)
+        });
+        let digest = hashes.fold(0, u64::wrapping_add);
+        if self.is_detached {
+            self.replace_table(now, rows);
+            return digest;
         }
+        // Accusations are left to probes and state exchanges. Nodes that the member cannot reach would refute them at once, and
+        // so flap faster.
+        for row in rows {
+            if matches!(row.state, NodeState::Alive | NodeState::Left) {
+                self.merge_node(now, row);
+            }
+        }
+        digest
+    }
+
+    fn replace_table(&mut self, now: Instant, rows: Vec<PushNode>) {
+        let Some(own) = self.table.find(&self.config.name) else {
+            return;
+        };
         let own = MemberEntry::new(own.alive(), now);
         let own_address = own.addr();
         let old = std::mem::take(&mut self.table);
         self.table.insert(own, &mut self.rng);
-        let (mut digest, mut listed_at, mut departures) = (0_u64, None, BTreeMap::new());
+        let (mut listed_at, mut departures) = (None, BTreeMap::new());
         for row in rows {
             let state = row.state;
             if !matches!(state, NodeState::Alive | NodeState::Suspect) {
@@ -83,7 +103,6 @@ impl Node {
             }
             // Suspects count as alive: the member decides their fate.
             let entry = MemberEntry::new(alive_of(row), now);
-            digest = digest.wrapping_add(row_hash(entry.hash, entry.incarnation, state));
             if entry.name == self.config.name && entry.addr() == own_address {
                 listed_at = Some(entry.incarnation);
             }
@@ -115,7 +134,6 @@ impl Node {
         if let Some(incarnation) = listed_at {
             self.send_detachment(incarnation);
         }
-        digest
     }
 
     /// Sends the leave message, with a higher incarnation than `listed`. An announcement precedes it in the datagram: a member

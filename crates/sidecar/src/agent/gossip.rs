@@ -180,6 +180,7 @@ impl Agent {
         };
         self.spawn(prober.run());
         let follower = Follower {
+            attachment_rx,
             gossip: gossip.clone(),
             view_rx: views_rx.clone(),
             advertise_rx: self.advertise_tx.subscribe(),
@@ -187,7 +188,7 @@ impl Agent {
             keys: keys.map(|keys| Box::new(SeedKeys(keys)) as Box<dyn KeyRenewal>),
             is_current_tx,
         };
-        self.spawn(follower.run(attachment_rx));
+        self.spawn(follower.run());
         is_current_rx
     }
 

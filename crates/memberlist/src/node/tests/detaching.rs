@@ -49,3 +49,21 @@ fn copy_of_a_table_has_its_members_and_its_digest() {
         ["other Alive", "n4 Alive", "n3 Dead"]
     );
 }
+
+#[test]
+fn attached_node_takes_new_members_from_a_table_and_no_deaths() {
+    let mut bench = Bench::with(|_| {});
+    bench.fill(3);
+    bench.events();
+    let rows = vec![
+        push_node(3, 1, NodeState::Dead),
+        push_node(4, 1, NodeState::Alive),
+    ];
+    let digest = bench.node.copy_table(bench.now, rows.clone());
+    assert_eq!(digest, detached().node.copy_table(bench.now, rows));
+    let events = bench.events();
+    assert!(
+        matches!(&events[..], [Event::Joined(member)] if member.name == "n4"),
+        "{events:?}"
+    );
+}

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use api::schema::{GuestPort, GuestStatus, Local, Overview, PortState};
+use cluster::status::ReachabilityState;
 use host::text::counted;
 use keys::trust::to_seconds;
 use net::port_trouble::AgentPort;
@@ -177,15 +178,14 @@ fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)>
         if let Some(address) = &cluster.advertised {
             let chosen = format!("{address} (chosen by {})", cluster.chosen_by);
             facts.push(("gossip", format!("the agent gossips at {address}")));
-            facts.push((
-                "address",
-                match cluster.reachability.peers.is_empty() {
-                    true => {
-                        format!("this host advertises {chosen}; no other host has tested it yet")
-                    }
-                    false => format!("other hosts reach this one at {chosen}"),
-                },
-            ));
+            let reach = match cluster.reachability.state {
+                ReachabilityState::Unknown => {
+                    format!("this host advertises {chosen}; no other host has tested it yet")
+                }
+                ReachabilityState::Reachable => format!("other hosts reach this one at {chosen}"),
+                ReachabilityState::Unreachable => format!("this host advertises {chosen}"),
+            };
+            facts.push(("address", reach));
         }
         let joined = cluster.seeds.iter().filter(|seed| seed.reason.is_none());
         facts.extend(joined.map(|seed| ("seeds", format!("{} is a member", seed.seed))));
