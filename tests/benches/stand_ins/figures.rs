@@ -11,7 +11,7 @@ use blackbox::{Engine, Lab, PROXY_IP, ProjectDirectory, eventually, require};
 
 use crate::{usage, wrk};
 
-const ROUNDS: usize = 9;
+const ROUNDS: usize = 31;
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Services by their mode, with their service ports.
 const BACKENDS: [(&str, u16); 2] = [("tcp", 9001), ("http", 9002)];
@@ -58,38 +58,75 @@ pub(crate) fn run() {
 
     let proxy = lab.host(0).processes("proxy-worker")[0].cast_unsigned();
     usage::pin(proxy, 0);
-    println!(
-        "\n| mode | bridge-nf-call-iptables | stand-in / service port, requests per CPU s of the proxy |\n|---|---|---|"
-    );
-    // With it, the firewall sees packets between containers too. Engines before 27.3 always turn it on.
-    for filter in [0, 1] {
-        project.types(&format!(
-            "sysctl net.bridge.bridge-nf-call-iptables={filter}"
-        ));
-        for (mode, port) in BACKENDS {
-            let rate = |address: &str| {
-                let before = usage::processor(proxy);
-                let report = engine.cli(&format!(
-                    "exec bench-client-1 wrk -t1 -c64 -d2s --latency http://{address}/"
-                ));
-                assert!(
-                    !report.contains("Non-2xx") && !report.contains("errors"),
-                    "{report}"
-                );
-                wrk::parse(&report).unwrap().requests
-                    / (usage::processor(proxy) - before).as_secs_f64()
-            };
-            let mut ratios = [(); ROUNDS]
-                .map(|()| rate(&format!("{mode}:80")) / rate(&format!("{PROXY_IP}:{port}")));
-            ratios.sort_by(f64::total_cmp);
-            println!(
-                "| {mode} | {filter} | {:.2} ({:.2}–{:.2}) |",
-                ratios[ROUNDS / 2],
-                ratios[0],
-                ratios[ROUNDS - 1]
-            );
-        }
+    let cost = |server: u32, address: &str| microseconds_per_request(&engine, server, address);
+    for (mode, port) in BACKENDS {
+        let container = engine.inspect(&format!("bench-{mode}-1"));
+        let backend = processes_of(container["Id"].as_str().unwrap())[0];
+        let ip = container["NetworkSettings"]["Networks"]["bench_default"]["IPAddress"]
+            .as_str()
+            .unwrap();
+        // With this setting, the firewall sees packets between containers too. Engines before 27.3 always turn it on.
+        let costs_with = |setting| {
+            project.types(&format!(
+                "sysctl net.bridge.bridge-nf-call-iptables={setting}"
+            ));
+            Costs {
+                stand_in: cost(proxy, &format!("{mode}:80")),
+                service_port: cost(proxy, &format!("{PROXY_IP}:{port}")),
+                direct: cost(backend, &format!("{ip}:80")),
+            }
+        };
+        print_rounds(mode, &[(); ROUNDS].map(|()| [0, 1].map(costs_with)));
     }
+}
+
+/// Processor time of a request, in microseconds.
+#[derive(Clone, Copy)]
+struct Costs {
+    /// In the proxy.
+    stand_in: f64,
+    service_port: f64,
+    /// In the backend, for a call without the proxy.
+    direct: f64,
+}
+
+fn microseconds_per_request(engine: &Engine, server: u32, address: &str) -> f64 {
+    let before = usage::processor(server);
+    let report = engine.cli(&format!(
+        "exec bench-client-1 wrk -t1 -c64 -d1s --latency http://{address}/"
+    ));
+    assert!(
+        !report.contains("Non-2xx") && !report.contains("errors"),
+        "{report}"
+    );
+    let used = usage::processor(server) - before;
+    used.as_micros() as f64 / wrk::parse(&report).unwrap().requests
+}
+
+/// Each round has the costs without and with the firewall on the bridge.
+fn print_rounds(mode: &str, rounds: &[[Costs; 2]; ROUNDS]) {
+    let print = |title: &str, figure: fn([Costs; 2]) -> f64| {
+        let mut values = rounds.map(figure);
+        values.sort_by(f64::total_cmp);
+        let [low, median, high] = [1, 2, 3].map(|quarter| values[ROUNDS * quarter / 4]);
+        println!("| {title} | {median:.2} ({low:.2}–{high:.2}) |");
+    };
+    println!("\n| mode {mode} | median (quartiles) |\n|---|---|");
+    print(
+        "stand-in / service port, requests per CPU s of the proxy",
+        |[off, _]| off.service_port / off.stand_in,
+    );
+    print("the same with bridge-nf-call-iptables=1", |[_, on]| {
+        on.service_port / on.stand_in
+    });
+    print(
+        "µs that this setting adds to a request through a stand-in",
+        |[off, on]| on.stand_in - off.stand_in,
+    );
+    print(
+        "µs that it adds to a direct call between containers",
+        |[off, on]| on.direct - off.direct,
+    );
 }
 
 fn compose_file() -> String {
@@ -105,17 +142,27 @@ fn compose_file() -> String {
     file
 }
 
+/// Returns the processes of a container. Its engine knows them by the numbers of another namespace.
+fn processes_of(container: &str) -> Vec<u32> {
+    let entries = fs::read_dir("/proc").unwrap().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| process_file(*pid, "cgroup").contains(container))
+        .collect()
+}
+
+/// Returns a file of a process; an empty one if it has ended.
+fn process_file(pid: u32, name: &str) -> String {
+    fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default()
+}
+
 /// Prints the figures of all processes in a container.
 fn idle(container: &str) {
     let sum = |file: &str, keys: &str| -> u64 {
-        let processes = fs::read_dir("/proc")
-            .unwrap()
-            .flatten()
-            .map(|entry| entry.path());
-        let read =
-            |process: &Path, file: &str| fs::read_to_string(process.join(file)).unwrap_or_default();
-        let own = processes.filter(|process| read(process, "cgroup").contains(container));
-        let text = String::from_iter(own.map(|process| read(&process, file)));
+        let text = String::from_iter(
+            processes_of(container)
+                .into_iter()
+                .map(|pid| process_file(pid, file)),
+        );
         let lines = text.lines().filter(|line| line.contains(keys));
         lines
             .map(|line| {
