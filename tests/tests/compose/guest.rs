@@ -54,6 +54,10 @@ fn laptop_calls_the_cluster_and_gets_none_of_its_traffic() {
         &laptop.types("sidecar compose web && docker compose up -d"),
         &["leaves to the cluster"],
     );
+    assert_says(
+        &laptop.types("docker compose run --rm -T migrate 2>&1"),
+        &["migrate did not run"],
+    );
     assert!(!laptop.path().join("jobs/migrated").exists());
     let call = |from: &str, to: &str| {
         format!("docker exec shop-{from}-1 /bin/busybox wget -qO- http://{to}/")

@@ -28,6 +28,8 @@ use self::sockets::Sockets;
 /// First arguments of the program and of its health check.
 pub(crate) const COMMAND: &str = "stand-in";
 pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
+/// First argument in the place of a job that a guest skips.
+pub(crate) const JOB_COMMAND: &str = "stand-in-job";
 /// Mount of the directory with the proxy's socket, relative to the working directory.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
 /// Pauses between attempts to connect to the proxy.
@@ -46,6 +48,13 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
                 .enable_all()
                 .build();
             runtime.and_then(|runtime| runtime.block_on(serve(service, ports)))
+        }
+        // `docker compose run` may add arguments.
+        [command, job, ..] if command == JOB_COMMAND => {
+            print(&format!(
+                "sidecar: {job} did not run, since a guest leaves jobs to the cluster; to run it here, name it in `sidecar compose`"
+            ));
+            Ok(())
         }
         _ => return None,
     };

@@ -15,7 +15,7 @@ use super::{
     plan::Plan,
     project::{Project, aliases},
 };
-use crate::stand_in::{CHECK_COMMAND, COMMAND, PROXY_DIRECTORY};
+use crate::stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY};
 
 /// Compose fills this in, so that a project under another name is a stranger even with this file.
 const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
@@ -39,7 +39,7 @@ pub(super) fn render(plan: &Plan<'_>, directory: &str) -> String {
         } else {
             let settings = match plan.choice.stand_ins.get(name) {
                 Some(choice) => replacement(base(name), plan, name, choice),
-                None if plan.is_skipped_job(name) => completed(base(name)),
+                None if plan.is_skipped_job(name) => completed(base(name), name),
                 None => absent(base(name)),
             };
             text += &entry(name, " !override", &settings);
@@ -244,9 +244,9 @@ fn double(mut settings: Value, project: &Project, name: &str) -> Value {
 }
 
 /// A container that succeeds at once, in the place of a job.
-fn completed(mut settings: Value) -> Value {
+fn completed(mut settings: Value, job: &str) -> Value {
     settings["network_mode"] = json!("none");
-    settings["entrypoint"] = json!([image::PROGRAM, "version"]);
+    settings["entrypoint"] = json!([image::PROGRAM, JOB_COMMAND, job]);
     settings["restart"] = json!("no");
     settings
 }
