@@ -38,7 +38,8 @@ pub(crate) struct Evidence {
     pub(crate) result: ReachabilityState,
     /// Whether there are reports, and all of them are successes.
     pub(crate) is_reached_by_all: bool,
-    /// See [`ProbeCounts::show_one_way_path`].
+    /// Whether [probes](ProbeCounts::show_one_way_path) show a one-way path, and a member would notice its end. Go Sidecars
+    /// cannot, and they also send no pings for a while after a change of the address.
     pub(crate) is_one_way: bool,
     pub(crate) has_instances: bool,
 }

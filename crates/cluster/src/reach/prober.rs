@@ -123,6 +123,7 @@ impl ReachProber {
             let is_one_way = counts.show_one_way_path(&at_last_ping);
             let has_asked = reports.is_some();
             let mut reports = reports.unwrap_or_default();
+            let is_testable = !reports.is_empty() && self.is_testable_when_detached();
             if reports.is_empty() && is_one_way {
                 reports.push(one_way_report());
             }
@@ -131,7 +132,7 @@ impl ReachProber {
                 result: evaluate_reports(&decisive, self.own_address()).state,
                 is_reached_by_all: !reports.is_empty()
                     && reports.iter().all(|(_, report)| report.gossip.is_none()),
-                is_one_way,
+                is_one_way: is_one_way && is_testable,
                 has_instances: subjects.has_instances,
             };
             decision.tested(evidence, Instant::now().into_std());
@@ -171,12 +172,12 @@ impl ReachProber {
         }
     }
 
-    /// Returns the counts of probes, and the number of answered state exchanges.
+    /// Returns the counts of probes by UDP and TCP, and the number of answered state exchanges.
     fn counts(&self) -> (ProbeCounts, u64) {
         let stats = self.gossip.stats();
         let counts = ProbeCounts {
-            acks: stats.node.probes_succeeded,
-            pings: stats.node.pings_answered,
+            acks: stats.node.probes_succeeded + stats.node.probes_answered_by_tcp_only,
+            pings: stats.node.pings_answered + stats.stream_pings_answered,
             refutations: stats.node.refutations,
         };
         (counts, stats.exchanges_in)
@@ -188,12 +189,12 @@ impl ReachProber {
         if !*self.is_current_rx.borrow() {
             return is_called;
         }
-        decision.is_trial_due(Instant::now().into_std())
-            && self.peers(&self.own_name(), 0, true).is_empty()
+        decision.is_trial_due(Instant::now().into_std()) && !self.is_testable_when_detached()
     }
 
-    fn own_name(&self) -> Arc<str> {
-        self.view_rx.borrow().catalog.hostname.clone()
+    fn is_testable_when_detached(&self) -> bool {
+        let us = self.view_rx.borrow().catalog.hostname.clone();
+        !self.peers(&us, 0, true).is_empty()
     }
 
     /// Gives a change of the attachment to gossip and the follower.

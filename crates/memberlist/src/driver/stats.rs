@@ -37,6 +37,8 @@ pub struct Stats {
     pub streams_failed: u64,
     /// Invalid entries skipped in the member tables of peers.
     pub entries_skipped: u64,
+    /// Pings by stream that this node has answered.
+    pub stream_pings_answered: u64,
     /// Pings by stream meant for another node at this address, left unanswered.
     pub stream_pings_for_others: u64,
     /// Bytes written to connections.

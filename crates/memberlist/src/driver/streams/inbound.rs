@@ -83,6 +83,7 @@ impl Streams {
                     let encode = self.encoder(&protection);
                     let ack = encode(&StreamMessage::Ack(ack), StreamSide::Accepting)?;
                     self.write(stream, &ack).await?;
+                    self.stats.update(|stats| stats.stream_pings_answered += 1);
                 } else {
                     self.stats
                         .update(|stats| stats.stream_pings_for_others += 1);
