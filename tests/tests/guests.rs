@@ -262,6 +262,10 @@ fn guest_goes_on_after_sleep_another_network_and_the_death_of_its_member() {
     wait("it does not claim to be current", || {
         contains(&ask(&lab, "/ready"), &["member"])
     });
+    types(&lab, "", "explain db").prints(0, &["may be out of date"]);
+    for command in ["services", "services db", "members"] {
+        assert_ends(&types(&lab, "", command), 0, &["may be out of date"]);
+    }
     lab.cable(3, true);
     wait("it has the new service", || answers(&lab, 9600, "gate"));
     assert_is_reset(open);

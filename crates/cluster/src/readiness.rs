@@ -122,6 +122,9 @@ impl ReadinessGate {
     }
 }
 
+/// The pending part of a host or guest whose catalog may be stale.
+pub const CHANGES: &str = "changes from a member";
+
 /// Publishes the pending parts for `/ready`: those of the start, and then the data plane unless it is `following` the
 /// newest routes, and the cluster unless this host's catalog `is_current`.
 pub async fn publish(
@@ -138,7 +141,7 @@ pub async fn publish(
             awaited.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            awaited.push("changes from a member");
+            awaited.push(CHANGES);
         }
         ready_tx.send_if_modified(|current| std::mem::replace(current, awaited.clone()) != awaited);
         tokio::select! {

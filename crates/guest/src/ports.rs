@@ -136,11 +136,13 @@ impl GuestPort {
         let elsewhere = || connect(&format!("{}:", other_port(self.local_port.unwrap_or(port))));
         Some(match self.state {
             PortState::Served => return None,
-            PortState::Unasked => problem.because("it is not asked for").run(connect("")),
+            PortState::Unasked => problem.because("it is not asked for").run(match port {
+                ..UNPRIVILEGED_MIN => elsewhere(),
+                _ => connect(""),
+            }),
             PortState::Down => problem
                 .because("it has no healthy instance")
                 .run(format!("sidecar explain {service}")),
-            PortState::Missing if detail.is_empty() => problem.because("no host runs it now"),
             PortState::Missing => problem.because(detail),
             PortState::Forbidden => problem.because(format!("the invitation allows only {detail}")),
             PortState::Ambiguous => problem
@@ -254,8 +256,14 @@ impl<'a> LocalPorts<'a> {
             || all().filter(|((_, number), _)| wish.port.is_none_or(|port| port == *number));
         let numbers: BTreeSet<u16> = set_of(all().map(|((_, number), _)| *number));
         let (state, detail) = match (meant().count(), offered) {
-            _ if !only.allows(&wish.service) => (PortState::Forbidden, only.to_string()),
-            (0, None) => (PortState::Missing, similar(&wish.service, offers)),
+            _ if !only.allows(&wish.service) => (
+                PortState::Forbidden,
+                with_similar(&only.to_string(), &wish.service, offers),
+            ),
+            (0, None) => (
+                PortState::Missing,
+                with_similar("no host runs such a service now", &wish.service, offers),
+            ),
             (0, Some(_)) if numbers.is_empty() => (PortState::Missing, "it has no port".to_owned()),
             (0, Some(_)) => (
                 PortState::Missing,
@@ -346,8 +354,8 @@ impl<'a> LocalPorts<'a> {
     }
 }
 
-/// Names the services that a user may have meant; empty if there are none.
-fn similar(name: &str, offers: &Offers<'_>) -> String {
+/// Adds the services that a user may have meant by `name` to a `detail`.
+fn with_similar(detail: &str, name: &str, offers: &Offers<'_>) -> String {
     let vocabulary = host::suggest::Vocabulary::from_iter(offers.keys().copied());
     let is_related = |other: &&str| other.split('/').any(|part| part == name);
     let mut meant = Vec::from_iter(offers.keys().copied().filter(is_related));
@@ -355,10 +363,7 @@ fn similar(name: &str, offers: &Offers<'_>) -> String {
         meant.extend(vocabulary.closest(name));
     }
     match meant.is_empty() {
-        true => String::new(),
-        false => format!(
-            "no host runs it now; did you mean {}?",
-            some_of(meant, NAMED_MAX)
-        ),
+        true => detail.to_owned(),
+        false => format!("{detail}; did you mean {}?", some_of(meant, NAMED_MAX)),
     }
 }

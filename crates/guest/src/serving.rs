@@ -7,6 +7,7 @@ use std::{
 };
 
 use catalog::{Change, LocalHost, Snapshot, Status, Timestamp, TunnelTrust};
+use cluster::readiness;
 use host::journal::{Journal, SharedJournal};
 use keys::guest_line::GuestLine;
 use memberlist::Member;
@@ -20,9 +21,6 @@ use crate::{
     mirror::Mirror,
     ports::{GuestPort, LocalPorts, PortState, Wish},
 };
-
-/// The part that a guest without a member waits for.
-const MEMBER: &str = "a member";
 
 /// Status of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -73,7 +71,7 @@ impl Outputs {
             views_tx: no_view(),
             plane_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            awaited_tx: watch::Sender::new(vec![MEMBER]),
+            awaited_tx: watch::Sender::new(vec![readiness::CHANGES]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -204,7 +202,9 @@ impl Serving {
 
     /// Marks the state as possibly out of date.
     pub(crate) fn lose_member(&self) {
-        self.outputs.awaited_tx.send_replace(vec![MEMBER]);
+        self.outputs
+            .awaited_tx
+            .send_replace(vec![readiness::CHANGES]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;

@@ -194,8 +194,8 @@ fn each_wish_is_served_or_explained() {
             "8443 web:9443",
             "web: it has several ports: 9080, 9443",
             "web:80: it has only port 9080, 9443",
-            "db: no host runs it now; did you mean shop/db?",
-            "mial: no host runs it now",
+            "db: no host runs such a service now; did you mean shop/db?",
+            "mial: no host runs such a service now",
             "hr/db: the invitation allows only shop, mail, web, db, mial",
             "shop/db:5432: port 15432 is taken by mail sidecar connect 25432:shop/db:5432",
         ]

@@ -5,7 +5,7 @@ use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{
-    DOCTOR, World, balancing, has_failed, part,
+    DOCTOR, World, as_step, balancing, has_failed, part,
     plane::{self, way},
     port::{rivals, title},
     project, refusals, unknown,
@@ -214,7 +214,10 @@ fn host(instance: &Instance, world: &World) -> Finding {
     let address = host.address.as_deref().unwrap_or("an unknown address");
     let mut what = format!("{name} at {address} is {}", host.state);
     if host.state == "alive" {
-        return Finding::ok("host", what);
+        return match world.unreachable_address() {
+            Some(problem) if world.is_own(instance) => as_step("host", Mark::Warning, problem),
+            _ => Finding::ok("host", what),
+        };
     }
     what.push_str(&match &host.last_heard {
         Some(time) => format!(", last heard {} ago", age(time, &world.overview.now)),
@@ -226,7 +229,7 @@ fn host(instance: &Instance, world: &World) -> Finding {
         }
         "left" => examine(
             Problem::failed("host", what)
-                .because("its agent was stopped, or an operator has forgotten the host"),
+                .because("its agent was stopped or cannot be reached, or an operator has forgotten or expelled the host"),
         ),
         _ => {
             let forget = format!("sidecar members --forget {}", shell_word(name));

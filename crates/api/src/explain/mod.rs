@@ -44,6 +44,9 @@ pub fn explain(subject: &str, world: &World) -> Explanation {
                 .collect()
         }
     };
+    if let Some(stale) = world.overview.status.staleness() {
+        parts[0].steps.insert(0, stale.into());
+    }
     if let more @ 1.. = selected.len().saturating_sub(INSTANCES_MAX) {
         let what = format!("this explanation omits {}", counted(more, "instance"));
         let omitted = Problem::warning("more", what)

@@ -106,11 +106,18 @@ impl World {
         problems.find(|problem| problem.code == Some(Code::HostDrained))
     }
 
-    /// Returns why the agent has no routes yet, if it is not ready.
+    /// Returns the problem that says that other hosts cannot connect to the agent.
+    pub(super) fn unreachable_address(&self) -> Option<&Problem> {
+        let mut problems = self.local.problems.iter();
+        problems.find(|problem| problem.part == "address")
+    }
+
+    /// Returns why the agent has no routes yet, if it is starting.
     pub(super) fn starting(&self) -> Option<String> {
         let status = &self.overview.status;
         let awaited = status.awaited.join(", ");
-        (!status.ready).then(|| format!("the agent has just started and waits for: {awaited}"))
+        let is_starting = !status.ready && status.staleness().is_none();
+        is_starting.then(|| format!("the agent has just started and waits for: {awaited}"))
     }
 
     /// Adds the command that explains an instance on its own host.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use catalog::Timestamp;
+use cluster::readiness;
 use control::{envoy::EnvoyStatus, haproxy::HaproxyStatus};
 use problem::Problem;
 use proxy::kernel::KernelStatus;
@@ -54,6 +55,19 @@ pub struct AgentStatus {
     pub trouble: Vec<String>,
     /// Number of the problems in `/api/v2/local`; missing for an agent without that list.
     pub problems: Option<usize>,
+}
+
+impl AgentStatus {
+    /// Returns the warning for readers of the catalog, if no changes reach it.
+    pub fn staleness(&self) -> Option<Problem> {
+        let is_stale = self.awaited.iter().any(|part| part == readiness::CHANGES);
+        is_stale.then(|| {
+            Problem::warning("cluster", "this view of the cluster may be out of date")
+                .because("no member answers")
+                .fix("check this machine's network")
+                .run("sidecar doctor")
+        })
+    }
 }
 
 /// The data plane of a host.

@@ -169,6 +169,7 @@ pub(super) async fn wait_for_turn(
     if lock(&shared.crowding).begins(Instant::now()) {
         tracing::warn!(
             %address,
+            open_files_limit = host::descriptors::limit(),
             "all {} connections of the proxy are in use; new ones wait", capacity.max()
         );
     }

@@ -9,6 +9,7 @@ use super::{
     address::Connection,
     api::Agent,
     output::Output,
+    services::tell_staleness,
     table::Table,
     text::{age, short_fingerprints},
     traffic::Failing,
@@ -60,6 +61,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.table(&table)?;
     }
     failing.tell_gap();
+    tell_staleness(&overview);
     Ok(Exit::Ok)
 }
 

@@ -93,6 +93,7 @@ async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<E
         output.table(&instances(&listed, &overview.now, &failures, &failing))?;
         failing.tell_gap();
     }
+    tell_staleness(&overview);
     Ok(Exit::Ok)
 }
 
@@ -108,8 +109,17 @@ async fn all(agent: &Agent, options: &Options, output: &mut Output) -> Result<Ex
             tell(&line);
         }
         failing.tell_gap();
+        // The list is complete without this document.
+        tell_staleness(&agent.read("/api/v2/overview").await.unwrap_or_default());
     }
     Ok(Exit::Ok)
+}
+
+/// Warns on standard error if no changes reach the agent.
+pub(super) fn tell_staleness(overview: &Overview) {
+    if let Some(stale) = overview.status.staleness() {
+        tell(&stale.to_string());
+    }
 }
 
 /// Returns the evidence of a failed check for each service without a healthy instance, by name.
