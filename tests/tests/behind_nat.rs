@@ -168,18 +168,42 @@ fn two_laptops_behind_one_address_outlast_the_members_that_they_follow() {
 
 #[test]
 fn laptop_with_a_service_detaches_and_keeps_it_for_itself() {
+    detaches_with_a_service("accept");
+}
+
+#[test]
+fn laptop_with_a_service_detaches_without_udp() {
+    detaches_with_a_service("drop");
+}
+
+fn detaches_with_a_service(udp_verdict: &str) {
     let lab = Lab::new(&["server", "laptop", "router"]);
     move_behind_nat(&lab, &[1]);
+    let rules = format!(
+        "table ip way {{ chain passing {{ type filter hook forward priority 0; meta l4proto udp {udp_verdict}; }}; }}"
+    );
+    lab.host(2).output(&["nft", &rules]);
     let _web = Responder::on_each(&lab, PORT);
     let server = agent(&lab, 0).services(&[]).start();
     let laptop = agent(&lab, 1).services(&[service("own", 9400)]).start();
     replace_service(&lab, &server, &laptop, 9500, SETTLED);
     await_detached(&laptop);
     operate(&lab, 1, "doctor").prints(1, &[DETACHED]);
+    operate(&lab, 1, "explain own").prints(0, &[DETACHED]);
+    for (command, code) in [
+        ("wait web9500", 0),
+        ("wait own --timeout 2s", 7),
+        ("drain own --wait", 0),
+    ] {
+        let run = operate(&lab, 1, command);
+        assert_eq!(run.code, Some(code), "{run:?}");
+    }
 
     write_services(&lab, &laptop.host, &[service("next", 9401)]);
     wait("it is served", || serves(&laptop.host, 9401, "laptop"));
     replace_service(&lab, &server, &laptop, 9501, PROMPTLY);
+    // The leave message is a datagram. Without it, the next probe ends the membership.
+    wait("it is no member", || server.expect_members(&["server"]));
     steadily("nothing flaps", Duration::from_secs(15), || {
         laptop.expect_ready()?;
         server.expect_members(&["server"])?;

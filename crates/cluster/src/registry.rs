@@ -299,7 +299,8 @@ impl Registry {
         for (number, _) in abandoned {
             self.core.cancel_inquiry(number);
         }
-        let number = self.core.inquire(subject, within, now);
+        let is_detached = self.gossip.is_detached();
+        let number = self.core.inquire(subject, within, is_detached, now);
         self.applied_txs.insert(number, applied_tx);
     }
 

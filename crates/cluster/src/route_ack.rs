@@ -77,6 +77,18 @@ pub enum Subject {
     Routing(Routing),
 }
 
+impl Subject {
+    /// Whether the hosts have to route to an instance of this `host`.
+    pub(super) fn needs_routes_to(&self, host: &str) -> bool {
+        match self {
+            Self::OwnRecord(_) => false,
+            Self::Routing(routing) => {
+                routing.is_routed && routing.records.iter().any(|record| record.hostname == host)
+            }
+        }
+    }
+}
+
 /// Instances, and whether the hosts have to route to all of them or to none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
@@ -267,6 +279,14 @@ impl RouteAcks {
             inquiry.until = now;
         }
         self.inquiries.insert(number, inquiry);
+    }
+
+    /// Lets an inquiry concern only the host `us`.
+    pub(super) fn confine(&mut self, number: u64, us: &str) {
+        if let Some(inquiry) = self.inquiries.get_mut(&number) {
+            inquiry.unanswered.retain(|name, _| name == us);
+            inquiry.applied.not_asked.clear();
+        }
     }
 
     /// Ends an inquiry whose result nobody awaits any more.

@@ -323,13 +323,26 @@ impl Core {
 
     /// Starts to ask all agents for confirmations. The result is an [`Action::Applied`] with the returned number, after
     /// `within` at the latest.
-    pub fn inquire(&mut self, subject: Subject, within: Duration, own: Now) -> u64 {
+    ///
+    /// No confirmation reaches a host that `is_detached`, so it asks only itself. The exception is a wait for its own instances,
+    /// which has to fail: a deploy would go on to stop those that the cluster uses.
+    pub fn inquire(
+        &mut self,
+        subject: Subject,
+        within: Duration,
+        is_detached: bool,
+        own: Now,
+    ) -> u64 {
         let now = self.time(own);
         let number = self.rng.random();
         let supports = |name: &str| self.supporters.contains(name);
         let snapshot = self.replica.snapshot();
+        let is_local = is_detached && !subject.needs_routes_to(&snapshot.hostname);
         self.route_acks
             .inquire(number, subject, within, snapshot, supports, now.monotonic);
+        if is_local {
+            self.route_acks.confine(number, &snapshot.hostname);
+        }
         self.send_acks(now);
         number
     }

@@ -461,7 +461,7 @@ fn order(lab: &mut Lab, order: DrainOrder) -> Commanded {
 /// Makes the first host request confirmations for its instance `s`.
 fn inquire(lab: &mut Lab, timeout: Duration) {
     let subject = Subject::OwnRecord("s".into());
-    lab.command(0, |core, now| core.inquire(subject, timeout, now));
+    lab.command(0, |core, now| core.inquire(subject, timeout, false, now));
 }
 
 /// Returns the latest result of the first host's inquiries.
@@ -602,7 +602,7 @@ fn agents_confirm_routing_of_a_remote_instance() {
             let record = core.replica().record("h0", "s").expect("replicated record");
             let records = [record.clone()].into();
             let subject = Subject::Routing(Routing { records, is_routed });
-            core.inquire(subject, 10 * SECOND, now)
+            core.inquire(subject, 10 * SECOND, false, now)
         });
     };
     let results = |lab: &Lab| -> Vec<Vec<String>> {
