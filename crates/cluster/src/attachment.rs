@@ -36,6 +36,8 @@ pub enum Attachment {
 pub(crate) struct Evidence {
     /// Result of the reports that count.
     pub(crate) result: ReachabilityState,
+    /// Whether any member could be asked.
+    pub(crate) has_asked: bool,
     /// Whether there are reports, and all of them are successes.
     pub(crate) is_reached_by_all: bool,
     /// Whether [probes](ProbeCounts::show_one_way_path) show a one-way path, and a member would notice its end. Go Sidecars
@@ -97,6 +99,8 @@ impl Decision {
         let may_be_detached = !evidence.has_instances || self.is_one_way;
         let is_lasting = !self.was_reached || now >= self.since + OUTAGE_MIN;
         let next = match (self.attachment, evidence.result) {
+            // Older agents do not test a host that they list as dead.
+            (Doubtful, Unknown) if evidence.has_asked => Doubtful,
             (_, Reachable) | (Member | Doubtful, Unknown) => Member,
             (Doubtful, Unreachable) if may_be_detached && is_lasting => Detached,
             (Detached, _) if may_be_detached => Detached,
@@ -142,6 +146,7 @@ mod tests {
 
     const FAILED: Evidence = Evidence {
         result: Unreachable,
+        has_asked: false,
         is_reached_by_all: false,
         is_one_way: false,
         has_instances: false,
@@ -189,6 +194,19 @@ mod tests {
             FAILED_WITH_INSTANCES,
         ];
         assert_eq!(course(rounds), [Doubtful, Detached, Detached, Detached]);
+    }
+
+    #[test]
+    fn doubt_outlasts_silent_members_and_ends_with_the_last_one() {
+        let [silent, alone] = [true, false].map(|has_asked| Evidence {
+            result: Unknown,
+            has_asked,
+            ..FAILED
+        });
+        assert_eq!(
+            course([silent, FAILED, silent, alone]),
+            [Member, Doubtful, Doubtful, Member]
+        );
     }
 
     #[test]

@@ -130,12 +130,14 @@ impl ReachProber {
             let decisive = decisive_reports(&reports, &seeds);
             let evidence = Evidence {
                 result: evaluate_reports(&decisive, self.own_address()).state,
+                has_asked,
                 is_reached_by_all: !reports.is_empty()
                     && reports.iter().all(|(_, report)| report.gossip.is_none()),
                 is_one_way: is_one_way && is_testable,
                 has_instances: subjects.has_instances,
             };
             decision.tested(evidence, Instant::now().into_std());
+            self.apply(&decision).await;
             let is_flawless = evidence.result == ReachabilityState::Reachable
                 && unreachable_instances(&reports).is_empty();
             match decision.attachment() {
@@ -143,7 +145,6 @@ impl ReachProber {
                 // A seed may be the one at fault, which is no problem of this host.
                 Attachment::Member | Attachment::Doubtful => self.publish_result(&reports),
             }
-            self.apply(&decision).await;
             pause = match (before, decision.attachment()) {
                 (_, Attachment::Member) if is_flawless => ROUND_INTERVAL,
                 (_, Attachment::Member) if !has_asked => Duration::ZERO,
