@@ -228,6 +228,20 @@ fn hosts_behind_one_address_stay_current_and_serve_each_other() {
     });
 }
 
+/// The first host cannot tell a NAT from a fault of its only peer.
+#[test]
+fn detached_host_offers_its_service_to_a_new_host_that_reaches_it() {
+    let lab = Lab::new(&["server", "one", "two", "router"]);
+    move_behind_nat(&lab, &[1, 2]);
+    let _server = agent(&lab, 0).start();
+    let first = agent(&lab, 1).services(&[service("own", 9400)]).start();
+    await_detached(&first);
+    let second = agent(&lab, 2).services(&[service("own", 9400)]).start();
+    eventually("the new host has both", NOTICED, || {
+        expect_endpoints(&second, "own", &["one", "two"])
+    });
+}
+
 #[test]
 fn laptop_leaves_a_member_that_is_cut_off() {
     let lab = Lab::new(&["a", "b", "c", "laptop", "router"]);

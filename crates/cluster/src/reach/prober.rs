@@ -110,10 +110,13 @@ impl ReachProber {
                 decision.address_changed();
             }
             let is_undisputed = before == Attachment::Member && !is_accused;
+            // One host that reaches the instances is reason enough to attach: its only peer may have been the one at fault.
+            let seeks_any_peer = is_detached && subjects.has_instances;
+            let is_in_doubt = !is_undisputed || !decision.was_reached();
             let round = Round {
                 number,
                 is_routine: is_same && is_undisputed,
-                trusts_seeds: !is_undisputed || !decision.was_reached(),
+                trusts_seeds: is_in_doubt && !seeks_any_peer,
                 is_detached,
             };
             let seeds = self.trusted_seeds(round).await;
@@ -243,7 +246,7 @@ impl ReachProber {
         {
             peers.swap(0, at);
         }
-        peers.truncate(if round.is_detached {
+        peers.truncate(if round.is_detached && round.trusts_seeds {
             1
         } else {
             PEERS_PER_ROUND
