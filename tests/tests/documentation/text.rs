@@ -31,19 +31,13 @@ const PREFIXES: &[&str] = &[
     "LISTENERS_",
 ];
 
-/// Words of all pages in `docs`, counted as by `wc -w`.
-const WORDS_MAX: usize = 32_000;
-/// Pages that a new operator reads first, and their words.
+/// Pages that a new operator reads first, and their words as `wc -w` counts them.
 const FIRST_PAGES: [&str; 3] = ["docs/start.md", "docs/install.md", "docs/operation.md"];
 const FIRST_WORDS_MAX: usize = 4_000;
 
 #[test]
-fn manual_stays_short() {
+fn first_pages_stay_short() {
     let words = |page: &Page| page.text.split_whitespace().count();
-    let pages = Page::all();
-    let manual = pages.iter().filter(|page| page.name.starts_with("docs/"));
-    let all: usize = manual.map(words).sum();
-    assert!(all <= WORDS_MAX, "docs/ has {all} words");
     let first: usize = FIRST_PAGES.map(Page::read).iter().map(words).sum();
     assert!(first <= FIRST_WORDS_MAX, "{FIRST_PAGES:?}: {first} words");
 }

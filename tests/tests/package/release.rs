@@ -123,8 +123,8 @@ fn release_has_all_files_of_each_available_architecture() {
 
     run("touch different");
     refuses("differs when it is built in another directory");
-    run("truncate --size 20000000 x86_64 aarch64");
-    refuses("expected less than 20000000");
+    run("truncate --size 20971521 x86_64 aarch64");
+    refuses("expected at most 20971520");
     run("touch sources/uncommitted");
     refuses("not committed");
     // A refusal leaves the previous release in place.
