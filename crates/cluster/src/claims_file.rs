@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 const FILE: StateFile = StateFile {
     name: "claims.json",
+    version: 1,
     // About a hundred bytes for each claim.
     bytes_max: 16 << 20,
     // An old copy could make the owner of a port wait.
@@ -41,7 +42,7 @@ struct Entry {
 
 /// Loads the tenures that the previous agent stored; none if there is no readable file. Blocks.
 pub fn load(directory: &StateDirectory) -> StoredTenures {
-    let document = directory.load::<Document>(FILE, |content| Ok(serde_json::from_slice(content)?));
+    let document = directory.load_json::<Document>(FILE);
     let entries = document.into_iter().flat_map(|document| document.claims);
     entries.map(|entry| (entry.claim, entry.tenure)).collect()
 }
@@ -54,17 +55,16 @@ pub async fn keep(
 ) {
     while changed(&mut tenures_rx, &shutdown).await {
         let tenures = tenures_rx.borrow_and_update().clone();
-        directory.save_async(FILE, encode(tenures)).await;
+        directory.save_json(FILE, &document(tenures)).await;
     }
 }
 
-fn encode(tenures: StoredTenures) -> Vec<u8> {
+fn document(tenures: StoredTenures) -> Document {
     let entries = tenures.into_iter();
     let claims = entries
         .map(|(claim, tenure)| Entry { claim, tenure })
         .collect();
-    // Plain values can always be encoded.
-    serde_json::to_vec(&Document { claims }).unwrap_or_default()
+    Document { claims }
 }
 
 #[cfg(test)]
@@ -83,6 +83,7 @@ mod tests {
             r#"{"protocol":"udp","port":53,"service":"dns","mode":null,"tenure":"waiting"}]}"#
         );
         fs::write(path.path().join(FILE.name), content).unwrap();
-        assert_eq!(encode(load(&directory)), content.as_bytes());
+        let loaded = document(load(&directory));
+        assert_eq!(serde_json::to_string(&loaded).unwrap(), content);
     }
 }

@@ -13,6 +13,8 @@ const INSTANCES_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) const FILE: StateFile = StateFile {
     name: "departed.json",
+    // Version 1 is a list, which has no place for the number. A later version has to be an object.
+    version: 1,
     // The rest is for the hosts themselves, with the longest names.
     bytes_max: 3 << 20,
     kind: Kind::Plain,
@@ -28,7 +30,7 @@ pub fn load(
     if !members.is_same_host {
         return Vec::new();
     }
-    let stored = directory.load(FILE, |content| Ok(serde_json::from_slice(content)?));
+    let stored = directory.load_json(FILE);
     restore(stored.unwrap_or_default(), &members.lost(), now)
 }
 

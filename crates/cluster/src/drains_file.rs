@@ -15,6 +15,7 @@ use super::drains::{Drain, HostDrain};
 
 const FILE: StateFile = StateFile {
     name: "drains.json",
+    version: 1,
     // Some hundred bytes for each drain.
     bytes_max: 4 << 20,
     // The next agent takes drains from the cluster only if there is no file.
@@ -46,7 +47,7 @@ pub struct Written {
 
 /// Loads the drains that the previous agent stored. Returns `None` if there is no readable file. Blocks.
 pub fn load(directory: &StateDirectory) -> Option<Kept> {
-    directory.load(FILE, |content| Ok(serde_json::from_slice(content)?))
+    directory.load_json(FILE)
 }
 
 /// Stores each change until `shutdown`, and publishes its revision in `written_tx`. The revision is also published without
@@ -59,9 +60,7 @@ pub async fn keep(
 ) {
     while changed(&mut kept_rx, &shutdown).await {
         let kept = kept_rx.borrow_and_update().clone();
-        // Plain values can always be encoded.
-        let content = serde_json::to_vec(&kept).unwrap_or_default();
-        let is_saved = directory.save_async(FILE, content).await;
+        let is_saved = directory.save_json(FILE, &kept).await;
         let revision = kept.revision;
         written_tx.send_replace(Written { revision, is_saved });
     }

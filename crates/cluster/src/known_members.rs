@@ -26,12 +26,12 @@ use crate::seeds::Seed;
 
 const FILE: StateFile = StateFile {
     name: "members.json",
+    version: 1,
     // 768 members with the longest names.
     bytes_max: 384 << 10,
     kind: Kind::Plain,
     loss: "the agent finds its cluster only by the seeds",
 };
-const VERSION: u32 = 1;
 /// Maximum live members in the file, maximum failed ones, and maximum that left. Each live or failed one leads to all others.
 const MEMBERS_MAX: usize = 256;
 /// Lists of seeds with a stored identity.
@@ -42,7 +42,6 @@ const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct MembersFile {
-    version: u32,
     cluster: String,
     seeds: Vec<String>,
     /// By name.
@@ -99,7 +98,6 @@ impl KnownMembers {
     /// Creates the state of a host without a file.
     pub fn new(cluster_name: &str, seeds: &[Seed], name: &str, ip: IpAddr) -> Self {
         let written = MembersFile {
-            version: VERSION,
             cluster: cluster_name.to_owned(),
             seeds: seeds.iter().map(ToString::to_string).collect(),
             host: Some((name.to_owned(), ip)),
@@ -115,7 +113,7 @@ impl KnownMembers {
 
     /// Loads the file in `directory`, as the previous agent left it.
     pub fn load(&mut self, directory: &StateDirectory) {
-        let stored = directory.load(FILE, |content| Ok(serde_json::from_slice(content)?));
+        let stored = directory.load_json(FILE);
         if let Some(stored) = stored {
             self.adopt(&stored);
         }
@@ -134,7 +132,7 @@ impl KnownMembers {
             .host
             .as_ref()
             .is_some_and(|writer| writer.0 != *name && writer.1 != *ip);
-        if is_copy || (stored.version, &stored.cluster) != (VERSION, &own.cluster) {
+        if is_copy || stored.cluster != own.cluster {
             return;
         }
         let is_listed = stored
@@ -207,9 +205,7 @@ impl KnownMembers {
                 .is_some();
             let members = members_rx.borrow_and_update().clone();
             if self.update(&members, gossip.lost().await) {
-                // Plain values can always be encoded.
-                let content = serde_json::to_vec(&self.written).unwrap_or_default();
-                state.save_async(FILE, content).await;
+                state.save_json(FILE, &self.written).await;
             }
             // The next agent must know the identity, and that there are peers.
             let essence =
@@ -291,7 +287,7 @@ mod tests {
     }
 
     fn write(directory: &std::path::Path, stored: &KnownMembers) {
-        let content = serde_json::to_vec(&stored.written).unwrap();
+        let content = FILE.encode(&stored.written);
         FILE.write(directory, &content, None).unwrap();
     }
 

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 const FILE: StateFile = StateFile {
     name: "containers.json",
+    version: 1,
     // About two hundred bytes for each container.
     bytes_max: 16 << 20,
     kind: Kind::Plain,
@@ -33,7 +34,7 @@ struct Document {
 
 /// Loads the containers that the previous agent stored since the start of this host. Blocks.
 pub fn load(directory: &StateDirectory) -> Containers {
-    let document = directory.load::<Document>(FILE, |content| Ok(serde_json::from_slice(content)?));
+    let document = directory.load_json::<Document>(FILE);
     let document = document.filter(|document| document.boot == boot_id());
     document.map_or_else(Containers::new, |document| document.containers)
 }
@@ -49,15 +50,14 @@ pub async fn keep(
         let containers = host_rx.borrow_and_update().containers.clone();
         if containers != stored {
             stored.clone_from(&containers);
-            directory.save_async(FILE, encode(containers)).await;
+            directory.save_json(FILE, &document(containers)).await;
         }
     }
 }
 
-fn encode(containers: Containers) -> Vec<u8> {
+fn document(containers: Containers) -> Document {
     let boot = boot_id();
-    // Plain values can always be encoded.
-    serde_json::to_vec(&Document { boot, containers }).unwrap_or_default()
+    Document { boot, containers }
 }
 
 fn boot_id() -> String {
@@ -79,7 +79,8 @@ mod tests {
         );
         let content = |boot: &str| format!(r#"{{"boot":"{boot}","containers":{containers}}}"#);
         fs::write(path.path().join(FILE.name), content(&boot_id())).unwrap();
-        assert_eq!(encode(load(&directory)), content(&boot_id()).as_bytes());
+        let loaded = document(load(&directory));
+        assert_eq!(serde_json::to_string(&loaded).unwrap(), content(&boot_id()));
         fs::write(path.path().join(FILE.name), content("earlier")).unwrap();
         assert!(load(&directory).is_empty());
     }

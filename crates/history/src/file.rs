@@ -1,41 +1,27 @@
 //! The journal on disk: one JSON object per line, the version of the format first. New events are appended. When most of
 //! the lines are old, the file is written anew.
 
-use std::{
-    fs::OpenOptions,
-    io::{self, Write as _},
-    sync::Arc,
-};
+use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
 use host::state_file::{Kind, StateDirectory, StateFile};
-use serde::Deserialize;
 
 use crate::{Event, History, store::EVENTS_MAX};
 
 const FILE: StateFile = StateFile {
     name: "history.jsonl",
+    version: 1,
     // All lines at their longest.
     bytes_max: 64 << 20,
     kind: Kind::Plain,
     loss: "the history of the agent lacks earlier events",
 };
-const VERSION: u32 = 1;
 /// Maximum number of lines, old ones included.
 const LINES_MAX: usize = 2 * EVENTS_MAX;
-
-#[derive(Deserialize)]
-struct Header {
-    version: u32,
-}
 
 /// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may be incomplete. Blocks.
 pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
     let events = directory.load(FILE, |content| {
-        let mut lines = content.split(|byte| *byte == b'\n');
-        let header: Header = serde_json::from_slice(lines.next().unwrap_or_default())?;
-        if header.version != VERSION {
-            return Err(io::Error::other("it is of another version"));
-        }
+        let lines = content.split(|byte| *byte == b'\n').skip(1);
         let events = lines.filter_map(|line| serde_json::from_slice(line).ok());
         Ok(events.collect())
     });
@@ -70,7 +56,7 @@ pub(super) fn write(
     {
         return Some(Written { cursor, lines });
     }
-    let (header, lines) = (format!("{{\"version\":{VERSION}}}\n"), all.len());
+    let (header, lines) = (format!("{{\"version\":{}}}\n", FILE.version), all.len());
     let is_saved = directory.save(FILE, encode(&header, &all));
     is_saved.then_some(Written { cursor, lines })
 }

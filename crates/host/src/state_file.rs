@@ -2,6 +2,15 @@
 //!
 //! A file is replaced atomically, so it is always complete. One that cannot be read counts as missing. Content that cannot
 //! be saved stays in memory and is written again after growing pauses; meanwhile the directory has one [`Problem`].
+//!
+//! # Versions
+//!
+//! A file begins with a JSON value. Its key `version` names the format; without that key the format is version 1.
+//!
+//! - A new key that earlier agents may ignore keeps the version. Any other change raises it, and the reader goes on to accept
+//!   all earlier versions.
+//! - A file of a later version is never parsed or overwritten. It is renamed to `NAME.version-N`, the agent starts without
+//!   it, and reports that as a [`Problem`].
 
 use std::{
     collections::BTreeMap,
@@ -15,6 +24,10 @@ use std::{
 };
 
 use problem::{Problem, Reporter, shell_word};
+use serde::{
+    Deserializer as _, Serialize,
+    de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor},
+};
 use tokio::{sync::Notify, time::sleep_until};
 use tracing::{info, warn};
 use zeroize::Zeroizing;
@@ -31,6 +44,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 pub struct StateFile {
     /// Name in the directory.
     pub name: &'static str,
+    /// Version of the format that this agent writes, and the latest that it reads.
+    pub version: u32,
     /// Maximum number of bytes that are read.
     pub bytes_max: u64,
     /// Value of an old or damaged copy.
@@ -50,11 +65,19 @@ pub enum Kind {
     Secret,
 }
 
+/// The reason why a file is not parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("a later version of sidecar wrote it in format {found}, expected at most {known}")]
+struct LaterVersion {
+    found: u64,
+    known: u32,
+}
+
 impl StateFile {
     /// Reads and parses the file; `None` if there is none. Blocks.
     ///
     /// # Errors
-    /// If it cannot be read, or `parse` rejects its content or its version.
+    /// If it cannot be read, is of a later version, or `parse` rejects its content.
     pub fn read<T>(
         self,
         directory: &Path,
@@ -65,7 +88,27 @@ impl StateFile {
         };
         let mut content = Zeroizing::new(Vec::new());
         file.take(self.bytes_max).read_to_end(&mut content)?;
+        let (found, known) = (version_of(&content), self.version);
+        if found > known.into() {
+            let later = LaterVersion { found, known };
+            return Err(io::Error::new(ErrorKind::InvalidData, later));
+        }
         parse(&content).map(Some)
+    }
+
+    /// Returns the content of the file for a document: its fields in JSON, after the version.
+    ///
+    /// # Panics
+    /// If the document is no struct, or has a map whose keys JSON cannot hold.
+    pub fn encode(self, document: &impl Serialize) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Versioned<T> {
+            version: u32,
+            #[serde(flatten)]
+            document: T,
+        }
+        let version = self.version;
+        serde_json::to_vec(&Versioned { version, document }).expect("the document is a JSON object")
     }
 
     /// Replaces the file. With a `backup`, the old file stays under its name with this suffix. Blocks.
@@ -96,10 +139,45 @@ impl StateFile {
         };
         match replace() {
             // On a full disk, the space of the old file may be enough for the new one.
-            Err(_) if self.kind == Kind::Current && fs::remove_file(&path).is_ok() => replace(),
+            Err(_)
+                if self.kind == Kind::Current
+                    && backup.is_none()
+                    && fs::remove_file(&path).is_ok() =>
+            {
+                replace()
+            }
             result => result,
         }
     }
+}
+
+/// Returns the version of a file's format. The rest of a later format may be anything, or exceed the bytes that were read.
+fn version_of(content: &[u8]) -> u64 {
+    struct Search<'a>(&'a mut u64);
+
+    impl<'de> Visitor<'de> for Search<'_> {
+        type Value = ();
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
+            while let Some(key) = object.next_key::<String>()? {
+                if key == "version" {
+                    *self.0 = object.next_value()?;
+                    break;
+                }
+                object.next_value::<IgnoredAny>()?;
+            }
+            Ok(())
+        }
+    }
+
+    let mut version = 1;
+    // The search stops inside the object, which is an error. The parser of the file reports real damage.
+    let _ = serde_json::Deserializer::from_slice(content).deserialize_map(Search(&mut version));
+    version
 }
 
 fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -127,8 +205,10 @@ struct Pending {
     /// Newest content of each file that is not on disk yet.
     contents: BTreeMap<StateFile, Zeroizing<Vec<u8>>>,
     /// Suffixes under which files are kept when they are replaced next.
-    backups: BTreeMap<StateFile, &'static str>,
+    backups: BTreeMap<StateFile, String>,
     reporter: Reporter,
+    /// One for each file of a later version.
+    later_files: BTreeMap<StateFile, Reporter>,
 }
 
 /// Hides the contents, which may be secrets.
@@ -173,24 +253,42 @@ impl StateDirectory {
         parse: impl FnOnce(&[u8]) -> io::Result<T>,
     ) -> Option<T> {
         let shared = self.0.as_ref()?;
-        // The previous agent probably could not write either, so its file is out of date.
-        if !shared.was_writable && file.kind == Kind::Current {
-            return None;
-        }
-        file.read(&shared.path, parse).unwrap_or_else(|error| {
-            let path = shared.path.join(file.name);
-            warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss);
-            if file.kind == Kind::Secret {
-                self.back_up(file, "unreadable");
+        let error = match file.read(&shared.path, parse) {
+            // The previous agent probably could not write either, so its file is out of date.
+            Ok(_) if !shared.was_writable && file.kind == Kind::Current => return None,
+            Ok(stored) => return stored,
+            Err(error) => error,
+        };
+        match error.downcast::<LaterVersion>() {
+            Ok(later) => shared.set_aside(file, &later),
+            Err(error) => {
+                let path = shared.path.join(file.name);
+                warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss);
+                if file.kind == Kind::Secret {
+                    self.back_up(file, "unreadable");
+                }
             }
-            None
+        }
+        None
+    }
+
+    /// The same for a file that is one JSON document.
+    pub fn load_json<T: DeserializeOwned>(&self, file: StateFile) -> Option<T> {
+        self.load(file, |content| {
+            serde_json::from_slice(content).map_err(|error| match file.kind {
+                // The parser's message may quote a secret.
+                Kind::Secret => io::Error::new(ErrorKind::InvalidData, "it is damaged"),
+                Kind::Plain | Kind::Current => error.into(),
+            })
         })
     }
 
     /// Keeps the present file under its name with this suffix when it is replaced.
-    pub fn back_up(&self, file: StateFile, suffix: &'static str) {
+    pub fn back_up(&self, file: StateFile, suffix: &str) {
         if let Some(shared) = &self.0 {
-            lock(&shared.pending).backups.insert(file, suffix);
+            lock(&shared.pending)
+                .backups
+                .insert(file, suffix.to_owned());
         }
     }
 
@@ -210,6 +308,11 @@ impl StateDirectory {
         blocking(move || directory.save(file, content)).await
     }
 
+    /// Replaces a file with a document, see [`StateFile::encode`]. Returns whether it is on disk now.
+    pub async fn save_json(&self, file: StateFile, document: &impl Serialize) -> bool {
+        self.save_async(file, file.encode(document)).await
+    }
+
     /// Repeats failed writes, without end.
     pub async fn retry(self) {
         let mut backoff = BACKOFF;
@@ -222,6 +325,35 @@ impl StateDirectory {
 }
 
 impl Shared {
+    /// Renames a file of a later version, and reports that until the agent ends.
+    fn set_aside(&self, file: StateFile, later: &LaterVersion) {
+        let path = self.path.join(file.name);
+        let beside = |suffix: &str| self.path.join(format!("{}.{suffix}", file.name));
+        let mut suffix = format!("version-{}", later.found);
+        // The file of an earlier downgrade stays, too.
+        for number in 2_u32.. {
+            if !beside(&suffix).exists() {
+                break;
+            }
+            suffix = format!("version-{}.{number}", later.found);
+        }
+        let kept = beside(&suffix);
+        let mut pending = lock(&self.pending);
+        if fs::rename(&path, &kept).is_err() {
+            // No write succeeds before the rename does.
+            pending.backups.insert(file, suffix);
+        }
+        let (path, kept) = (path.display(), kept.display());
+        let problem = Problem::warning("state", format!("this agent has started without {path}"))
+            .about(&path)
+            .because(format!("{later}; {}", file.loss))
+            .fix(format!(
+                "to use it, stop the agent, give {kept} its old name and start the later version; \
+                 to go on without it, restart the agent"
+            ));
+        pending.later_files.entry(file).or_default().set([problem]);
+    }
+
     /// Writes all pending contents. Without any, tests whether that is possible.
     fn flush(&self, pending: &mut Pending) {
         let mut failure = None;
@@ -229,7 +361,7 @@ impl Shared {
             failure = probe(&self.path).err();
         }
         pending.contents.retain(|file, content| {
-            let backup = pending.backups.get(file).copied();
+            let backup = pending.backups.get(file).map(String::as_str);
             let Err(error) = file.write(&self.path, content, backup) else {
                 pending.backups.remove(file);
                 return false;
@@ -280,6 +412,7 @@ mod tests {
     fn file(kind: Kind) -> StateFile {
         StateFile {
             name: "file",
+            version: 1,
             bytes_max: 100,
             kind,
             loss: "it is lost",
@@ -292,7 +425,9 @@ mod tests {
 
     fn problems(directory: &StateDirectory) -> Vec<Problem> {
         let shared = directory.0.as_ref().unwrap();
-        lock(&shared.pending).reporter.problems()
+        let pending = lock(&shared.pending);
+        let reporters = pending.later_files.values().chain([&pending.reporter]);
+        reporters.flat_map(Reporter::problems).collect()
     }
 
     #[test]
@@ -333,6 +468,74 @@ mod tests {
         fs::remove_dir(path("file.new")).unwrap();
         assert!(directory.save(secret, "two".into()) && directory.save(secret, "three".into()));
         assert_eq!(fs::read(path("file.unreadable")).unwrap(), b"\xff");
+    }
+
+    #[test]
+    fn version_is_1_unless_the_first_value_names_another() {
+        for (content, version) in [
+            (r#"{"drains":[{"version":7}]}"#, 1),
+            (r#"[{"version":7}]"#, 1),
+            ("", 1),
+            (r#"{"drains":[],"version":2}"#, 2),
+            ("{\"version\":3}\n{\"version\":7}", 3),
+            (r#"{"version":4,"longer than the bytes that are re"#, 4),
+        ] {
+            assert_eq!(version_of(content.as_bytes()), version, "{content}");
+        }
+    }
+
+    #[tokio::test]
+    async fn document_is_saved_with_its_version_and_loaded_with_or_without() {
+        #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
+        struct Document {
+            port: u16,
+        }
+        let path = tempfile::tempdir().unwrap();
+        let (directory, plain) = (StateDirectory::open(path.path(), true), file(Kind::Plain));
+        assert!(directory.save_json(plain, &Document { port: 80 }).await);
+        let saved = directory.load(plain, text).unwrap();
+        assert_eq!(saved, r#"{"version":1,"port":80}"#);
+        for content in [&saved, r#"{"port":80}"#, r#"{"port":80,"added":true}"#] {
+            directory.save(plain, content.into());
+            assert_eq!(directory.load_json(plain), Some(Document { port: 80 }));
+        }
+    }
+
+    #[test]
+    fn files_of_a_later_version_are_kept_and_reported() {
+        for kind in [Kind::Plain, Kind::Current, Kind::Secret] {
+            let path = tempfile::tempdir().unwrap();
+            let downgrades = [
+                ("file.version-2", r#"{"version":2,"downgrade":1}"#),
+                ("file.version-2.2", r#"{"version":2,"downgrade":2}"#),
+            ];
+            for (kept, content) in downgrades {
+                fs::write(path.path().join("file"), content).unwrap();
+                let directory = StateDirectory::open(path.path(), true);
+                assert_eq!(directory.load(file(kind), text), None);
+                assert!(directory.save(file(kind), "own".into()));
+                let [problem] = &problems(&directory)[..] else {
+                    panic!("one problem");
+                };
+                let cause = "format 2, expected at most 1; it is lost";
+                assert!(problem.cause.ends_with(cause), "{problem}");
+                assert!(problem.advice().contains(&format!("/{kept} ")), "{problem}");
+            }
+            for (kept, content) in downgrades {
+                assert_eq!(fs::read_to_string(path.path().join(kept)).unwrap(), content);
+            }
+        }
+    }
+
+    #[test]
+    fn file_that_awaits_its_backup_is_not_removed_to_make_room() {
+        let path = tempfile::tempdir().unwrap();
+        let (directory, current) = (StateDirectory::open(path.path(), true), file(Kind::Current));
+        assert!(directory.save(current, "old".into()));
+        directory.back_up(current, "version-2");
+        fs::create_dir(path.path().join("file.new")).unwrap();
+        assert!(!directory.save(current, "new".into()));
+        assert_eq!(directory.load(current, text).unwrap(), "old");
     }
 
     #[test]

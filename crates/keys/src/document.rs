@@ -253,7 +253,7 @@ impl KeyDocument {
 }
 
 /// Version of the serialised form.
-const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
 struct DocumentForm {

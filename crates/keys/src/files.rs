@@ -7,7 +7,7 @@ use host::state_file::{Kind, StateDirectory, StateFile};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    document::{KeyDocument, StoredKeys},
+    document::{self, KeyDocument, StoredKeys},
     roster::Roster,
 };
 
@@ -15,6 +15,7 @@ use crate::{
 pub const KEYS_FILE: &str = "gossip-keys.json";
 pub(crate) const KEYS: StateFile = StateFile {
     name: KEYS_FILE,
+    version: document::VERSION,
     // Sixteen valid keys and as many retired ones.
     bytes_max: 64 << 10,
     kind: Kind::Secret,
@@ -23,17 +24,16 @@ pub(crate) const KEYS: StateFile = StateFile {
 /// A file of its own, which a downgraded agent leaves alone.
 const ROSTER: StateFile = StateFile {
     name: "roster.json",
+    version: 1,
     bytes_max: 32 << 20,
     kind: Kind::Secret,
     loss: "the agent learns of invitations and expulsions only from other hosts",
 };
-const ROSTER_VERSION: u32 = 1;
 /// Suffix that the file of the keys gets when those of another cluster replace it.
 pub(crate) const REPLACED: &str = "replaced";
 
 #[derive(Serialize, Deserialize)]
 struct RosterFile {
-    version: u32,
     roster: Roster,
 }
 
@@ -60,13 +60,9 @@ pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
     }
 }
 
-fn invalid(text: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text)
-}
-
 fn parse_keys(content: &[u8]) -> io::Result<StoredKeys> {
     let keys = str::from_utf8(content).ok().and_then(StoredKeys::decode);
-    keys.ok_or_else(|| invalid("it is not a key document"))
+    keys.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not a key document"))
 }
 
 pub(crate) fn load_keys(directory: &StateDirectory) -> Option<StoredKeys> {
@@ -74,17 +70,12 @@ pub(crate) fn load_keys(directory: &StateDirectory) -> Option<StoredKeys> {
 }
 
 pub(crate) fn load_roster(directory: &StateDirectory) -> Option<Roster> {
-    directory.load(ROSTER, |content| {
-        // The parser's message is dropped: it may quote a secret.
-        let file = serde_json::from_slice::<RosterFile>(content).ok();
-        let file = file.filter(|file| file.version == ROSTER_VERSION);
-        Ok(file.ok_or_else(|| invalid("it is not a roster"))?.roster)
-    })
+    let file: RosterFile = directory.load_json(ROSTER)?;
+    Some(file.roster)
 }
 
 /// Returns whether the roster is on disk now.
 pub(crate) fn save_roster(directory: &StateDirectory, roster: &Roster) -> bool {
-    let (version, roster) = (ROSTER_VERSION, roster.clone());
-    let content = serde_json::to_vec(&RosterFile { version, roster });
-    content.is_ok_and(|content| directory.save(ROSTER, content))
+    let roster = roster.clone();
+    directory.save(ROSTER, ROSTER.encode(&RosterFile { roster }))
 }

@@ -19,15 +19,14 @@ use crate::{random, roster::Id};
 pub(crate) const FILE: &str = "host-key.json";
 const HOST_KEY: StateFile = StateFile {
     name: FILE,
+    version: 1,
     bytes_max: 4 << 10,
     kind: Kind::Secret,
     loss: "the host has a new key pair",
 };
-const VERSION: u32 = 1;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct HostKeyFile {
-    version: u32,
     /// Name and address of the writer.
     host: (String, IpAddr),
     pair: Pair,
@@ -74,9 +73,7 @@ fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
     let file: HostKeyFile = serde_json::from_slice(content).map_err(|_| invalid())?;
     file.pair.seed()?;
     file.pending.as_ref().map(Pair::seed).transpose()?;
-    (file.version == VERSION)
-        .then_some(file)
-        .ok_or_else(invalid)
+    Ok(file)
 }
 
 /// Returns the seed of this host's pair. Blocks.
@@ -110,14 +107,13 @@ pub(crate) fn load_or_make(
         _ => Some(Pair::new(lines.new)?),
     };
     let file = HostKeyFile {
-        version: VERSION,
         host: (name.to_owned(), ip),
         pair,
         pending,
     };
     if stored.as_ref() != Some(&file) {
         // The directory reports a failure, and tries again.
-        directory.save(HOST_KEY, serde_json::to_vec(&file)?);
+        directory.save(HOST_KEY, HOST_KEY.encode(&file));
     }
     file.pending.as_ref().unwrap_or(&file.pair).seed()
 }
