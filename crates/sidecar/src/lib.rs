@@ -14,8 +14,6 @@ pub mod logging;
 pub mod man_page;
 pub mod sample_service;
 pub mod signals;
-#[cfg(target_os = "linux")]
-pub mod stand_in;
 pub mod static_check;
 
 use host::version::Version;

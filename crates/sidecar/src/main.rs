@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     let words = || env::args_os().skip(1);
     // Before the parser of the command line, whose memory every stand-in would keep.
     #[cfg(target_os = "linux")]
-    if let Some(exit) = sidecar::stand_in::run(words()) {
+    if let Some(exit) = compose::stand_in::run(words()) {
         return exit;
     }
     if let Some(error) = cli::misplaced_setting(words()) {

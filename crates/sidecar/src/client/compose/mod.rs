@@ -1,20 +1,9 @@
 //! `sidecar compose`: writes an override file with which Compose runs some services of a project on this host, and
 //! stand-ins for the others.
 //!
-//! This file gathers the facts, through `files` and `programs`. The decisions are pure: `plan` gives each service its role,
-//! `guards` refuses what would lose or split data, and `override_file` and `report` write the result.
+//! This file has the flags and the order of the steps, and `report` the output. The steps are in the crate `compose`.
 
-mod choice;
-mod files;
-mod guards;
-mod image;
-mod override_file;
-mod plan;
-mod programs;
-mod project;
 mod report;
-#[cfg(test)]
-mod tests;
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -23,15 +12,16 @@ use api::{
     selection::similar,
 };
 use clap::Args;
-use problem::Problem;
-
-use self::{
+use compose::{
     choice::Choice,
     files::{Files, OverrideFile, Selection},
+    guards, image, override_file,
     plan::{ClusterFacts, Plan},
-    programs::{Compose, LocalContainer},
+    programs::{self, Compose, LocalContainer},
     project::Project,
 };
+use problem::Problem;
+
 use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, output::tell};
 
 /// Command line options.
@@ -60,6 +50,15 @@ pub struct Options {
     env_file: Vec<PathBuf>,
     #[command(flatten)]
     connection: Connection,
+}
+
+impl From<compose::Failure> for Failure {
+    fn from(failure: compose::Failure) -> Self {
+        match failure {
+            compose::Failure::Usage(text) => Self::usage(text),
+            compose::Failure::Failed(problem) => Self::of(Exit::No, *problem),
+        }
+    }
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {

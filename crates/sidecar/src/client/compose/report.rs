@@ -1,12 +1,12 @@
 //! The output of the command. Pure.
 
-use host::{compact::set_of, text::some_of};
-
-use super::{
+use compose::{
     files::{Files, OverrideFile, Selection},
     plan::Plan,
     programs::{Compose, LocalContainer},
 };
+use host::{compact::set_of, text::some_of};
+
 use crate::client::{table::Table, text::printable_message};
 
 /// Maximum number of hosts or services in a list.

@@ -10,44 +10,44 @@ const MARK: &str = "# sidecar-compose-1: ";
 /// Decisions of one call. The next call keeps as many as it can, since Compose recreates each container whose settings change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Choice {
-    pub(super) project: String,
+pub struct Choice {
+    pub project: String,
     /// Services that the user has named.
-    pub(super) services: BTreeSet<String>,
+    pub services: BTreeSet<String>,
     /// Services by which other hosts recognise the project.
-    pub(super) announced: BTreeSet<String>,
+    pub announced: BTreeSet<String>,
     /// Services with a stand-in beside them: those that run here or did so, and had a caller here.
-    pub(super) doubled: BTreeSet<String>,
+    pub doubled: BTreeSet<String>,
     /// Services that a stand-in replaces.
-    pub(super) stand_ins: BTreeMap<String, StandInChoice>,
+    pub stand_ins: BTreeMap<String, StandInChoice>,
     /// Services with data that the user wants here although another host runs them.
-    pub(super) copies: BTreeSet<String>,
+    pub copies: BTreeSet<String>,
     /// Objections that the user has overruled.
-    pub(super) insisted: BTreeSet<String>,
+    pub insisted: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct StandInChoice {
-    pub(super) has_check: bool,
+pub struct StandInChoice {
+    pub has_check: bool,
     /// Whether it starts without the profiles of its service.
-    pub(super) is_active: bool,
+    pub is_active: bool,
     /// Host on which its service had data when this host last saw it. The cluster forgets a stopped instance.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) data_host: Option<String>,
+    pub data_host: Option<String>,
     /// Ports that the image of its service exposes, if a reverse proxy may look for them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) image_ports: BTreeSet<String>,
+    pub image_ports: BTreeSet<String>,
 }
 
 impl Choice {
     /// Returns `None` for a file that this command has not made.
-    pub(super) fn of_file(text: &str) -> Option<Self> {
+    pub fn of_file(text: &str) -> Option<Self> {
         let choice = text.lines().find_map(|line| line.strip_prefix(MARK))?;
         serde_json::from_str(choice).ok()
     }
 
-    pub(super) fn head(&self) -> String {
+    pub fn head(&self) -> String {
         format!(
             "# Written by `sidecar compose` for this host. Do not edit or commit it.\n\
              # Run the command again after each change of the project.\n{MARK}{}\n",

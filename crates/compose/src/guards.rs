@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use host::{compact::set_of, text::some_of};
 use problem::{Problem, shell_word};
 
-use super::{plan::Plan, programs::LocalContainer, project::Mount};
+use crate::{plan::Plan, programs::LocalContainer, project::Mount};
 
 const PART: &str = "compose";
 /// Maximum number of hosts or services that an objection names.
 const NAMED_MAX: usize = 8;
 
-pub(super) fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<Problem> {
+pub fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<Problem> {
     let mut objections = Vec::from_iter(unfit_agent(plan));
     objections.extend(stranger(plan));
     objections.extend(unseen_project(plan));

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use api::schema::{AgentStatus, Instance};
 
-use super::{
+use crate::{
     choice::{Choice, StandInChoice},
     project::Project,
 };
@@ -20,29 +20,29 @@ const ANNOUNCED_BYTES_MAX: usize = 256;
 
 /// The cluster, as this host's agent knows it.
 #[derive(Debug, Default)]
-pub(super) struct ClusterFacts {
-    pub(super) hostname: String,
+pub struct ClusterFacts {
+    pub hostname: String,
     /// Whether this host is a guest.
-    pub(super) is_guest: bool,
-    pub(super) status: AgentStatus,
-    pub(super) instances: Vec<Instance>,
+    pub is_guest: bool,
+    pub status: AgentStatus,
+    pub instances: Vec<Instance>,
 }
 
 #[derive(Debug)]
-pub(super) struct Plan<'a> {
-    pub(super) project: &'a Project,
-    pub(super) cluster: &'a ClusterFacts,
+pub struct Plan<'a> {
+    pub project: &'a Project,
+    pub cluster: &'a ClusterFacts,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
-    pub(super) local: BTreeSet<&'a str>,
+    pub local: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.
-    pub(super) tools: BTreeSet<&'a str>,
-    pub(super) choice: Choice,
+    pub tools: BTreeSet<&'a str>,
+    pub choice: Choice,
     /// Empty at the first call.
-    pub(super) previous: Choice,
+    pub previous: Choice,
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn new(
+    pub fn new(
         project: &'a Project,
         services: BTreeSet<String>,
         previous: Option<&Choice>,
@@ -89,7 +89,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether a service of this host can call this one.
-    pub(super) fn has_caller(&self, name: &str) -> bool {
+    pub fn has_caller(&self, name: &str) -> bool {
         let mut callees = self
             .local
             .union(&self.tools)
@@ -98,13 +98,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether the callers of a service reach it without a stand-in.
-    pub(super) fn is_called_directly(&self, name: &str) -> bool {
+    pub fn is_called_directly(&self, name: &str) -> bool {
         self.cluster.is_guest && self.local.contains(name)
     }
 
     /// Whether a service is a job of the cluster for which a service of this guest waits. A migration of a laptop's branch must
     /// not change the cluster's database unasked.
-    pub(super) fn is_skipped_job(&self, name: &str) -> bool {
+    pub fn is_skipped_job(&self, name: &str) -> bool {
         let mut local = self
             .local
             .iter()
@@ -115,7 +115,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Name of the stand-in beside a doubled service.
-    pub(super) fn double_of(&self, name: &str) -> String {
+    pub fn double_of(&self, name: &str) -> String {
         let mut double = format!("{name}-stand-in");
         while self.project.services.contains_key(&double) {
             double.push_str("-2");
@@ -135,12 +135,12 @@ impl<'a> Plan<'a> {
     }
 
     /// The same without removed instances.
-    pub(super) fn elsewhere(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    pub fn elsewhere(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         self.records(name).filter(|instance| !instance.is_removed())
     }
 
     /// Older instances on other hosts that have other data than this host would have.
-    pub(super) fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
+    pub fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
         if self.cluster.is_guest {
             return Vec::new();
         }
@@ -165,7 +165,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The other host on which a service was last seen with data.
-    pub(super) fn data_host(&self, name: &str) -> Option<&str> {
+    pub fn data_host(&self, name: &str) -> Option<&str> {
         let records = self.records(name).filter(|record| has_data(record));
         match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
             Some(record) => Some(&record.hostname),
@@ -174,7 +174,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether a service counts as part of the running project. One in a profile may never run.
-    pub(super) fn is_active(&self, name: &str) -> bool {
+    pub fn is_active(&self, name: &str) -> bool {
         let (services, previous) = (&self.project.services, &self.previous);
         let mut required = self
             .local

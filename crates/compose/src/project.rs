@@ -32,40 +32,40 @@ const SYSTEM_DIRECTORIES: [&str; 9] = [
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Project {
-    pub(super) name: String,
-    pub(super) services: BTreeMap<String, ComposeService>,
+pub struct Project {
+    pub name: String,
+    pub services: BTreeMap<String, ComposeService>,
     networks: Value,
     volumes: Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct ComposeService {
-    pub(super) image: Value,
-    pub(super) build: Value,
-    pub(super) command: Value,
-    pub(super) healthcheck: Value,
-    pub(super) container_name: Option<String>,
-    pub(super) hostname: Option<String>,
-    pub(super) labels: Map<String, Value>,
-    pub(super) environment: Map<String, Value>,
-    pub(super) networks: Map<String, Value>,
-    pub(super) depends_on: Map<String, Value>,
-    pub(super) profiles: Vec<String>,
-    pub(super) links: Vec<String>,
-    pub(super) network_mode: String,
+pub struct ComposeService {
+    pub image: Value,
+    pub build: Value,
+    pub command: Value,
+    pub healthcheck: Value,
+    pub container_name: Option<String>,
+    pub hostname: Option<String>,
+    pub labels: Map<String, Value>,
+    pub environment: Map<String, Value>,
+    pub networks: Map<String, Value>,
+    pub depends_on: Map<String, Value>,
+    pub profiles: Vec<String>,
+    pub links: Vec<String>,
+    pub network_mode: String,
     pid: String,
     ipc: String,
     volumes_from: Vec<String>,
-    pub(super) volumes: Vec<Mount>,
+    pub volumes: Vec<Mount>,
     expose: Vec<String>,
     ports: Vec<Value>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Mount {
+pub struct Mount {
     #[serde(rename = "type")]
     kind: String,
     /// Name of a volume, or a path of the host; empty for an anonymous volume.
@@ -77,12 +77,12 @@ pub(super) struct Mount {
     holds_data: bool,
     /// Whether this host may have such data already.
     #[serde(skip)]
-    pub(super) is_filled: bool,
+    pub is_filled: bool,
 }
 
 impl Project {
     /// Also looks at the files of this host that services mount.
-    pub(super) fn parse(document: &str) -> Result<Self, String> {
+    pub fn parse(document: &str) -> Result<Self, String> {
         // The error of the parser may quote a secret.
         let mut project: Self = serde_json::from_str(document)
             .map_err(|error| format!("unexpected output in line {}", error.line()))?;
@@ -102,7 +102,7 @@ impl Project {
     }
 
     /// Name of a service in the cluster.
-    pub(super) fn qualified(&self, name: &str) -> String {
+    pub fn qualified(&self, name: &str) -> String {
         format!(
             "{}/{name}",
             self.services[name].own_project().unwrap_or(&self.name)
@@ -110,7 +110,7 @@ impl Project {
     }
 
     /// Whether another service waits for the end of this one.
-    pub(super) fn is_job(&self, name: &str) -> bool {
+    pub fn is_job(&self, name: &str) -> bool {
         let mut dependencies = self
             .services
             .values()
@@ -119,7 +119,7 @@ impl Project {
     }
 
     /// The services that one can call by name. They do not depend on the hosts on which services run.
-    pub(super) fn callees<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a str> {
+    pub fn callees<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a str> {
         let networks = &self.services[caller].networks;
         let callees = self.services.iter().filter(move |(name, service)| {
             let is_near = service
@@ -132,7 +132,7 @@ impl Project {
     }
 
     /// All names that Docker's DNS has for a service.
-    pub(super) fn host_names<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
+    pub fn host_names<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
         let service = &self.services[name];
         let mut names = set_of(service.networks.values().flat_map(aliases));
         names.insert(name);
@@ -142,14 +142,14 @@ impl Project {
     }
 
     /// Ports of a service that the file shows, declared or not.
-    pub(super) fn ports(&self, name: &str) -> BTreeSet<PortKey> {
+    pub fn ports(&self, name: &str) -> BTreeSet<PortKey> {
         let mut ports = self.services[name].declared_ports();
         ports.extend(self.implied_ports(name));
         ports.into_iter().take(PORTS_MAX).collect()
     }
 
     /// Ports that a service does not declare, but that the settings of a reverse proxy name, or an address in another service.
-    pub(super) fn implied_ports(&self, name: &str) -> BTreeSet<PortKey> {
+    pub fn implied_ports(&self, name: &str) -> BTreeSet<PortKey> {
         let service = &self.services[name];
         let mut numbers = Vec::new();
         for (key, value) in service.labels.iter().chain(&service.environment) {
@@ -175,7 +175,7 @@ impl Project {
 
     /// Whether a service looks like a worker: another command in the image of a sibling, and nothing that leads to it. It
     /// would fail a check of the ports that the image exposes.
-    pub(super) fn is_worker(&self, name: &str) -> bool {
+    pub fn is_worker(&self, name: &str) -> bool {
         let service = &self.services[name];
         let is_same = |one: &Value, other: &Value| !one.is_null() && one == other;
         let mut others = self
@@ -191,13 +191,13 @@ impl Project {
     }
 
     /// Whether the file shows a port of a service, or another service that depends on it.
-    pub(super) fn is_called(&self, name: &str) -> bool {
+    pub fn is_called(&self, name: &str) -> bool {
         let mut others = self.services.values();
         others.any(|other| other.depends_on.contains_key(name)) || !self.ports(name).is_empty()
     }
 
     /// Names the things that two services share, and that cannot cross hosts.
-    pub(super) fn shared(&self, name: &str, other_name: &str) -> Vec<String> {
+    pub fn shared(&self, name: &str, other_name: &str) -> Vec<String> {
         let (service, other) = (&self.services[name], &self.services[other_name]);
         let mut things = Vec::new();
         for (user, owner_name, owner) in [(service, other_name, other), (other, name, service)] {
@@ -220,7 +220,7 @@ impl Project {
     }
 
     /// Notes the mounts in which this host may have data already. `volumes` are the names of all that its engine has.
-    pub(super) fn find_data(&mut self, volumes: &[&str]) {
+    pub fn find_data(&mut self, volumes: &[&str]) {
         for mount in self
             .services
             .values_mut()
@@ -235,7 +235,7 @@ impl Project {
     }
 
     /// Whether a network exists for this project and this host alone.
-    pub(super) fn is_own_network(&self, name: &str) -> bool {
+    pub fn is_own_network(&self, name: &str) -> bool {
         let network = &self.networks[name];
         network["external"] != true
             && network["driver"]
@@ -244,7 +244,7 @@ impl Project {
     }
 
     /// Whether two mounts lead to the same files on one host, and to different ones on two.
-    pub(super) fn are_split(&self, one: &Mount, other: &Mount) -> bool {
+    pub fn are_split(&self, one: &Mount, other: &Mount) -> bool {
         if one.kind != other.kind || one.source.is_empty() || !(one.holds_data || other.holds_data)
         {
             return false;
@@ -267,45 +267,45 @@ impl Project {
 }
 
 impl ComposeService {
-    pub(super) fn label(&self, name: &str) -> Option<&str> {
+    pub fn label(&self, name: &str) -> Option<&str> {
         self.labels.get(name)?.as_str()
     }
 
     /// The name that replaces that of the project.
-    pub(super) fn own_project(&self) -> Option<&str> {
+    pub fn own_project(&self) -> Option<&str> {
         self.label("SidecarProject").filter(|name| !name.is_empty())
     }
 
-    pub(super) fn is_hidden(&self) -> bool {
+    pub fn is_hidden(&self) -> bool {
         self.label("SidecarDiscover").and_then(parse_switch) == Some(false)
     }
 
     /// The owner's statement on whether it stores data.
-    pub(super) fn data_label(&self) -> Option<bool> {
+    pub fn data_label(&self) -> Option<bool> {
         self.label(DATA).and_then(parse_switch)
     }
 
     /// The first mount in which it may store data.
-    pub(super) fn data_mount(&self) -> Option<&Mount> {
+    pub fn data_mount(&self) -> Option<&Mount> {
         self.volumes.iter().find(|mount| mount.holds_data)
     }
 
     /// The variables of nginx-proxy.
-    pub(super) fn virtual_variables(&self) -> Map<String, Value> {
+    pub fn virtual_variables(&self) -> Map<String, Value> {
         let mut variables = self.environment.clone();
         variables.retain(|name, _| name.starts_with("VIRTUAL_"));
         variables
     }
 
     /// Whether a reverse proxy may find it by its settings.
-    pub(super) fn has_proxy_settings(&self) -> bool {
+    pub fn has_proxy_settings(&self) -> bool {
         let mut labels = self.labels.keys();
         labels.any(|label| label.starts_with("traefik.") || label.starts_with("caddy"))
             || !self.virtual_variables().is_empty()
     }
 
     /// The services without which it does not start.
-    pub(super) fn requirements(&self) -> impl Iterator<Item = &str> {
+    pub fn requirements(&self) -> impl Iterator<Item = &str> {
         let required = self
             .depends_on
             .iter()
@@ -314,7 +314,7 @@ impl ComposeService {
     }
 
     /// The services whose namespaces or volumes it joins, each with the key that says so.
-    pub(super) fn joined(&self) -> impl Iterator<Item = (&'static str, &str)> {
+    pub fn joined(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let modes = [
             ("network_mode", &self.network_mode),
             ("pid", &self.pid),
@@ -372,12 +372,12 @@ impl ComposeService {
 }
 
 impl Mount {
-    pub(super) fn is_named_volume(&self) -> bool {
+    pub fn is_named_volume(&self) -> bool {
         self.kind == "volume" && !self.source.is_empty()
     }
 
     /// Names it in a message.
-    pub(super) fn title(&self) -> String {
+    pub fn title(&self) -> String {
         match (&*self.kind, &*self.source) {
             ("bind", path) => path.to_owned(),
             (_, "") => format!("the volume at {}", self.target),
@@ -387,7 +387,7 @@ impl Mount {
 }
 
 /// The aliases in a service's settings for one network.
-pub(super) fn aliases(attachment: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn aliases(attachment: &Value) -> impl Iterator<Item = &str> {
     attachment["aliases"]
         .as_array()
         .into_iter()

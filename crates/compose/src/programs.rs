@@ -13,8 +13,7 @@ use problem::{Problem, shell_word};
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
-use super::project::Project;
-use crate::client::{Exit, Failure};
+use crate::{Failure, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
@@ -23,25 +22,22 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Compose, with the user's flags.
 #[derive(Debug)]
-pub(super) struct Compose {
+pub struct Compose {
     words: Vec<String>,
 }
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Default)]
-pub(super) struct LocalContainer {
-    pub(super) service: String,
-    pub(super) is_stand_in: bool,
-    pub(super) is_running: bool,
+pub struct LocalContainer {
+    pub service: String,
+    pub is_stand_in: bool,
+    pub is_running: bool,
     /// ID of a writable volume without a name, such as one that only its image declares.
-    pub(super) anonymous_volume: Option<String>,
+    pub anonymous_volume: Option<String>,
 }
 
 impl Compose {
-    pub(super) async fn find(
-        project: Option<&str>,
-        env_files: &[PathBuf],
-    ) -> Result<Self, Failure> {
+    pub async fn find(project: Option<&str>, env_files: &[PathBuf]) -> Result<Self, Failure> {
         let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
             let Ok(version) = run(&[program, &["version", "--short"]].concat(), &[]).await else {
@@ -70,7 +66,6 @@ impl Compose {
             format!("this command needs Compose {version} or later"),
         );
         Err(Failure::of(
-            Exit::No,
             problem
                 .because(cause)
                 .fix("install Docker's package docker-compose-plugin"),
@@ -78,13 +73,13 @@ impl Compose {
     }
 
     /// Reads the project, with the services of all profiles.
-    pub(super) async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+    pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
         let project = self.config(files).await;
         project.map_err(|cause| failure("Compose cannot read the project", &cause))
     }
 
     /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
-    pub(super) async fn validate(&self, files: &[PathBuf]) -> Result<(), Failure> {
+    pub async fn validate(&self, files: &[PathBuf]) -> Result<(), Failure> {
         let fail = |cause: &str| {
             failure(
                 "Compose rejects the override file, so nothing was changed",
@@ -113,7 +108,7 @@ impl Compose {
     }
 
     /// Returns the beginning of a command for the user.
-    pub(super) fn command_line(&self, files: &[PathBuf]) -> String {
+    pub fn command_line(&self, files: &[PathBuf]) -> String {
         Vec::from_iter(self.with(files).iter().map(|word| shell_word(word))).join(" ")
     }
 
@@ -132,7 +127,7 @@ fn flags(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
         .flat_map(move |path| [flag.to_owned(), path.display().to_string()])
 }
 
-pub(super) async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
+pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
     let of_project = format!("--filter=label=com.docker.compose.project={project}");
     let inspected = inspect(&[
         &of_project,
@@ -156,13 +151,13 @@ pub(super) async fn containers(project: &str) -> Result<Vec<LocalContainer>, Fai
 }
 
 /// Returns the names of the engine's volumes, one in each line.
-pub(super) async fn volumes() -> Result<String, Failure> {
+pub async fn volumes() -> Result<String, Failure> {
     let listed = run(&["docker", "volume", "ls", "--quiet"], &[]).await;
     listed.map_err(|cause| failure("cannot list the volumes of this host", &cause))
 }
 
 /// Returns the path at which the engine finds the agent's directory for stand-ins.
-pub(super) async fn host_path(directory: &StandInDirectory) -> Result<String, Failure> {
+pub async fn host_path(directory: &StandInDirectory) -> Result<String, Failure> {
     let agent = match &directory.container {
         Some(id) => inspect(&[&format!("--filter=id={id}")]).await?.pop(),
         None => None,
@@ -183,7 +178,7 @@ pub(super) async fn host_path(directory: &StandInDirectory) -> Result<String, Fa
             let problem = Problem::failed("agent", "stand-ins cannot reach the agent's container")
                 .because(format!("{} is in no volume", directory.path))
                 .fix("start it with a volume for its state directory: -v sidecar:/var/lib/sidecar");
-            Err(Failure::of(Exit::No, problem))
+            Err(Failure::of(problem))
         }
     }
 }
@@ -220,7 +215,7 @@ fn text(value: &Value) -> &str {
 }
 
 /// Runs a program with this input. Returns its output, or the reason for its failure.
-pub(super) async fn run(words: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
+pub(crate) async fn run(words: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).kill_on_drop(true);
     command
@@ -258,6 +253,6 @@ pub(super) async fn run(words: &[impl AsRef<OsStr>], input: &[u8]) -> Result<Str
     }
 }
 
-pub(super) fn failure(what: &str, cause: &str) -> Failure {
-    Failure::of(Exit::No, Problem::failed("compose", what).because(cause))
+pub(crate) fn failure(what: &str, cause: &str) -> Failure {
+    Failure::of(Problem::failed("compose", what).because(cause))
 }

@@ -4,17 +4,19 @@ use std::{fs, io};
 
 use host::compact::set_of;
 
-use super::programs::{failure, run};
-use crate::client::Failure;
+use crate::{
+    Failure,
+    programs::{failure, run},
+};
 
 /// The tag is the version of the stand-in's messages and command line, so an upgrade recreates no container.
-pub(super) const NAME: &str = "sidecar-stand-in:1";
+pub(crate) const NAME: &str = "sidecar-stand-in:1";
 /// Path of the program in it.
-pub(super) const PROGRAM: &str = "/sidecar";
+pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Makes the image, unless the engine has it.
-pub(super) async fn provide() -> Result<(), Failure> {
+pub async fn provide() -> Result<(), Failure> {
     if run(&["docker", "image", "inspect", NAME], &[])
         .await
         .is_ok()

@@ -1,9 +1,17 @@
 //! The decisions of the command. The black-box tests run it with Compose.
 
+use std::collections::BTreeSet;
+
 use api::schema::{Instance, ProjectPart};
 use serde_json::{Value, json};
 
-use super::{programs::LocalContainer, *};
+use crate::{
+    choice::Choice,
+    guards, override_file,
+    plan::{ClusterFacts, Plan},
+    programs::LocalContainer,
+    project::Project,
+};
 
 /// Services are in the default network unless they name others.
 fn project(mut services: Value) -> Project {

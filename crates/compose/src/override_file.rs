@@ -9,19 +9,19 @@ use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::port_text;
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     choice::StandInChoice,
     image,
     plan::Plan,
     project::{Project, aliases},
+    stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
 };
-use crate::stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY};
 
 /// Compose fills this in, so that a project under another name is a stranger even with this file.
 const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
 
 /// `directory` is the host's path of the directory with the proxy's socket.
-pub(super) fn render(plan: &Plan<'_>, directory: &str) -> String {
+pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     let mut text = plan.choice.head() + "services:\n";
     let base = |name| stand_in(plan.project, name, directory);
     for (name, service) in &plan.project.services {

@@ -9,8 +9,7 @@ use std::{
 
 use host::user_file;
 
-use super::choice::Choice;
-use crate::client::Failure;
+use crate::{Failure, choice::Choice};
 
 /// Files that Compose reads by default: the first that exists of each list.
 const MAIN_NAMES: [&str; 4] = [
@@ -31,10 +30,10 @@ const OTHER_NAME: &str = "compose.sidecar";
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
-pub(super) struct Files {
+pub struct Files {
     /// Files of the project without those of this command. There is at least one.
-    pub(super) of_user: Vec<PathBuf>,
-    pub(super) selection: Selection,
+    pub of_user: Vec<PathBuf>,
+    pub selection: Selection,
     directory: PathBuf,
     /// The file with the project's variables, if it exists.
     variables: Option<PathBuf>,
@@ -42,7 +41,7 @@ pub(super) struct Files {
 
 /// Way in which the user tells Compose the files.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Selection {
+pub enum Selection {
     DefaultNames,
     Flags,
     /// `COMPOSE_FILE`, with all its files.
@@ -51,21 +50,21 @@ pub(super) enum Selection {
 
 /// The file that the command writes.
 #[derive(Debug)]
-pub(super) struct OverrideFile {
-    pub(super) path: PathBuf,
+pub struct OverrideFile {
+    pub path: PathBuf,
     /// `None` if it does not exist.
-    pub(super) previous: Option<Choice>,
+    pub previous: Option<Choice>,
 }
 
 /// New content under a temporary name, which is removed when this is dropped.
 #[derive(Debug)]
-pub(super) struct Draft<'a> {
-    pub(super) path: PathBuf,
+pub struct Draft<'a> {
+    pub path: PathBuf,
     target: &'a Path,
 }
 
 impl Files {
-    pub(super) fn find(flagged: &[PathBuf], env_files: &[PathBuf]) -> Result<Self, Failure> {
+    pub fn find(flagged: &[PathBuf], env_files: &[PathBuf]) -> Result<Self, Failure> {
         let (mut of_user, selection) = match compose_file_variable(env_files) {
             _ if !flagged.is_empty() => (flagged.to_vec(), Selection::Flags),
             Some(listed) => (listed.clone(), Selection::Variable(listed)),
@@ -93,7 +92,7 @@ impl Files {
     }
 
     /// Returns the override file of a project: the existing one, or else the first free name.
-    pub(super) fn override_of(&self, project: &str) -> Result<OverrideFile, Failure> {
+    pub fn override_of(&self, project: &str) -> Result<OverrideFile, Failure> {
         let names = [
             OWN_NAME.to_owned(),
             format!("{OTHER_NAME}.yaml"),
@@ -127,7 +126,7 @@ impl Files {
     }
 
     /// Whether Compose reads this file and those of the user without a flag.
-    pub(super) fn include(&self, target: &OverrideFile) -> bool {
+    pub fn include(&self, target: &OverrideFile) -> bool {
         match &self.selection {
             Selection::DefaultNames => self.has_only_main_file() && target.path.ends_with(OWN_NAME),
             Selection::Flags => false,
@@ -148,7 +147,7 @@ impl Files {
 
 impl OverrideFile {
     /// Labels in the text may have the values of variables. So it gets the owner and mode of their file.
-    pub(super) fn draft(&self, text: &str, files: &Files) -> Result<Draft<'_>, Failure> {
+    pub fn draft(&self, text: &str, files: &Files) -> Result<Draft<'_>, Failure> {
         let name = format!(".{OTHER_NAME}-{}.yaml", std::process::id());
         let draft = Draft {
             path: self.path.with_file_name(name),
@@ -170,13 +169,13 @@ impl OverrideFile {
         Ok(draft)
     }
 
-    pub(super) fn remove(&self) -> Result<(), Failure> {
+    pub fn remove(&self) -> Result<(), Failure> {
         fs::remove_file(&self.path).map_err(|error| cannot("remove", &self.path, &error))
     }
 }
 
 impl Draft<'_> {
-    pub(super) fn put_in_place(self) -> Result<(), Failure> {
+    pub fn put_in_place(self) -> Result<(), Failure> {
         fs::rename(&self.path, self.target).map_err(|error| cannot("write", self.target, &error))
     }
 }
