@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::objection::ObjectionId;
+
 /// Beginning of the line with the choice. A later format needs to read this one.
 const MARK: &str = "# sidecar-compose-1: ";
 
@@ -23,7 +25,10 @@ pub struct Choice {
     /// Services with data that the user wants here although another host runs them.
     pub copies: BTreeSet<String>,
     /// Objections that the user has overruled.
-    pub insisted: BTreeSet<String>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) overruled: BTreeSet<ObjectionId>,
+    /// The same as sentences, which are all that version 0.4.0 writes and reads.
+    pub(crate) insisted: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +50,18 @@ impl Choice {
     pub fn of_file(text: &str) -> Option<Self> {
         let choice = text.lines().find_map(|line| line.strip_prefix(MARK))?;
         serde_json::from_str(choice).ok()
+    }
+
+    /// Notes an objection on which the user has insisted.
+    pub fn overrule(&mut self, objection: ObjectionId) {
+        self.insisted.extend(objection.released_sentence());
+        self.overruled.insert(objection);
+    }
+
+    pub fn has_overruled(&self, objection: &ObjectionId) -> bool {
+        let sentence = objection.released_sentence();
+        self.overruled.contains(objection)
+            || sentence.is_some_and(|sentence| self.insisted.contains(&sentence))
     }
 
     pub fn head(&self) -> String {

@@ -1,19 +1,25 @@
 //! Objections to a plan that would lose or split data. Pure.
 //!
-//! The summary of an objection is its identity: one that the user has overruled is not raised again while it lasts.
+//! One that the user has overruled is not raised again while it lasts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use host::{compact::set_of, text::some_of};
 use problem::{Problem, shell_word};
 
-use crate::{plan::Plan, programs::LocalContainer, project::Mount};
+use crate::{
+    objection::{Code, Objection},
+    plan::Plan,
+    programs::LocalContainer,
+    project::Mount,
+};
 
 const PART: &str = "compose";
 /// Maximum number of hosts or services that an objection names.
 const NAMED_MAX: usize = 8;
+const NO_SUBJECTS: [&str; 0] = [];
 
-pub fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<Problem> {
+pub fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<Objection> {
     let mut objections = Vec::from_iter(unfit_agent(plan));
     objections.extend(stranger(plan));
     objections.extend(unseen_project(plan));
@@ -32,26 +38,28 @@ pub fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<Problem
     objections
 }
 
-fn unfit_agent(plan: &Plan<'_>) -> Option<Problem> {
+fn unfit_agent(plan: &Plan<'_>) -> Option<Objection> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PART, "the agent has no gossip key")
             .because("services on different hosts need it for their tunnels")
             .fix("start all agents with the line of this command");
-        return Some(problem.run("sidecar join-token"));
+        let problem = problem.run("sidecar join-token");
+        return Some(Objection::new(Code::NoGossipKey, NO_SUBJECTS, problem));
     }
     (!status.ready).then(|| {
-        Problem::failed(
+        let problem = Problem::failed(
             PART,
             "the agent may not know the services of the other hosts yet",
         )
         .because(format!("it waits for: {}", status.awaited.join(", ")))
-        .fix("try again in a few seconds")
+        .fix("try again in a few seconds");
+        Objection::new(Code::AgentNotReady, NO_SUBJECTS, problem)
     })
 }
 
 /// Another project with the same name. A host that has joined the project is past this question, so that the file can change.
-fn stranger(plan: &Plan<'_>) -> Option<Problem> {
+fn stranger(plan: &Plan<'_>) -> Option<Objection> {
     let project = plan.project;
     if plan.previous.project == project.name {
         return None;
@@ -81,14 +89,15 @@ fn stranger(plan: &Plan<'_>) -> Option<Problem> {
         }
     }
     (!foreign.is_empty()).then(|| {
-        Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(hosts, NAMED_MAX)))
+        let problem = Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(&hosts, NAMED_MAX)))
             .because(format!("it has services that this one lacks: {}", some_of(foreign, NAMED_MAX)))
-            .fix("use the same file on all hosts, or give this project another name with COMPOSE_PROJECT_NAME in .env")
+            .fix("use the same file on all hosts, or give this project another name with COMPOSE_PROJECT_NAME in .env");
+        Objection::new(Code::Stranger, [&project.name].into_iter().chain(hosts), problem)
     })
 }
 
 /// A project of a guest of which the cluster runs nothing. Most often its directory has another name than on the hosts.
-fn unseen_project(plan: &Plan<'_>) -> Option<Problem> {
+fn unseen_project(plan: &Plan<'_>) -> Option<Objection> {
     let (project, mut names) = (plan.project, plan.project.services.keys());
     if !plan.cluster.is_guest || names.any(|name| plan.elsewhere(name).next().is_some()) {
         return None;
@@ -102,7 +111,7 @@ fn unseen_project(plan: &Plan<'_>) -> Option<Problem> {
         PART,
         format!("this guest sees no service of the project {}", project.name),
     );
-    Some(match set_of(parts.map(|part| &part.name)) {
+    let problem = match set_of(parts.map(|part| &part.name)) {
         seen if seen.is_empty() => {
             problem.because("no host runs it, or the invitation does not allow it")
         }
@@ -111,54 +120,58 @@ fn unseen_project(plan: &Plan<'_>) -> Option<Problem> {
             .fix(
                 "set COMPOSE_PROJECT_NAME in .env to the name that the project has in the cluster",
             ),
-    })
+    };
+    Some(Objection::new(
+        Code::UnseenProject,
+        [&project.name],
+        problem,
+    ))
 }
 
 /// A service that would get a volume of its own here, while another host has its data.
-fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Objection> {
     if plan.previous.copies.contains(name) {
         return None;
     }
     let (service, others) = (&plan.project.services[name], plan.other_copies(name));
     let mount = service.data_mount();
+    let qualified = &others.first()?.name;
     let hosts = set_of(others.iter().map(|other| &other.hostname));
     let place = mount.map_or_else(|| "a volume".to_owned(), Mount::title);
     let problem = Problem::failed(
         PART,
-        format!(
-            "{} already runs on {}",
-            others.first()?.name,
-            some_of(hosts, NAMED_MAX)
-        ),
+        format!("{qualified} already runs on {}", some_of(&hosts, NAMED_MAX)),
     )
     .because(format!(
         "it writes to {place}, and this host would have other data"
     ));
-    Some(match others.iter().find(|other| other.down) {
+    let problem = match others.iter().find(|other| other.down) {
         Some(dead) => problem
             .fix(format!("{} is dead, and would start the service again; if it is gone for good", dead.hostname))
             .run(format!("sidecar members --forget {}", shell_word(&dead.hostname))),
         None => problem.fix("to move it, stop it there and copy its data; if the data may differ, give it the label SidecarData=false"),
-    })
+    };
+    let subjects = [qualified].into_iter().chain(hosts);
+    Some(Objection::new(Code::SecondCopy, subjects, problem))
 }
 
 /// A service that would start empty here, while its data rest on another host.
-fn empty_copy(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<Problem> {
+fn empty_copy(
+    plan: &Plan<'_>,
+    name: &str,
+    container: Option<&LocalContainer>,
+) -> Option<Objection> {
     let service = &plan.project.services[name];
     let is_at_home = plan.previous.services.contains(name) || container.is_some();
     let is_copied = service.data_mount().is_some_and(|mount| mount.is_filled);
     if is_at_home || is_copied || service.data_label() == Some(false) {
         return None;
     }
-    let problem = Problem::failed(
-        PART,
-        format!("{name} has its data on {}", plan.data_host(name)?),
-    );
-    Some(
-        problem
-            .because("it would start empty here")
-            .fix("stop it there, and copy its volume to this host"),
-    )
+    let host = plan.data_host(name)?;
+    let problem = Problem::failed(PART, format!("{name} has its data on {host}"))
+        .because("it would start empty here")
+        .fix("stop it there, and copy its volume to this host");
+    Some(Objection::new(Code::EmptyCopy, [name, host], problem))
 }
 
 /// A service with data here that would be taken from another host.
@@ -166,7 +179,7 @@ fn abandoned_data(
     plan: &Plan<'_>,
     name: &str,
     container: Option<&LocalContainer>,
-) -> Option<Problem> {
+) -> Option<Objection> {
     let service = &plan.project.services[name];
     if service.data_label() == Some(false) || plan.project.is_job(name) || plan.tools.contains(name)
     {
@@ -188,13 +201,14 @@ fn abandoned_data(
     let problem = Problem::failed(PART, format!("{name} has data on this host")).because(format!(
         "its callers would no longer see the data in {place}"
     ));
-    Some(problem.fix(format!(
+    let problem = problem.fix(format!(
         "name {name} too, or copy the data to its new host first"
-    )))
+    ));
+    Some(Objection::new(Code::AbandonedData, [name], problem))
 }
 
 /// Services that share something that cannot cross hosts, of which only some run here.
-fn separations(plan: &Plan<'_>) -> Vec<Problem> {
+fn separations(plan: &Plan<'_>) -> Vec<Objection> {
     let project = plan.project;
     let away = project
         .services
@@ -211,17 +225,19 @@ fn separations(plan: &Plan<'_>) -> Vec<Problem> {
         }
     }
     let objection = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
+        let lists = sides.clone().map(|names| Vec::from_iter(names).join(" "));
         let [local, remote] = sides.map(|names| some_of(names, NAMED_MAX));
         let other_way = if thing.starts_with('/') {
             ", or mount it with :ro if none writes to it"
         } else {
             ""
         };
-        Problem::failed(
+        let problem = Problem::failed(
             PART,
             format!("{local} would share {thing} with {remote}, but not a host"),
         )
-        .fix(format!("run them on the same host{other_way}"))
+        .fix(format!("run them on the same host{other_way}"));
+        Objection::new(Code::Separation, [thing].into_iter().chain(lists), problem)
     };
     shared.into_iter().map(objection).collect()
 }

@@ -11,6 +11,7 @@ mod failure;
 pub mod files;
 pub mod guards;
 pub mod image;
+pub mod objection;
 pub mod override_file;
 pub mod plan;
 pub mod programs;

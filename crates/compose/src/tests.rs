@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 
 use crate::{
     choice::Choice,
-    guards, override_file,
+    guards,
+    objection::{Code, ObjectionId},
+    override_file,
     plan::{ClusterFacts, Plan},
     programs::LocalContainer,
     project::Project,
@@ -65,7 +67,7 @@ fn objections(
         &Plan::new(project, names(chosen), None, cluster),
         containers,
     );
-    String::from_iter(all.into_iter().map(|objection| objection.what))
+    String::from_iter(all.into_iter().map(|objection| objection.problem.what))
 }
 
 fn file(project: &Project, chosen: &str, previous: &str) -> String {
@@ -263,7 +265,7 @@ fn stopped_database_moves_only_with_its_volume() {
     let earlier = Plan::new(&project, names("web"), None, &stopped).choice;
     let later = Plan::new(&project, names("db"), Some(&earlier), &forgotten);
     assert_eq!(
-        guards::objections(&later, &[])[0].what,
+        guards::objections(&later, &[])[0].problem.what,
         "db has its data on there"
     );
     project.find_data(&["shop_rows"]);
@@ -285,4 +287,80 @@ fn tool_in_a_profile_stays_usable_where_its_volume_is() {
     );
     let left_out = file(&project, "web", &file(&project, "web admin", ""));
     assert!(!settings(&left_out, "admin").contains("profiles"));
+}
+
+/// One objection of each code that version 0.4.0 has, with the sentence that it stores.
+fn released_objections() -> impl Iterator<Item = (ObjectionId, &'static str)> {
+    let rows = json!([{ "type": "volume", "source": "rows" }]);
+    let project = project(
+        json!({ "db": { "volumes": rows }, "a": { "volumes": rows }, "b": { "volumes": rows } }),
+    );
+    let mut unfit = cluster(&[database("Alive", &["blog"])]);
+    unfit.status.encrypted = Some(false);
+    let mut guest = cluster(&[]);
+    guest.is_guest = true;
+    guest.status.ready = false;
+    let container = [LocalContainer {
+        service: "db".into(),
+        ..LocalContainer::default()
+    }];
+    let ids = |chosen, cluster: &ClusterFacts, containers: &[LocalContainer]| {
+        let plan = Plan::new(&project, names(chosen), None, cluster);
+        Vec::from_iter(
+            guards::objections(&plan, containers)
+                .into_iter()
+                .map(|objection| objection.id),
+        )
+    };
+    let all = [
+        ids("db", &unfit, &[]),
+        ids("", &guest, &container),
+        ids("db a b", &cluster(&[database("Tombstone", &[])]), &[]),
+    ]
+    .concat();
+    let sentences = [
+        "the agent has no gossip key",
+        "another project named shop runs on there",
+        "shop/db already runs on there",
+        "db would share the volume rows with a, b, but not a host",
+        "the agent may not know the services of the other hosts yet",
+        "this guest sees no service of the project shop",
+        "db has data on this host",
+        "db has its data on there",
+    ];
+    assert_eq!(all.len(), sentences.len(), "{all:?}");
+    all.into_iter().zip(sentences)
+}
+
+#[test]
+fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
+    for (objection, sentence) in released_objections() {
+        let released = format!("# sidecar-compose-1: {}", json!({ "insisted": [sentence] }));
+        assert!(
+            Choice::of_file(&released)
+                .unwrap()
+                .has_overruled(&objection),
+            "{sentence}"
+        );
+        let mut choice = Choice::default();
+        assert!(!choice.has_overruled(&objection));
+        choice.overrule(objection);
+        let insisted = format!(r#""insisted":["{sentence}"]"#);
+        assert!(choice.head().contains(&insisted), "{}", choice.head());
+    }
+}
+
+#[test]
+fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
+    let stored = json!({
+        "insisted": ["other words"],
+        "overruled": [{ "code": "empty-copy", "subjects": ["db", "there"] }, { "code": "of-a-later-version" }],
+    });
+    let choice = Choice::of_file(&format!("# sidecar-compose-1: {stored}")).unwrap();
+    let on = |host: &str| ObjectionId {
+        code: Code::EmptyCopy,
+        subjects: vec!["db".into(), host.into()],
+    };
+    assert!(choice.has_overruled(&on("there")));
+    assert!(!choice.has_overruled(&on("elsewhere")));
 }

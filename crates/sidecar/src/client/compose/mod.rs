@@ -15,7 +15,9 @@ use clap::Args;
 use compose::{
     choice::Choice,
     files::{Files, OverrideFile, Selection},
-    guards, image, override_file,
+    guards, image,
+    objection::Objection,
+    override_file,
     plan::{ClusterFacts, Plan},
     programs::{self, Compose, LocalContainer},
     project::Project,
@@ -115,24 +117,23 @@ fn weigh_objections(
     is_forced: bool,
 ) -> Result<(), Failure> {
     let objections = guards::objections(plan, containers);
-    let is_new = |objection: &&Problem| !plan.previous.insisted.contains(&objection.what);
+    let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
     let new = Vec::from_iter(objections.iter().filter(is_new));
-    for &objection in &new {
-        let objection = if is_forced {
-            objection.clone().demoted()
+    for objection in &new {
+        let problem = if is_forced {
+            objection.problem.clone().demoted()
         } else {
-            objection.clone()
+            objection.problem.clone()
         };
         let mut errors = Output::stderr();
-        errors.lines(&[finding::line(&objection.into(), &errors)])?;
+        errors.lines(&[finding::line(&problem.into(), &errors)])?;
     }
     if !new.is_empty() && !is_forced {
         return Err(Failure::no("nothing was changed; to insist, add --force"));
     }
-    plan.choice.insisted = objections
-        .into_iter()
-        .map(|objection| objection.what)
-        .collect();
+    for objection in objections {
+        plan.choice.overrule(objection.id);
+    }
     for name in &plan.local {
         if !plan.other_copies(name).is_empty() {
             plan.choice.copies.insert((*name).to_owned());
