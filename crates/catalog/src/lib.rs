@@ -17,6 +17,7 @@ mod digest;
 mod entry;
 mod fingerprint;
 mod guest;
+mod homes;
 mod host_digest;
 pub mod json;
 mod load;
@@ -45,6 +46,7 @@ pub use digest::{
 pub use entry::{DRAINING_LIFESPAN, LIFESPAN, TOMBSTONE_LIFESPAN};
 pub use fingerprint::Fingerprint;
 pub use guest::Scope;
+pub use homes::{HOMES_MAX, Home, HomeDecision, HomeError, HomeReason, Homes, Occasion};
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;

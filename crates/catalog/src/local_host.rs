@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
 };
 
 use crate::{
-    Namespace, Port, PrivateContainer, Protocol, Residence, Service, TunnelKey, TunnelTrust,
+    Homes, Namespace, Port, PrivateContainer, Protocol, Residence, Service, TunnelKey, TunnelTrust,
 };
 
 /// The host of this process.
@@ -42,6 +43,10 @@ pub struct LocalHost {
     pub containers: BTreeMap<String, PrivateContainer>,
     /// Services that Compose runs here without the file of `sidecar compose`, as `PROJECT/SERVICE`.
     pub unshared_services: BTreeSet<String>,
+    /// The homes of services with data, as far as this host knows them.
+    pub homes: Arc<Homes>,
+    /// Whether the agent has just started, and has not asked the members for later homes yet.
+    pub awaits_homes: bool,
 }
 
 impl LocalHost {

@@ -68,6 +68,11 @@ impl Traits {
         self.add(DATA, COPY);
     }
 
+    /// Whether it gets callers only on the [home](crate::Homes) of its service.
+    pub fn needs_home(&self) -> bool {
+        self.has_data() && !self.is_accepted_copy()
+    }
+
     /// The way in which its service keeps clients with their instances.
     pub fn sticky(&self) -> Option<Sticky> {
         Sticky::parse(self.value(STICKY)?)

@@ -1,0 +1,336 @@
+//! The home of a service: the host whose volume has its data, and to which all callers go.
+//!
+//! A home is a recorded decision. Each decision has a generation above all that its host knew, and the highest one applies.
+//! So it depends on no clock and on no container. Merging is commutative, associative and idempotent, and hosts that have
+//! exchanged their tables agree.
+//!
+//! A decision marks those that it knew as replaced. One that has lost without that mark was made in a partition, and its
+//! host may have taken writes: it is a *rival* until the next decision.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{Service, Timestamp};
+
+/// Maximum number of services with a home.
+pub const HOMES_MAX: usize = 1024;
+/// Number of decisions that are kept for one service.
+const DECISIONS_MAX: usize = 8;
+/// Maximum length of the name of a service or host.
+const NAME_BYTES_MAX: usize = 255;
+
+/// Occasion of a decision.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum HomeReason {
+    /// The service ran on this host alone when an agent first saw it.
+    FirstStart,
+    /// It ran on several hosts by then, and callers went to the oldest instance.
+    Oldest,
+    /// The host has got another name.
+    Rename,
+    /// `sidecar compose` has found a copy of the volume.
+    Move,
+    /// `sidecar compose` has started it in place of a lost or abandoned one.
+    Restore,
+    /// `sidecar home`.
+    Command,
+    /// A reason of a later version.
+    #[serde(other)]
+    Other,
+}
+
+/// One decision on the home of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomeDecision {
+    /// Its place in the order of decisions, from 1.
+    pub generation: u64,
+    /// The home; `None` if an operator has made the cluster forget it.
+    pub host: Option<String>,
+    /// Its occasion.
+    pub reason: HomeReason,
+    /// Time on the deciding host. For display only.
+    pub since: Timestamp,
+    /// Number of members that the deciding host saw. In a tie, the larger side of a partition wins.
+    pub members: usize,
+    /// Whether a later decision was made in knowledge of this one.
+    #[serde(default)]
+    pub is_replaced: bool,
+}
+
+/// The latest decisions for one service: the valid one first, never empty.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Home(Vec<HomeDecision>);
+
+/// Homes by the names of their services.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<String, Vec<HomeDecision>>")]
+pub struct Homes(BTreeMap<String, Home>);
+
+/// The situation in which a host decides.
+#[derive(Debug, Clone, Copy)]
+pub struct Occasion {
+    /// See [`HomeDecision::reason`].
+    pub reason: HomeReason,
+    /// See [`HomeDecision::since`].
+    pub now: Timestamp,
+    /// See [`HomeDecision::members`].
+    pub members: usize,
+}
+
+/// A decision that the table cannot hold.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HomeError {
+    /// The table is full.
+    #[error("the cluster has homes for {HOMES_MAX} services, which is the limit")]
+    Full,
+    /// A name is empty or too long.
+    #[error("{0:?} is no name: expected 1 to {NAME_BYTES_MAX} bytes without control characters")]
+    InvalidName(String),
+}
+
+impl HomeReason {
+    /// Whether an operator has made the decision.
+    pub fn is_explicit(self) -> bool {
+        !matches!(self, Self::FirstStart | Self::Oldest | Self::Rename)
+    }
+
+    /// The reason as the end of a sentence such as "its home is n1, because …".
+    pub fn explanation(self) -> &'static str {
+        match self {
+            Self::FirstStart => "it first ran there",
+            Self::Oldest => "its oldest copy ran there",
+            Self::Rename => "its host was renamed",
+            Self::Move => "it was moved there",
+            Self::Restore => "it was restored there",
+            Self::Command => "an operator named that host",
+            Self::Other => "a later version decided so",
+        }
+    }
+}
+
+impl HomeDecision {
+    /// Hosts that choose the same home in the same generation have made one decision.
+    fn is_same(&self, other: &Self) -> bool {
+        (self.generation, &self.host) == (other.generation, &other.host)
+    }
+
+    fn rank(&self) -> impl Ord + use<> {
+        let is_explicit = self.reason.is_explicit();
+        (
+            self.generation,
+            is_explicit,
+            self.members,
+            self.host.clone(),
+        )
+    }
+
+    fn absorb(&mut self, same: &Self) {
+        // One of the two applies as a whole, so that the rank is that of a real decision.
+        let order = |one: &Self| (one.rank(), one.reason, Reverse(one.since));
+        let is_replaced = self.is_replaced || same.is_replaced;
+        if order(same) > order(self) {
+            self.clone_from(same);
+        }
+        self.is_replaced = is_replaced;
+    }
+}
+
+impl Home {
+    /// The decision that applies.
+    pub fn decision(&self) -> &HomeDecision {
+        &self.0[0]
+    }
+
+    /// The home, unless it is forgotten.
+    pub fn host(&self) -> Option<&str> {
+        self.decision().host.as_deref()
+    }
+
+    /// Other hosts that were chosen without knowledge of the valid decision.
+    pub fn rivals(&self) -> Vec<&str> {
+        self.other_hosts(|decision| !decision.is_replaced)
+    }
+
+    /// Other hosts that were the home, the latest first.
+    pub fn former_hosts(&self) -> Vec<&str> {
+        self.other_hosts(|_| true)
+    }
+
+    fn other_hosts(&self, is_wanted: impl Fn(&HomeDecision) -> bool) -> Vec<&str> {
+        let wanted = self.0.iter().filter(|decision| is_wanted(decision));
+        let mut hosts = Vec::new();
+        for host in wanted.filter_map(|decision| decision.host.as_deref()) {
+            if Some(host) != self.host() && !hosts.contains(&host) {
+                hosts.push(host);
+            }
+        }
+        hosts
+    }
+
+    fn merge(&mut self, decisions: &[HomeDecision]) {
+        for decision in decisions {
+            match self.0.iter_mut().find(|own| own.is_same(decision)) {
+                Some(own) => own.absorb(decision),
+                None => self.0.push(decision.clone()),
+            }
+        }
+        self.0.sort_by_cached_key(|own| Reverse(own.rank()));
+        self.0.truncate(DECISIONS_MAX);
+    }
+
+    fn is_related_to(&self, other: &Self) -> bool {
+        let is_shared = |own: &HomeDecision| other.0.iter().any(|theirs| own.is_same(theirs));
+        self.0.iter().any(is_shared)
+    }
+}
+
+impl Homes {
+    /// Whether there is no decision.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The decisions for a service.
+    pub fn get(&self, service: &str) -> Option<&Home> {
+        self.0.get(service)
+    }
+
+    /// The home of a service.
+    pub fn host_of(&self, service: &str) -> Option<&str> {
+        self.get(service)?.host()
+    }
+
+    /// All services with a decision, by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Home)> {
+        self.0.iter().map(|(service, home)| (&**service, home))
+    }
+
+    /// All services that have a home, with its host.
+    pub fn hosts(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.iter()
+            .filter_map(|(service, home)| Some((service, home.host()?)))
+    }
+
+    /// Whether an instance has a volume of its own, away from the home of its service.
+    pub fn excludes(&self, instance: &Service) -> bool {
+        instance.traits.needs_home()
+            && self
+                .host_of(&instance.name)
+                .is_some_and(|home| home != instance.hostname)
+    }
+
+    /// Returns the decisions for some of the services.
+    #[must_use]
+    pub fn filtered(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
+        let mut homes = self.clone();
+        homes.0.retain(|service, _| is_wanted(service));
+        homes
+    }
+
+    /// A hash by which two agents see that their tables are equal.
+    pub fn digest(&self) -> u64 {
+        // Plain values can always be encoded.
+        xxh3_64(&serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Makes `host` the home of a service, or forgets the home. A repetition changes nothing.
+    ///
+    /// # Errors
+    /// If a name is invalid, or the table is full.
+    pub fn decide(
+        &mut self,
+        service: &str,
+        host: Option<&str>,
+        occasion: Occasion,
+    ) -> Result<(), HomeError> {
+        let mut names = [service].into_iter().chain(host);
+        if let Some(name) = names.find(|name| !is_name(name)) {
+            return Err(HomeError::InvalidName(name.to_owned()));
+        }
+        let known = self.get(service);
+        if self.host_of(service) == host && known.is_none_or(|home| home.rivals().is_empty()) {
+            return Ok(());
+        }
+        let mut decisions = known.map(|home| home.0.clone()).unwrap_or_default();
+        let latest = decisions.first().map_or(0, |latest| latest.generation);
+        for decision in &mut decisions {
+            decision.is_replaced = true;
+        }
+        decisions.push(HomeDecision {
+            generation: latest.saturating_add(1),
+            host: host.map(str::to_owned),
+            reason: occasion.reason,
+            since: occasion.now,
+            members: occasion.members,
+            is_replaced: false,
+        });
+        self.add(service, &decisions)
+    }
+
+    /// Adds the decisions of another host, as far as there is room.
+    pub fn merge(&mut self, other: &Self) {
+        for (service, home) in other.iter() {
+            // The agent reports a full table when it sees a service without a home.
+            let _ = self.add(service, &home.0);
+        }
+    }
+
+    /// The same for a host that comes from another cluster. Its generations mean nothing in this one, so its decisions for a
+    /// service of the same name are dropped, unless both clusters have one in common.
+    pub fn adopt(&mut self, cluster: &Self) {
+        self.0.retain(|service, own| {
+            let theirs = cluster.get(service);
+            theirs.is_none_or(|theirs| own.is_related_to(theirs))
+        });
+        self.merge(cluster);
+    }
+
+    fn add(&mut self, service: &str, decisions: &[HomeDecision]) -> Result<(), HomeError> {
+        if let Some(home) = self.0.get_mut(service) {
+            home.merge(decisions);
+            return Ok(());
+        }
+        let mut home = Home(Vec::new());
+        home.merge(decisions);
+        if self.0.len() >= HOMES_MAX {
+            // A forgotten home makes room, but not for another one: hosts would trade them without end.
+            let forgotten = self.iter().find(|(_, other)| other.host().is_none());
+            let forgotten = forgotten.filter(|_| home.host().is_some());
+            let name = forgotten.ok_or(HomeError::Full)?.0.to_owned();
+            self.0.remove(&name);
+        }
+        self.0.insert(service.to_owned(), home);
+        Ok(())
+    }
+}
+
+/// Establishes order and bounds for a table from a file or a peer.
+impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
+    fn from(table: BTreeMap<String, Vec<HomeDecision>>) -> Self {
+        let mut homes = Self::default();
+        for (service, mut decisions) in table {
+            decisions.truncate(DECISIONS_MAX);
+            decisions.retain(|decision| decision.host.as_deref().is_none_or(is_name));
+            if is_name(&service) && !decisions.is_empty() {
+                // No agent writes more than the table holds.
+                let _ = homes.add(&service, &decisions);
+            }
+        }
+        homes
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
+}
+
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod tests;

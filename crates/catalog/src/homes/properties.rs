@@ -1,0 +1,208 @@
+//! Hosts that move and restore a service, restart, part and meet in any order, with wrong clocks.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use proptest::{collection::vec, prelude::*};
+
+use super::*;
+
+const DB: &str = "shop/db";
+const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
+
+#[derive(Debug, Clone)]
+enum Event {
+    /// An operator at one host names the home, which compares with the hosts that it reaches before and after.
+    Decide {
+        at: usize,
+        home: usize,
+        reason: HomeReason,
+    },
+    /// An agent sees the service without a home.
+    FirstStart {
+        at: usize,
+        home: usize,
+    },
+    /// A routine comparison.
+    Compare {
+        one: usize,
+        other: usize,
+    },
+    Restart {
+        at: usize,
+    },
+    /// The side of each host.
+    Partition([u8; HOSTS.len()]),
+    SetClock {
+        at: usize,
+        seconds: u32,
+    },
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let host = || 0..HOSTS.len();
+    let reason = prop_oneof![
+        Just(HomeReason::Move),
+        Just(HomeReason::Restore),
+        Just(HomeReason::Command)
+    ];
+    prop_oneof![
+        (host(), host(), reason).prop_map(|(at, home, reason)| Event::Decide { at, home, reason }),
+        (host(), host()).prop_map(|(at, home)| Event::FirstStart { at, home }),
+        (host(), host()).prop_map(|(one, other)| Event::Compare { one, other }),
+        host().prop_map(|at| Event::Restart { at }),
+        prop::array::uniform5(0..3_u8).prop_map(Event::Partition),
+        (host(), any::<u32>()).prop_map(|(at, seconds)| Event::SetClock { at, seconds }),
+    ]
+}
+
+/// A decision as an observer of all hosts sees it.
+#[derive(Debug)]
+struct Observed {
+    home: &'static str,
+    /// Positions of the decisions that its host knew.
+    known: BTreeSet<usize>,
+}
+
+#[derive(Debug, Default)]
+struct Cluster {
+    tables: [Homes; HOSTS.len()],
+    sides: [u8; HOSTS.len()],
+    clocks: [u32; HOSTS.len()],
+    decisions: Vec<Observed>,
+    /// Positions of the decisions that have reached each host.
+    known: [BTreeSet<usize>; HOSTS.len()],
+}
+
+impl Cluster {
+    fn after(events: &[Event], has_clocks: bool) -> Self {
+        let mut cluster = Self::default();
+        for event in events {
+            match *event {
+                Event::Decide { at, home, reason } => {
+                    cluster.compare_with_all(at);
+                    cluster.decide(at, home, reason);
+                    cluster.compare_with_all(at);
+                    for host in cluster.reached_by(at) {
+                        assert_eq!(cluster.tables[host].host_of(DB), Some(HOSTS[home]));
+                    }
+                }
+                Event::FirstStart { at, home } if cluster.tables[at].is_empty() => {
+                    cluster.decide(at, home, HomeReason::FirstStart);
+                }
+                Event::Compare { one, other } if cluster.sides[one] == cluster.sides[other] => {
+                    cluster.compare(one, other);
+                }
+                Event::Restart { at } => {
+                    let file = serde_json::to_vec(&cluster.tables[at]).unwrap();
+                    cluster.tables[at] = serde_json::from_slice(&file).unwrap();
+                }
+                Event::Partition(sides) => cluster.sides = sides,
+                Event::SetClock { at, seconds } if has_clocks => cluster.clocks[at] = seconds,
+                Event::FirstStart { .. } | Event::Compare { .. } | Event::SetClock { .. } => {}
+            }
+        }
+        cluster
+    }
+
+    fn reached_by(&self, at: usize) -> Vec<usize> {
+        let hosts = 0..HOSTS.len();
+        hosts
+            .filter(|host| self.sides[*host] == self.sides[at])
+            .collect()
+    }
+
+    fn decide(&mut self, at: usize, home: usize, reason: HomeReason) {
+        let occasion = Occasion {
+            reason,
+            now: Timestamp::EPOCH.plus(Duration::from_secs(self.clocks[at].into())),
+            members: self.reached_by(at).len(),
+        };
+        let before = self.tables[at].clone();
+        self.tables[at]
+            .decide(DB, Some(HOSTS[home]), occasion)
+            .unwrap();
+        // A repetition is no decision.
+        if self.tables[at] != before {
+            let (home, known) = (HOSTS[home], self.known[at].clone());
+            self.known[at].insert(self.decisions.len());
+            self.decisions.push(Observed { home, known });
+        }
+    }
+
+    fn compare(&mut self, one: usize, other: usize) {
+        for (to, from) in [(one, other), (other, one)] {
+            let (table, known) = (self.tables[from].clone(), self.known[from].clone());
+            self.tables[to].merge(&table);
+            self.known[to].extend(known);
+        }
+    }
+
+    /// One pass collects the decisions, and the next one spreads them.
+    fn compare_with_all(&mut self, at: usize) {
+        for other in self.reached_by(at).repeat(2) {
+            self.compare(at, other);
+        }
+    }
+
+    /// The homes of the decisions that this host knows, and that no other one among them has followed.
+    fn latest(&self, at: usize) -> BTreeSet<&str> {
+        let known = &self.known[at];
+        let is_followed = |position: &usize| {
+            let mut others = known.iter();
+            others.any(|other| self.decisions[*other].known.contains(position))
+        };
+        let latest = known.iter().filter(|position| !is_followed(position));
+        latest
+            .map(|position| self.decisions[*position].home)
+            .collect()
+    }
+}
+
+proptest! {
+    #[test]
+    fn connected_hosts_agree_on_the_latest_decision(events in vec(event(), 0..60), at in 0..HOSTS.len(), heals in any::<bool>()) {
+        let mut cluster = Cluster::after(&events, true);
+        if heals {
+            cluster.sides = [0; HOSTS.len()];
+        }
+        cluster.compare_with_all(at);
+        for host in cluster.reached_by(at) {
+            prop_assert_eq!(&cluster.tables[host], &cluster.tables[at]);
+        }
+        let latest = cluster.latest(at);
+        let Some(home) = cluster.tables[at].get(DB) else {
+            prop_assert!(latest.is_empty());
+            return Ok(());
+        };
+        prop_assert!(latest.contains(home.host().unwrap()), "{home:?} is none of {latest:?}");
+        // Only hosts that were chosen in a partition are reported.
+        prop_assert!(home.rivals().iter().all(|rival| latest.contains(rival)), "{home:?}, {latest:?}");
+    }
+
+    #[test]
+    fn clocks_decide_nothing(events in vec(event(), 0..60)) {
+        let [right, wrong] = [false, true].map(|has_clocks| Cluster::after(&events, has_clocks));
+        for (right, wrong) in right.tables.iter().zip(&wrong.tables) {
+            prop_assert_eq!(right.host_of(DB), wrong.host_of(DB));
+            prop_assert_eq!(right.get(DB).map(Home::rivals), wrong.get(DB).map(Home::rivals));
+        }
+    }
+
+    #[test]
+    fn different_decisions_in_a_partition_are_reported(before in vec(event(), 0..30), moves in vec(0..3_usize, 1..4)) {
+        let mut cluster = Cluster::after(&before, true);
+        cluster.sides = [0; HOSTS.len()];
+        cluster.decide(0, 3, HomeReason::Command);
+        cluster.compare_with_all(0);
+        cluster.decide(0, 3, HomeReason::Command);
+        cluster.compare_with_all(0);
+        for home in &moves {
+            cluster.decide(0, *home, HomeReason::Move);
+        }
+        cluster.decide(4, 4, HomeReason::Restore);
+        cluster.compare_with_all(0);
+        let home = cluster.tables[0].get(DB).unwrap();
+        let named = BTreeSet::from_iter(home.rivals().into_iter().chain(home.host()));
+        prop_assert_eq!(named, BTreeSet::from([HOSTS[*moves.last().unwrap()], "e"]));
+    }
+}
