@@ -26,6 +26,14 @@ groups:
           summary: Host {{ $labels.host }} is dead or cut off from the cluster
           description: If it is gone for good, run `sidecar members --forget {{ $labels.host }}` on another host.
 
+      - alert: SidecarDataSplit
+        expr: max by (job) (sidecar_problems{part="data",severity="failed"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: A service has data on more than one host
+          description: Run `sidecar home`, and `sidecar doctor` on the hosts that it names. Delete no volume before.
+
       - alert: SidecarServiceDown
         expr: min by (job, service) (sidecar_service_healthy_instances unless on (job, instance) sidecar:agent_cut_off) == 0
         for: 1m

@@ -92,3 +92,15 @@ tests:
         exp_samples:
           - {labels: '{alertname="SidecarHostProblem",instance="1"}', value: 1}
           - {labels: '{alertname="SidecarCallsNotCounted",instance="3"}', value: 1}
+
+  - name: split data raises one critical alert at once
+    interval: 10s
+    input_series:
+      - {series: 'sidecar_problems{job="j",instance="1",part="data",severity="failed"}', values: 1x6}
+      - {series: 'sidecar_problems{job="j",instance="2",part="data",severity="failed"}', values: 1x6}
+      - {series: 'sidecar_problems{job="k",instance="3",part="data",severity="warning"}', values: 1x6}
+    promql_expr_test:
+      - expr: count by (alertname, job, severity) (ALERTS{alertstate="firing"})
+        eval_time: 0s
+        exp_samples:
+          - {labels: '{alertname="SidecarDataSplit",job="j",severity="critical"}', value: 1}

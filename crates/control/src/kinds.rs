@@ -48,6 +48,7 @@ impl Share {
                 tunnels: routes.tunnels.clone(),
                 named: routes.named.clone(),
                 lasting: routes.lasting.clone(),
+                homes: routes.homes.clone(),
                 number: routes.number,
                 ..Routes::default()
             },

@@ -156,7 +156,7 @@ impl Zone {
     /// The zone of these routes, and of the UDP ports in `snapshot`. Unchanged services are reused.
     #[must_use]
     pub(super) fn next(&self, routes: &Routes, snapshot: &Snapshot) -> Self {
-        let datagrams = udp_endpoints(snapshot, self.facts.one_machine);
+        let datagrams = udp_endpoints(snapshot, &routes.excluded, self.facts.one_machine);
         let mut inputs_by_service: BTreeMap<&str, ServiceInputs> = BTreeMap::new();
         let is_direct = |protocol, port, route: &Route, endpoint: &Endpoint| {
             let is_public = || endpoint.is_public((protocol, port), snapshot);

@@ -1,8 +1,8 @@
 //! The news for one guest: the differences between what it has and what the member knows, within its invitation. Pure.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
-use catalog::{DepartedHost, Fingerprint, Service, Snapshot, json};
+use catalog::{DepartedHost, Homes, LocalHost, Service, Snapshot, json};
 use host::compact::map_of;
 use memberlist::Member;
 use serde_json::value::RawValue;
@@ -18,6 +18,7 @@ pub(crate) struct Feed {
     members: Arc<Vec<Member>>,
     dead: Vec<DepartedHost>,
     expelled_count: usize,
+    homes: Arc<Homes>,
 }
 
 impl Feed {
@@ -29,16 +30,18 @@ impl Feed {
             members: Arc::default(),
             dead: Vec::new(),
             expelled_count: 0,
+            homes: Arc::default(),
         }
     }
 
-    /// Returns the news since the last call. `expelled` only grows.
+    /// Returns the news since the last call. The expelled hosts of `host` only grow.
     pub(crate) fn news(
         &mut self,
         catalog: &Arc<Snapshot>,
         members: &Arc<Vec<Member>>,
-        expelled: &BTreeSet<Fingerprint>,
+        host: &LocalHost,
     ) -> News {
+        let expelled = &host.tunnel_trust.expelled;
         let mut news = News {
             welcome: (!self.has_begun).then(|| self.welcome.clone()),
             expelled: (expelled.len() != self.expelled_count).then(|| expelled.clone()),
@@ -46,6 +49,13 @@ impl Feed {
         };
         self.has_begun = true;
         self.expelled_count = expelled.len();
+        if self.homes != host.homes {
+            news.homes = Some(
+                host.homes
+                    .filtered(|service| self.welcome.only.allows(service)),
+            );
+            self.homes = host.homes.clone();
+        }
         if !Arc::ptr_eq(&self.members, members) {
             add_members(&mut news, &self.members, members);
             self.members = members.clone();

@@ -115,7 +115,7 @@ impl Reception {
             }
             let view = self.views_rx.borrow_and_update().clone();
             let members = members_rx.borrow_and_update().clone();
-            let news = feed.news(&view.catalog, &members, &view.host.tunnel_trust.expelled);
+            let news = feed.news(&view.catalog, &members, &view.host);
             drop(view);
             if is_reply_due || !news.is_empty() {
                 send(call, &news).await?;

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use catalog::{DepartedHost, Fingerprint, Scope, Timestamp};
+use catalog::{DepartedHost, Fingerprint, Homes, Scope, Timestamp};
 use keys::trust::Refusal;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -43,6 +43,9 @@ pub(crate) struct News {
     /// Keys of all expelled hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expelled: Option<BTreeSet<Fingerprint>>,
+    /// All homes of the services that the guest may use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) homes: Option<Homes>,
     /// Reason why the call ends here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<Refusal>,
@@ -86,12 +89,14 @@ impl News {
             records,
             deleted,
             expelled,
+            homes,
             refusal,
         } = self;
         welcome.is_none()
             && members.is_empty()
             && former_members.is_empty()
             && dead.is_none()
+            && homes.is_none()
             && records.is_empty()
             && deleted.is_empty()
             && expelled.is_none()

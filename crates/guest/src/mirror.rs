@@ -7,7 +7,9 @@ use std::{
     time::Instant,
 };
 
-use catalog::{DepartedHost, Fingerprint, Service, Snapshot, State, TunnelHost, Upkeep, json};
+use catalog::{
+    DepartedHost, Fingerprint, Homes, Service, Snapshot, State, TunnelHost, Upkeep, json,
+};
 use cluster::metadata;
 use memberlist::{Member, NodeState, Versions};
 
@@ -19,6 +21,7 @@ pub(crate) struct Mirror {
     pub(crate) welcome: Welcome,
     pub(crate) members: BTreeMap<String, Member>,
     pub(crate) expelled: BTreeSet<Fingerprint>,
+    pub(crate) homes: Arc<Homes>,
     dead: Vec<DepartedHost>,
     /// By host and ID.
     records: BTreeMap<(String, String), Arc<Service>>,
@@ -30,6 +33,7 @@ impl Mirror {
             welcome,
             members: BTreeMap::new(),
             expelled: BTreeSet::new(),
+            homes: Arc::default(),
             dead: Vec::new(),
             records: BTreeMap::new(),
         }
@@ -63,6 +67,10 @@ impl Mirror {
         }
         // The next member may have missed an expulsion.
         self.expelled.extend(news.expelled.into_iter().flatten());
+        // Or a move.
+        if let Some(homes) = &news.homes {
+            Arc::make_mut(&mut self.homes).merge(homes);
+        }
         for key in &news.deleted {
             self.records.remove(key);
         }

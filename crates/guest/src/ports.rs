@@ -220,6 +220,7 @@ impl<'a> LocalPorts<'a> {
             routes: Routes {
                 named: offered.named.clone(),
                 lasting: offered.lasting.clone(),
+                homes: offered.homes.clone(),
                 tunnels: offered.tunnels.clone(),
                 host: offered.host,
                 ..Routes::default()

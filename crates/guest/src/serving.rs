@@ -131,6 +131,7 @@ impl Serving {
         // Instances see it as the address of their client. The loopback address would make the guest look like their own host.
         self.host.address = Some(link.source);
         self.host.tunnel_trust.expelled.clone_from(&mirror.expelled);
+        self.host.homes = mirror.homes.clone();
         let advertised = mirror
             .members
             .get(link.member)

@@ -5,20 +5,24 @@ use std::{collections::BTreeMap, net::IpAddr};
 use catalog::{Protocol, Service, Snapshot};
 
 use super::{
-    Endpoint,
+    Endpoint, Exclusion, ExclusionReason,
     address::{is_host_address, is_loopback},
     balancing::stands_by,
 };
 
 /// Returns the UDP ports of alive instances, ordered and by service, each with its ServicePort or 0. With
-/// `is_loopback_shared`, all hosts share one loopback interface.
+/// `is_loopback_shared`, all hosts share one loopback interface. Second copies among the `excluded` are left out.
 pub fn udp_endpoints(
     snapshot: &Snapshot,
+    excluded: &[Exclusion],
     is_loopback_shared: bool,
 ) -> BTreeMap<String, Vec<(u16, Endpoint)>> {
     let mut by_service: BTreeMap<String, Vec<(u16, Endpoint)>> = BTreeMap::new();
     for service in snapshot.services().filter(|service| service.is_alive()) {
         if stands_by(service, snapshot.services().map(AsRef::as_ref)) {
+            continue;
+        }
+        if is_second_copy(service, excluded) {
             continue;
         }
         let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
@@ -47,4 +51,12 @@ pub fn udp_endpoints(
         .values_mut()
         .for_each(|endpoints| endpoints.sort());
     by_service
+}
+
+fn is_second_copy(instance: &Service, excluded: &[Exclusion]) -> bool {
+    instance.traits.needs_home()
+        && excluded.iter().any(|exclusion| {
+            matches!(exclusion.reason, ExclusionReason::SecondCopy(_))
+                && (&exclusion.hostname, &exclusion.id) == (&instance.hostname, &instance.id)
+        })
 }

@@ -21,7 +21,7 @@ pub(super) fn guest_targets(
     }
     let is_allowed = |name: &str| guests.values().any(|guest| guest.only.allows(name));
     let allowed = services.iter().filter(|(name, _)| is_allowed(name));
-    for offer in allowed.flat_map(|(_, instances)| &instances.offers) {
+    for offer in allowed.flat_map(|(_, instances)| instances.served()) {
         let instance = &offer.service;
         let is_here = instance.hostname == hostname;
         // The published port of any other instance may belong to another service by now.

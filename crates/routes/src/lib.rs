@@ -20,12 +20,14 @@
 //! And each host decides the [`placement`] of a port. The real port may differ between instances, and an instance may offer one
 //! ServicePort at several addresses.
 //!
-//! The services of projects have [`named`] routes. Labels can change the [`balancing`] of a route.
+//! The services of projects have [`named`] routes. Of those with data, only the instances on their [home](catalog::Homes) count.
+//! Labels can change the [`balancing`] of a route.
 
 mod address;
 mod balancing;
 mod datagrams;
 mod guests;
+mod homes;
 mod locality;
 mod named;
 mod offer;
@@ -41,6 +43,7 @@ mod view;
 pub use address::is_loopback;
 pub use balancing::{Balancing, instance_token};
 pub use datagrams::udp_endpoints;
+pub use homes::DATA_PART;
 pub use named::{Availability, NamedService, NamedServices};
 pub use offer::addresses_of;
 pub use ownership::{CheckResult, Contender, RESERVED_FOR, Tenure, Tenures};
@@ -72,6 +75,8 @@ pub struct Routes {
     /// Tokens of the instances that may keep their connections, of the services with `OnUnhealthy=close`. It is no part of a
     /// route, since connections outlast routes.
     pub lasting: Arc<BTreeSet<u64>>,
+    /// A [`Route::home_token`] for each recorded home. Connections to a home last as long as its token, whatever its health.
+    pub homes: Arc<BTreeSet<u64>>,
     /// Vacant ports in tcp mode, which have no route. Their clients have to be refused: a program of this host may listen
     /// at the number.
     pub vacant: Arc<BTreeMap<PortKey, Placement>>,
@@ -121,6 +126,9 @@ pub struct Route {
     /// Present if an instance has `Sticky`, `Backup` or `OnUnhealthy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing: Option<Box<Balancing>>,
+    /// The recorded home of the service, if it has data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<String>,
 }
 
 impl Route {
@@ -162,6 +170,15 @@ impl Route {
             route.endpoints.append(&mut route.reserve);
         }
         route
+    }
+
+    /// The entry of [`Routes::homes`] with which the connections to an endpoint end, if that is on the home.
+    pub fn home_token(&self, endpoint: &Endpoint) -> Option<u64> {
+        let home = self
+            .home
+            .as_ref()
+            .filter(|home| **home == endpoint.hostname)?;
+        Some(homes::token(&self.service, home))
     }
 
     /// See [`Balancing::draining`].
@@ -257,7 +274,7 @@ pub enum ExclusionReason {
     NoKey,
     /// It needs a tunnel, and its host accepts none.
     NoTunnel,
-    /// It stores data, and so does an older instance of its service on this other host.
+    /// It stores data, and the home of its service is this other host.
     SecondCopy(String),
 }
 
@@ -286,8 +303,10 @@ impl fmt::Display for ExclusionReason {
                 f,
                 "its port is open at {ip}, which only its own host can reach"
             ),
-Self::SecondCopy(host) => write!(f, "it has a volume of its own, and the older instance on {host} has the data"),
-Self::NoPort => f.write_str("its real port is 0"),
+            Self::SecondCopy(host) => {
+                write!(f, "it has a volume of its own, and its home is {host}")
+            }
+            Self::NoPort => f.write_str("its real port is 0"),
             Self::NoKey => f.write_str(
                 "its port is not published, and without a gossip key there is no tunnel to its host",
             ),
@@ -375,6 +394,7 @@ impl Routes {
             udp: self.udp.clone(),
             named: self.named.clone(),
             lasting: self.lasting.clone(),
+            homes: self.homes.clone(),
             host: self.host,
             number: self.number,
             ..Self::default()

@@ -9,7 +9,7 @@ use std::{
 
 use catalog::{LocalHost, Service, Status};
 use host::text::some_of;
-use problem::{Problem, shell_word};
+use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{PortKey, Route};
@@ -28,7 +28,11 @@ pub struct NamedService {
     pub availability: Availability,
     /// Routes by the port inside the containers, sorted. Those without an endpoint are included, in every mode.
     pub ports: Vec<(PortKey, Route)>,
-    /// Hosts on which it stores data. Proxies have no use for them.
+    /// The host whose instances with data get the callers: the recorded home, or else that of the oldest one. `None` without
+    /// such an instance on any host. Proxies have it in the routes.
+    #[serde(skip)]
+    pub home: Option<String>,
+    /// Hosts on which its callers store data. Proxies have no use for them.
     #[serde(skip)]
     pub data_hosts: BTreeSet<String>,
 }
@@ -73,13 +77,6 @@ pub(super) fn split_data(
     let mut problems = Vec::new();
     for (name, service) in services {
         let hosts = &service.data_hosts;
-        if hosts.len() > 1 {
-            let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
-                .because(format!("each of {} has its own volume", some_of(hosts, HOSTS_MAX)))
-                .fix("stop it on all hosts but one; if the volumes may differ, give it the label SidecarData=false")
-                .run(format!("sidecar services {}", shell_word(name)));
-            problems.push(problem.about(name));
-        }
         if host.unshared_services.contains(name) && hosts.iter().any(|other| other != hostname) {
             let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
                 .because(format!(

@@ -21,6 +21,9 @@ pub(super) struct ServiceInstances {
     pub(super) excluded: Vec<Exclusion>,
     /// Its part of [`Routes::lasting`](super::Routes::lasting).
     pub(super) lasting: Vec<u64>,
+    /// See [`NamedService::home`].
+    home: Option<String>,
+    is_home_recorded: bool,
 }
 
 /// The offered ports of one existing instance.
@@ -52,9 +55,31 @@ pub(super) struct OfferedPort {
 }
 
 impl ServiceInstances {
-    /// All instances, including those that this host cannot reach.
+    /// The offers of all instances but the second copies of its data.
+    pub(super) fn served(&self) -> impl Iterator<Item = &Offer> + Clone {
+        let offers = self.offers.iter();
+        offers.filter(|offer| self.home_instead_of(&offer.service).is_none())
+    }
+
+    /// Their instances, including those that this host cannot reach.
     fn records(&self) -> impl Iterator<Item = &Service> + Clone {
-        self.offers.iter().map(|offer| &*offer.service)
+        self.served().map(|offer| &*offer.service)
+    }
+
+    /// Returns the home of the service, if the instance is a second copy of its data.
+    fn home_instead_of(&self, instance: &Service) -> Option<&str> {
+        let home = self.home.as_deref()?;
+        (instance.traits.needs_home() && instance.hostname != home).then_some(home)
+    }
+
+    /// Sets the home of the service. Without a `recorded` one, the oldest instance with data counts, as for agents of 0.4.0.
+    /// Health never does: a failed check must not lead clients to an empty database.
+    pub(super) fn select_home(&mut self, recorded: Option<&str>) {
+        let instances = self.offers.iter().map(|offer| &*offer.service);
+        let copies = instances.filter(|instance| instance.traits.needs_home());
+        let oldest = copies.min_by_key(|instance| Rank::of(Standing::Holding, instance));
+        self.home = oldest.map(|oldest| recorded.unwrap_or(&oldest.hostname).to_owned());
+        self.is_home_recorded = recorded.is_some();
     }
 
     /// Returns the route of a port with these claims of the service.
@@ -87,6 +112,7 @@ impl ServiceInstances {
                 instance.is_alive() && !is_standby(instance)
             }),
             balancing: balancing.map(Box::new),
+            home: self.home.clone().filter(|_| self.is_home_recorded),
             ..Route::default()
         }
     }
@@ -111,21 +137,17 @@ impl ServiceInstances {
         name: &str,
         mut arrange: impl FnMut(PortKey, &mut Route, &[Claim]),
     ) -> Option<NamedService> {
-        let offers = self.offers.iter();
-        let mut offers = offers
-            .filter(|offer| offer.service.traits.is_in_project())
-            .peekable();
-        offers.peek()?;
-        let home = data_home(&self.offers);
-        let mut named = NamedService::default();
+        let is_in_project = |offer: &&Offer| offer.service.traits.is_in_project();
+        self.offers.iter().find(is_in_project)?;
+        let mut named = NamedService {
+            home: self.home.clone(),
+            ..NamedService::default()
+        };
         let mut ports = BTreeMap::<PortKey, Vec<Claim>>::new();
-        for offer in offers {
+        for offer in self.served().filter(is_in_project) {
             let service = &offer.service;
             if service.traits.has_data() {
                 named.data_hosts.insert(service.hostname.clone());
-            }
-            if home.is_some_and(|home| is_second_copy(service, home)) {
-                continue;
             }
             let has_ports = service.port_list().iter().any(Port::is_named);
             if !has_ports || !offer.named.is_empty() {
@@ -149,37 +171,34 @@ impl ServiceInstances {
 
     /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no mode.
     pub(super) fn select_mode(&mut self) {
-        let tcp_claims = self.offers.iter().flat_map(|offer| {
+        let tcp_claims = self.served().flat_map(|offer| {
             let addresses = offer.addresses.iter();
             let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
             tcp.map(|(_, offered)| (offered.standing, &*offer.service))
         });
         let mode = ownership::mode(tcp_claims);
-        self.excluded = self
-            .offers
-            .iter()
-            .flat_map(|offer| offer.rejected.clone())
-            .collect();
-        self.claims = BTreeMap::new();
-        let home = data_home(&self.offers);
+        let mut excluded = Vec::new();
+        let mut claims = BTreeMap::<_, Vec<_>>::new();
         for offer in &self.offers {
-            if let Some(home) = home.filter(|home| is_second_copy(&offer.service, home)) {
+            excluded.extend_from_slice(&offer.rejected);
+            if let Some(home) = self.home_instead_of(&offer.service) {
                 let reason = ExclusionReason::SecondCopy(home.to_owned());
-                self.excluded
-                    .push(exclusion(&offer.service, (Protocol::Tcp, 0), reason));
+                excluded.push(exclusion(&offer.service, (Protocol::Tcp, 0), reason));
                 continue;
             }
             for &(port, offered) in &offer.addresses {
                 if port.0 == Protocol::Udp || offer.mode == mode {
                     let service = offer.service.clone();
-                    let claims = self.claims.entry(port).or_default();
+                    let claims = claims.entry(port).or_default();
                     claims.push(Claim { service, offered });
                 } else if let Some(mode) = offer.mode {
                     let reason = ExclusionReason::ModeDiffers(mode);
-                    self.excluded.push(exclusion(&offer.service, port, reason));
+                    excluded.push(exclusion(&offer.service, port, reason));
                 }
             }
         }
+        self.excluded = excluded;
+        self.claims = claims;
     }
 }
 
@@ -260,23 +279,6 @@ fn endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endp
     endpoints.sort();
     endpoints.dedup();
     endpoints
-}
-
-/// The host that has the data of a service: that of its oldest instance with any. Health does not count, since a failed
-/// check must not lead clients to an empty database.
-fn data_home(offers: &[Offer]) -> Option<&str> {
-    let instances = offers.iter().map(|offer| &*offer.service);
-    let originals = instances.filter(|instance| claims_data(instance));
-    let oldest = originals.min_by_key(|instance| Rank::of(Standing::Holding, instance))?;
-    Some(&oldest.hostname)
-}
-
-fn is_second_copy(instance: &Service, home: &str) -> bool {
-    claims_data(instance) && instance.hostname != home
-}
-
-fn claims_data(instance: &Service) -> bool {
-    instance.traits.has_data() && !instance.traits.is_accepted_copy()
 }
 
 /// Instances may differ in their locality policy; that of the oldest one applies.

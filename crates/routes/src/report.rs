@@ -2,14 +2,15 @@
 
 use problem::Problem;
 
-use super::{Exclusion, ExclusionReason};
+use super::{Exclusion, ExclusionReason, homes};
 
 impl Exclusion {
-    /// Returns the exclusion as a problem. It is a warning: every host has it, and only the instance's own can end it.
+    /// Returns the exclusion as a problem. Unless data is at risk, it is a warning: every host has it, and only the
+    /// instance's own can end it.
     pub fn problem(&self) -> Problem {
         let (service, host, port) = (&self.service, &self.hostname, self.service_port);
         let mut command = "";
-        let remedy = match self.reason {
+        let remedy = match &self.reason {
             ExclusionReason::PortOwnedBy(_) => "give it another service port".to_owned(),
             ExclusionReason::PortReserved => {
                 "wait for that minute, or give it another service port".to_owned()
@@ -37,10 +38,7 @@ impl Exclusion {
             ExclusionReason::NoTunnel => {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
             }
-            ExclusionReason::SecondCopy(_) => {
-                "stop it, or give the service the label SidecarData=false if its volumes may differ"
-                    .to_owned()
-            }
+            ExclusionReason::SecondCopy(home) => return homes::second_copy(self, home),
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
         let (id, protocol) = (&self.id, self.protocol.as_str());

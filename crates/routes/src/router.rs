@@ -8,12 +8,13 @@ use std::{
     time::Instant,
 };
 
-use catalog::{LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_join_by};
+use catalog::{Homes, LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_join_by};
 
 use super::{
     Destination, Exclusion, ExclusionReason, PortKey, Routes, Target, Tunnels,
     address::{is_host_only, is_loopback, target},
     guests::guest_targets,
+    homes,
     offer::{Claim, Offer, ServiceInstances, exclusion, locality},
     ownership,
     placement::{Claimant, Placement, placement},
@@ -78,6 +79,9 @@ impl Router {
         let ids = before.containers.keys().chain(host.containers.keys());
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.relocated.extend(relocated.cloned());
+        if before.homes != host.homes {
+            self.follow_homes(&before.homes);
+        }
         if differs_for_all_ports(&before, host) {
             self.due.extend(self.claimants.keys());
             self.due_names.extend(self.routes.named.keys().cloned());
@@ -85,6 +89,15 @@ impl Router {
             let published = before.published.symmetric_difference(&host.published);
             self.due.extend(published);
         }
+    }
+
+    fn follow_homes(&mut self, before: &Homes) {
+        let current = &self.host.homes;
+        let services = before.hosts().chain(current.hosts()).map(|(name, _)| name);
+        let moved = services.filter(|name| before.host_of(name) != current.host_of(name));
+        self.due_names.extend(moved.map(str::to_owned));
+        let tokens = current.hosts().map(|(name, host)| homes::token(name, host));
+        self.routes.homes = Arc::new(tokens.collect());
     }
 
     /// Returns the routes of `snapshot`. They are those of [`Routes::of`], except that a redirected port stays redirected
@@ -111,6 +124,11 @@ impl Router {
         }
         let hosts = changed_tunnel_hosts(&older, snapshot);
         self.renew_due_offers(&hosts, snapshot, &mut names);
+        for name in &names {
+            if let Some(instances) = self.services.get_mut(name) {
+                instances.select_home(self.host.homes.host_of(name));
+            }
+        }
         // Guests use the instances of other hosts, too.
         self.are_tunnels_due |= !names.is_empty() && !self.host.tunnel_trust.guests.is_empty();
         if self.are_tunnels_due || !hosts.is_empty() {
@@ -267,7 +285,9 @@ impl Router {
         let own = own.filter(|_| !tunnels.keys.is_empty()).into_iter();
         let mut peers = snapshot.tunnel_hosts.values();
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
-        for service in own.flat_map(|host| host.live()) {
+        // An agent that does not know the home must not reach an outdated copy either.
+        let served = own.flat_map(|host| host.live());
+        for service in served.filter(|service| !self.host.homes.excludes(service)) {
             for port in service.port_list() {
                 let protocol = port.protocol().filter(|_| port.is_offered());
                 let target = protocol.and_then(|protocol| target(service, port, protocol).ok());

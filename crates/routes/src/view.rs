@@ -10,7 +10,7 @@ use catalog::{LocalHost, Snapshot};
 use problem::Reporter;
 use tokio::sync::watch;
 
-use super::{Exclusion, Router, Routes, named::split_data};
+use super::{Exclusion, Router, Routes, homes::divided_callers, named::split_data};
 
 /// State shared by all readers. Its version is that of the catalog.
 #[derive(Debug, Clone)]
@@ -28,6 +28,9 @@ pub struct View {
 }
 
 impl View {
+    /// The only pending part until the writer has published a view.
+    pub const START: &'static str = "start";
+
     /// Returns the initial state, without records.
     pub fn empty(hostname: &str, cluster_name: &str) -> Self {
         Self::of(Snapshot::empty(hostname, cluster_name))
@@ -49,7 +52,7 @@ impl View {
             routes: Arc::default(),
             host: Arc::default(),
             is_routing: false,
-            awaited: vec!["start"],
+            awaited: vec![Self::START],
         }
     }
 }
@@ -88,8 +91,9 @@ impl RouteDeriver {
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);
-        self.split_data
-            .set(split_data(&newest.named, host, &snapshot.hostname));
+        let mut problems = divided_callers(&newest.named, host);
+        problems.extend(split_data(&newest.named, host, &snapshot.hostname));
+        self.split_data.set(problems);
         let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.
         let is_unchanged = current.number > 0
@@ -99,6 +103,7 @@ impl RouteDeriver {
             && current.udp == newest.udp
             && current.named == newest.named
             && current.lasting == newest.lasting
+            && current.homes == newest.homes
             && current.vacant == newest.vacant
             && current.tunnels == newest.tunnels
             && current.excluded == newest.excluded;

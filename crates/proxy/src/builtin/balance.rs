@@ -84,11 +84,12 @@ struct Ejection {
     length: Duration,
 }
 
-/// The instance at an endpoint of a route with a [`routes::Balancing`].
+/// The instance at an endpoint. Its token is 0 unless the route has a [`routes::Balancing`].
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Identity {
     pub(super) token: u64,
-    pub(super) closes: bool,
+    /// See [`Upstream::lifeline`].
+    pub(super) lifeline: Option<u64>,
     pub(super) is_draining: bool,
 }
 
@@ -144,7 +145,7 @@ impl EndpointPool {
             }
             let identity = identity(destination);
             entry.token = identity.token;
-            entry.endpoint.identify(identity.token, identity.closes);
+            entry.endpoint.identify(identity.token, identity.lifeline);
             match identity.is_draining {
                 true => inner.draining.push(entry),
                 false => inner.entries.push(entry),

@@ -1,12 +1,12 @@
-//! The end of open connections to the instances of services with `OnUnhealthy=close`.
+//! The end of open connections to the instances of services with `OnUnhealthy=close`, and to a former home of data.
 //!
 //! A connection outlasts its endpoint's place in the route, and in mode tcp even its port. So the signal belongs to the
-//! instance.
+//! instance, or to the home.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     pin::Pin,
-    sync::Mutex,
+    sync::{Arc, Mutex},
     task::{Context, Poll},
 };
 
@@ -16,27 +16,26 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use super::upstream::Upstream;
 use crate::lock;
 
-/// A signal for each instance in [`Routes::lasting`].
+/// A signal for each instance in [`Routes::lasting`], and for each of [`Routes::homes`].
 #[derive(Debug, Default)]
 pub(super) struct Lifelines(Mutex<BTreeMap<u64, CancellationToken>>);
 
-/// Completes when a connection has to close; never for a service without the label.
+/// Completes when a connection has to close; never for a service without the label or a home.
 pub(super) struct Cut(Option<Pin<Box<WaitForCancellationFutureOwned>>>);
 
 impl Lifelines {
     /// Adds the new instances. It precedes their first connection.
     pub(super) fn extend(&self, routes: &Routes) {
         let mut lines = lock(&self.0);
-        for token in routes.lasting.iter() {
+        for token in routes.lasting.iter().chain(&*routes.homes) {
             lines.entry(*token).or_default();
         }
     }
 
     /// Closes the connections that these routes no longer allow. The routes are in force, so the clients reach another instance.
     pub(super) fn cut(&self, routes: &Routes) {
-        let ended = Vec::from_iter(
-            lock(&self.0).extract_if(.., |token, _| !routes.lasting.contains(token)),
-        );
+        let lasts = |token: &u64| routes.lasting.contains(token) || routes.homes.contains(token);
+        let ended = Vec::from_iter(lock(&self.0).extract_if(.., |token, _| !lasts(token)));
         if ended.is_empty() {
             return;
         }
@@ -47,9 +46,12 @@ impl Lifelines {
         }
     }
 
-    /// Closes the connections of all these services, for a proxy that would not learn of a failure.
-    pub(super) fn cut_all(&self) {
-        self.cut(&Routes::default());
+    /// Closes all these connections but those to `homes`, for a proxy that gets no further routes.
+    pub(super) fn cut_all_but(&self, homes: Arc<BTreeSet<u64>>) {
+        self.cut(&Routes {
+            homes,
+            ..Routes::default()
+        });
     }
 
     /// Completes when a relayed connection has to close, even if it is older than the label.

@@ -54,6 +54,8 @@ pub struct ListenerHandover {
     /// Cancelled when the last routes of this plane are out of date. Clients that wait for their next request are then
     /// closed, so that the successor gets it.
     pub outdated: CancellationToken,
+    /// Cancelled when a service of this plane's routes has got another home.
+    pub home_moved: CancellationToken,
     /// Limits the wait for connections to the drain timeout.
     pub stop: CancellationToken,
 }
@@ -296,6 +298,7 @@ impl BuiltinPlane {
             tokio::time::sleep(LAST_REQUEST_TIME).await;
             handover.outdated.cancelled().await;
         });
+        let mut has_homes = !self.routes.homes.is_empty();
         let mut checks = tokio::time::interval(self.shared.limits.status_interval);
         loop {
             tokio::select! {
@@ -303,7 +306,11 @@ impl BuiltinPlane {
                 () = handover.stop.cancelled() => break,
                 () = &mut outdated, if !self.shared.closing.is_cancelled() => {
                     self.shared.closing.cancel();
-                    self.shared.lifelines.cut_all();
+                    self.shared.lifelines.cut_all_but(self.routes.homes.clone());
+                }
+                () = handover.home_moved.cancelled(), if has_homes => {
+                    has_homes = false;
+                    self.shared.lifelines.cut_all_but(Arc::default());
                 }
                 _ = checks.tick() => self.ports.close_unused(),
             }

@@ -16,7 +16,7 @@ use std::{
 
 use catalog::ProxyMode;
 use host::repeated_failure::RepeatedFailure;
-use routes::{Destination, Route};
+use routes::{Destination, Endpoint, Route};
 
 use super::{
     EndpointStatus, PortStatus,
@@ -141,11 +141,15 @@ impl ServedPort {
         }
         let balancing = route.balancing.as_deref();
         let identity = |destination| {
-            balancing.map_or_else(Identity::default, |balancing| Identity {
-                token: holders[&destination].token(),
-                closes: balancing.closes,
+            let endpoint: &Endpoint = holders[&destination];
+            let token = balancing.map(|_| endpoint.token());
+            // The instance's own lifeline also ends when the home moves.
+            let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
+            Identity {
+                token: token.unwrap_or(0),
+                lifeline: own.or_else(|| route.home_token(endpoint)),
                 is_draining: draining.contains(&destination),
-            })
+            }
         };
         self.gate.follow(route.is_private, || {
             self.pool.replace_identified(&weights, &identity);

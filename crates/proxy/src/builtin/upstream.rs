@@ -7,7 +7,7 @@ pub(super) mod h2_pool;
 use std::{
     sync::{
         Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -53,8 +53,8 @@ pub(super) struct Upstream {
     pub(super) source_ports: SourcePorts,
     /// Token of its instance, if its route has a [`routes::Balancing`].
     token: AtomicU64,
-    /// See [`routes::Balancing::closes`].
-    closes: AtomicBool,
+    /// See [`Self::lifeline`]; 0 without one.
+    lifeline: AtomicU64,
     /// Cancelled when it first has a [`Self::lifeline`].
     pub(super) got_lifeline: Latch,
     latency: Latency,
@@ -85,7 +85,7 @@ impl Upstream {
             carrier: CarrierSlot::default(),
             source_ports: SourcePorts::default(),
             token: AtomicU64::new(0),
-            closes: AtomicBool::new(false),
+            lifeline: AtomicU64::new(0),
             got_lifeline: Latch::default(),
             latency: Latency::new(created),
             created,
@@ -132,10 +132,10 @@ impl Upstream {
         }
     }
 
-    pub(super) fn identify(&self, token: u64, closes: bool) {
+    pub(super) fn identify(&self, token: u64, lifeline: Option<u64>) {
         self.token.store(token, Relaxed);
-        self.closes.store(closes, Relaxed);
-        if closes {
+        self.lifeline.store(lifeline.unwrap_or(0), Relaxed);
+        if lifeline.is_some() {
             self.got_lifeline.cancel();
         }
     }
@@ -146,7 +146,7 @@ impl Upstream {
 
     /// The key of its signal in [`super::lifelines`], if it has one.
     pub(super) fn lifeline(&self) -> Option<u64> {
-        Some(self.token()).filter(|token| *token != 0 && self.closes.load(Relaxed))
+        Some(self.lifeline.load(Relaxed)).filter(|token| *token != 0)
     }
 
     pub(super) fn is_retired(&self) -> bool {

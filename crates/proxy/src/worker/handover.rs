@@ -7,7 +7,8 @@
 //!
 //! The new worker opens sockets of its own for steered and redirected ports, and then sends one byte. The old worker serves
 //! these ports until then. The new worker sends another when an instance leaves the routes that it has inherited. The old
-//! one gets no further routes, and so takes no further request of an idle client.
+//! one gets no further routes, and so takes no further request of an idle client. A third byte follows when the home of a service
+//! moves, and the old worker closes its connections to homes. A worker that is replaced in turn stays to pass this byte on.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -19,6 +20,7 @@ use std::{
 };
 
 use serde::Deserialize;
+use tokio::io::{Interest, unix::AsyncFd};
 
 use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
 use crate::builtin::Listeners;
@@ -126,6 +128,7 @@ pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
     by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
         || !inherited.lasting.is_subset(&current.lasting)
+        || has_moved_home(inherited, current)
         || inherited.named.iter().any(|(name, service)| {
             let new = |port| current.named.get(name)?.route(port);
             service
@@ -133,6 +136,11 @@ pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
                 .iter()
                 .any(|(port, old)| has_lost_instance(old, new(*port)))
         })
+}
+
+/// Returns whether a connection by the `inherited` routes could lead to an outdated copy of data.
+pub(super) fn has_moved_home(inherited: &Routes, current: &Routes) -> bool {
+    !inherited.homes.is_subset(&current.homes)
 }
 
 fn has_lost_instance(old: &Route, new: Option<&Route>) -> bool {
@@ -152,6 +160,24 @@ pub(super) fn outdate(mut stream: &UnixStream) {
 /// Blocks until the routes of this worker are out of date. Returns `false` if the new worker does not tell, as a released one.
 pub(super) fn wait_until_outdated(mut stream: &UnixStream) -> bool {
     stream.read_exact(&mut [0]).is_ok()
+}
+
+/// Tells the previous worker that a home has moved, after [`outdate`].
+pub(super) fn report_moved_home(mut stream: &UnixStream) {
+    // It may have ended, or be a released one that has stopped reading.
+    let _ = stream.write_all(&[2]);
+}
+
+/// Blocks until a home has moved, or the new worker has ended and so could not tell.
+pub(super) fn wait_until_home_moves(mut stream: &UnixStream) {
+    let _ = stream.read_exact(&mut [0]);
+}
+
+/// Completes when the previous worker has ended. It sends nothing after its sockets.
+pub(super) async fn previous_ends(stream: &UnixStream) {
+    if let Ok(stream) = AsyncFd::with_interest(stream.as_fd(), Interest::READABLE) {
+        drop(stream.readable().await);
+    }
 }
 
 fn send_sockets(

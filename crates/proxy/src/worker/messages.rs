@@ -95,6 +95,7 @@ pub(super) struct HandoverState {
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) named: Arc<NamedServices>,
     pub(super) lasting: Arc<BTreeSet<u64>>,
+    pub(super) homes: Arc<BTreeSet<u64>>,
 }
 
 impl HandoverState {
@@ -116,6 +117,7 @@ impl HandoverState {
             tunnels: routes.tunnels.clone(),
             named: routes.named.clone(),
             lasting: routes.lasting.clone(),
+            homes: routes.homes.clone(),
             vacant: vacant(routes),
             ..Self::default()
         }
@@ -130,6 +132,7 @@ impl HandoverState {
             tunnels: self.tunnels,
             named: self.named,
             lasting: self.lasting,
+            homes: self.homes,
             vacant: Arc::new(self.vacant.into_iter().collect()),
             ..Routes::default()
         }
@@ -156,6 +159,8 @@ pub(super) struct RoutesChange {
     pub(super) unnamed: Vec<String>,
     /// `None` if they are unchanged.
     pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
+    /// `None` if they are unchanged.
+    pub(super) homes: Option<Arc<BTreeSet<u64>>>,
 }
 
 /// Difference between two statuses; `set` and `remove` are those of TCP ports.
@@ -186,6 +191,7 @@ impl RoutesChange {
         Self {
             all: old.is_none(),
             lasting: (old.is_none() || before.lasting != new.lasting).then(|| new.lasting.clone()),
+            homes: (before.homes != new.homes).then(|| new.homes.clone()),
             named: named
                 .map(|(name, service)| (name.clone(), service.clone()))
                 .collect(),
@@ -205,6 +211,7 @@ impl RoutesChange {
             routes.by_port = PortMap::default();
             routes.udp = PortMap::default();
             routes.named = Arc::default();
+            routes.homes = Arc::default();
         }
         for name in &self.unnamed {
             Arc::make_mut(&mut routes.named).remove(name);
@@ -222,6 +229,9 @@ impl RoutesChange {
         }
         if let Some(lasting) = self.lasting {
             routes.lasting = lasting;
+        }
+        if let Some(homes) = self.homes {
+            routes.homes = homes;
         }
         if let Some(vacant) = self.vacant {
             routes.vacant = Arc::new(vacant.into_iter().collect());

@@ -83,21 +83,7 @@ pub fn run(
     let runtime = runtime.enable_all().build()?;
     let outcome = runtime.block_on(async {
         let worker = Worker::start(settings, state, inherited, logs);
-        if let Some(previous) = previous {
-            let mut status_rx = worker.session.status_rx.clone();
-            let mut views_rx = worker.session.views_tx.subscribe();
-            let inherited = views_rx.borrow().routes.clone();
-            let end = worker.end.clone();
-            tokio::spawn(async move {
-                // The first status follows the inherited routes.
-                drop(status_rx.wait_for(|status| status.process.is_some()).await);
-                handover::relieve(&previous);
-                let outdated =
-                    views_rx.wait_for(|view| handover::is_outdated(&inherited, &view.routes));
-                drop(end.run_until_cancelled(outdated).await);
-                handover::outdate(&previous);
-            });
-        }
+        let informer = previous.map(|previous| tokio::spawn(worker.inform(previous)));
         let control = socket::adopt(control)?;
         let null = std::fs::File::options()
             .read(true)
@@ -105,7 +91,12 @@ pub fn run(
             .open("/dev/null")?;
         rustix::stdio::dup2_stdin(&null)?;
         rustix::stdio::dup2_stderr(&null)?;
-        worker.serve(control).await
+        let stop = worker.session.stop.clone();
+        worker.serve(control).await?;
+        if let Some(informer) = informer {
+            stop.run_until_cancelled(informer).await;
+        }
+        Ok(())
     });
     runtime.shutdown_background();
     outcome
@@ -120,6 +111,8 @@ struct Worker {
     relieved: CancellationToken,
     /// See [`ListenerHandover::outdated`].
     outdated: CancellationToken,
+    /// See [`ListenerHandover::home_moved`].
+    home_moved: CancellationToken,
     plane: JoinHandle<()>,
 }
 
@@ -160,11 +153,13 @@ impl Worker {
             .redirected_udp
             .retain(|_, socket| is_current(socket.local_addr()));
         let (relieved, outdated) = (CancellationToken::new(), CancellationToken::new());
+        let home_moved = CancellationToken::new();
         let handover = ListenerHandover {
             inherited,
             successor_tx,
             relieved: relieved.clone(),
             outdated: outdated.clone(),
+            home_moved: home_moved.clone(),
             stop: stop.clone(),
         };
         let plane = BuiltinPlane::new(&settings.options, settings.bind, Some(handover));
@@ -194,6 +189,35 @@ impl Worker {
             listeners_rx,
             relieved,
             outdated,
+            home_moved,
+        }
+    }
+
+    /// Tells the previous worker when this one serves, and when the inherited routes no longer hold.
+    fn inform(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
+        let mut status_rx = self.session.status_rx.clone();
+        let mut views_rx = self.session.views_tx.subscribe();
+        let inherited = views_rx.borrow().routes.clone();
+        let (end, home_moved) = (self.end.clone(), self.home_moved.clone());
+        async move {
+            // The first status follows the inherited routes.
+            drop(status_rx.wait_for(|status| status.process.is_some()).await);
+            handover::relieve(&previous);
+            let outdated =
+                views_rx.wait_for(|view| handover::is_outdated(&inherited, &view.routes));
+            drop(end.run_until_cancelled(outdated).await);
+            handover::outdate(&previous);
+            if inherited.homes.is_empty() {
+                return;
+            }
+            let has_moved = |view: &Arc<View>| handover::has_moved_home(&inherited, &view.routes);
+            tokio::select! {
+                true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
+                // This worker has been replaced, too, and learns it from the next one.
+                () = home_moved.cancelled() => {}
+                () = handover::previous_ends(&previous) => return,
+            }
+            handover::report_moved_home(&previous);
         }
     }
 
@@ -242,6 +266,8 @@ impl Worker {
             if handover::wait_until_outdated(&stream) {
                 self.outdated.cancel();
             }
+            handover::wait_until_home_moves(&stream);
+            self.home_moved.cancel();
         });
         Ok(self.plane.await?)
     }

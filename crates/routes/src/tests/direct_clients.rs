@@ -8,7 +8,7 @@ fn resolver(host: &str, ip: &str, ports: &[(u16, u16)]) -> Service {
 
 /// Returns the UDP ports of `dns` as `ServicePort address`.
 fn udp_ports(services: &[Service], is_loopback_shared: bool) -> Vec<String> {
-    let mut by_service = udp_endpoints(&snapshot(services), is_loopback_shared);
+    let mut by_service = udp_endpoints(&snapshot(services), &[], is_loopback_shared);
     let endpoints = by_service.remove("dns").into_iter().flatten();
     Vec::from_iter(endpoints.map(|(port, endpoint)| format!("{port} {}", endpoint.address)))
 }

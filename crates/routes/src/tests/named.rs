@@ -1,6 +1,7 @@
 //! Routes of the services of projects.
 
-use catalog::{LocalityPolicy, TunnelHost, TunnelKey};
+use catalog::{HomeReason, Homes, LocalityPolicy, Occasion, TunnelHost, TunnelKey};
+use problem::Severity;
 
 use super::*;
 
@@ -132,4 +133,59 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
         failing.excluded[0].reason,
         ExclusionReason::SecondCopy("there".into())
     );
+}
+
+fn with_home(host: &str) -> LocalHost {
+    let occasion = Occasion {
+        reason: HomeReason::Restore,
+        now: seconds(0),
+        members: 2,
+    };
+    let mut homes = Homes::default();
+    homes.decide("shop/db", Some(host), occasion).unwrap();
+    LocalHost {
+        homes: Arc::new(homes),
+        tunnel_keys: vec![TunnelKey([1; 32])],
+        ..LocalHost::default()
+    }
+}
+
+#[test]
+fn recorded_home_outranks_age_and_holds_without_an_instance() {
+    let [mut older, mut newer] = ["here", "there"].map(|host| member(host, "shop/db"));
+    newer.created = seconds(2);
+    older.traits.set_data();
+    newer.traits.set_data();
+    let mut state = state("here", [&older, &newer]);
+    let there = TunnelHost {
+        address: ([10, 0, 0, 2], 7946).into(),
+        is_private: false,
+    };
+    state.set_tunnel_host("there", Some(there));
+    let mut router = Router::default();
+    let before = derive(&mut router, &state, &with_home("here"));
+    assert_eq!(hosts(&before, "shop/db"), ["here"]);
+    assert_eq!(before.tunnels.targets.len(), 1);
+
+    let moved = derive(&mut router, &state, &with_home("there"));
+    assert_eq!(hosts(&moved, "shop/db"), ["there"]);
+    assert!(moved.tunnels.targets.is_empty());
+    assert!(before.homes.is_disjoint(&moved.homes));
+    let route = moved.named["shop/db"].route(PORT).unwrap();
+    assert!(
+        moved
+            .homes
+            .contains(&route.home_token(&route.endpoints[0]).unwrap())
+    );
+    let problem = moved.excluded[0].problem();
+    assert_eq!(
+        (&*problem.part, problem.severity),
+        ("data", Severity::Failed)
+    );
+
+    announce(&mut state, with_status(Status::Tombstone, newer));
+    let stopped = derive(&mut router, &state, &with_home("there"));
+    assert_eq!(stopped.named["shop/db"].availability, Availability::Down);
+    assert!(stopped.routed_tokens().is_empty());
+    assert_eq!(stopped.homes, moved.homes);
 }

@@ -81,6 +81,7 @@ async fn handover_asks_clients_to_reconnect() {
         successor_tx,
         relieved,
         outdated: CancellationToken::new(),
+        home_moved: CancellationToken::new(),
         stop: CancellationToken::new(),
     };
     let rig = Rig::at(free_address(), &Options::default(), Some(handover));

@@ -218,3 +218,22 @@ async fn connection_from_before_the_label_is_closed_too() {
     rig.change(|routes| routes.lasting = Arc::default()).await;
     assert_eq!(read_to_end(&mut client).await, RESET);
 }
+
+#[tokio::test]
+async fn connection_outlasts_its_instance_and_ends_with_its_home() {
+    let (mut rig, mut peer) = Rig::scripted(quick()).await;
+    let mut route = route("shop/db", ProxyMode::Tcp, &[peer.address]);
+    route.home = Some(route.endpoints[0].hostname.clone());
+    let token = route.home_token(&route.endpoints[0]).unwrap();
+    rig.change(|routes| routes.homes = Arc::new([token].into()))
+        .await;
+    apply(&mut rig, route).await;
+    let mut client = rig.send(GET).await;
+    let mut server = peer.request().await;
+    rig.unroute().await;
+    send(&mut server, "unrouted").await;
+    read_until(&mut client, "unrouted").await;
+    rig.change(|routes| routes.homes = Arc::new([token + 1].into()))
+        .await;
+    assert_eq!(read_to_end(&mut client).await, RESET);
+}

@@ -1,0 +1,84 @@
+//! The homes of data in routes, and the problems of services whose data is on several hosts.
+
+use catalog::{Homes, LocalHost};
+use host::text::some_of;
+use problem::{Problem, shell_word};
+
+use super::{Exclusion, NamedServices, instance_token};
+
+/// Maximum number of hosts that a problem names.
+const HOSTS_MAX: usize = 4;
+/// Part of the problems that put data at risk. An alert selects its failures.
+pub const DATA_PART: &str = "data";
+
+/// Identity of a home, the same in all versions. No ID of an instance has the slash of `PROJECT/SERVICE`.
+pub(super) fn token(service: &str, host: &str) -> u64 {
+    instance_token(host, service)
+}
+
+/// Returns the problem of an instance that has a volume of its own, away from its `home`.
+pub(super) fn second_copy(exclusion: &Exclusion, home: &str) -> Problem {
+    let Exclusion {
+        service,
+        hostname,
+        id,
+        ..
+    } = exclusion;
+    let choose = choice(service, hostname);
+    Problem::failed(
+        DATA_PART,
+        format!("a second copy of {service} runs on {hostname}: {id}"),
+    )
+    .about(service)
+    .because(format!("its home is {home}, so this copy gets no callers"))
+    .fix(format!(
+        "if this copy has the newer data, run `{choose}`; otherwise leave the service out of \
+             `sidecar compose` on {hostname}, and stop it there, which keeps its volume"
+    ))
+    .run(format!("docker stop {}", shell_word(id)))
+}
+
+/// Returns the problems of services whose callers write, or have written, to different volumes.
+pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec<Problem> {
+    let mut problems = conflicts(&host.homes);
+    for (name, service) in services {
+        let hosts = &service.data_hosts;
+        if hosts.len() > 1 {
+            let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
+                .because(format!(
+                    "a copy was started with --force, and callers are balanced over the volumes of {}",
+                    some_of(hosts, HOSTS_MAX)
+                ))
+                .fix("if the volumes may differ, give it the label SidecarData=false; otherwise leave it out on all hosts but one")
+                .run(format!("sidecar services {}", shell_word(name)));
+            problems.push(problem.about(name));
+        }
+    }
+    problems
+}
+
+fn conflicts(homes: &Homes) -> Vec<Problem> {
+    let conflicts = homes.iter().filter_map(|(service, home)| {
+        let (host, rivals) = (home.host()?, home.rivals());
+        let rivals = (!rivals.is_empty()).then(|| some_of(rivals, HOSTS_MAX))?;
+        let problem = Problem::failed(
+            DATA_PART,
+            format!("{service} got different homes while the hosts were apart"),
+        )
+        .about(service)
+        .because(format!(
+            "all callers now reach {host}, but {rivals} may have taken writes, too"
+        ))
+        .fix(format!(
+            "compare the data, and name the host with the newer; for {host}"
+        ))
+        .run(choice(service, host));
+        Some(problem)
+    });
+    conflicts.collect()
+}
+
+/// The command that makes a host the home of a service.
+fn choice(service: &str, host: &str) -> String {
+    format!("sidecar home {} {}", shell_word(service), shell_word(host))
+}
