@@ -13,6 +13,8 @@ pub mod drains;
 pub mod drains_file;
 pub mod feed;
 pub mod follower;
+pub mod homes;
+pub mod homes_file;
 pub mod initial_sync;
 pub mod introductions;
 pub mod join;

@@ -16,7 +16,8 @@ const GENERATION: u64 = 1;
 /// Marks the questions that a member answers, see [`super::query`]: from 1 those for history, keys and confirmations of
 /// routing, from 2 also those for traffic. From 3, the member also lets its claims of ServicePorts wait; a field for that
 /// would take room from the cluster's name. From 4, it answers questions for departed hosts. From 5, it serves detached hosts.
-const QUERIES: &str = ",\"Queries\":5";
+/// From 6, it keeps the homes of data.
+const QUERIES: &str = ",\"Queries\":6";
 /// Marks a member that tests on request whether it can connect to the requesting host; see
 /// [`super::reach`].
 const TESTS_REACH: &str = ",\"TestsReach\":1";
@@ -267,6 +268,11 @@ pub fn serves_detached_hosts(meta: &[u8]) -> bool {
     has_queries(meta, 5)
 }
 
+/// Whether a member with this metadata answers the questions of [`super::homes`], and routes by their result.
+pub fn keeps_homes(meta: &[u8]) -> bool {
+    has_queries(meta, 6)
+}
+
 fn has_queries(meta: &[u8], level: u64) -> bool {
     is_ours(meta) && query_level(meta) >= level
 }
@@ -366,7 +372,7 @@ mod tests {
         let ours = write("lab \"7\"", &Locality::default()).unwrap();
         assert_eq!(
             ours,
-            "{\"ClusterName\":\"lab \\\"7\\\"\",\"State\":\"Running\",\"Generation\":1,\"Queries\":5,\"TestsReach\":1}"
+            "{\"ClusterName\":\"lab \\\"7\\\"\",\"State\":\"Running\",\"Generation\":1,\"Queries\":6,\"TestsReach\":1}"
         );
         assert!(supports_queries(ours.as_bytes()));
         assert!(tests_reach(ours.as_bytes()) && counts_traffic(ours.as_bytes()));

@@ -1,5 +1,5 @@
 //! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
-//! history, the traffic, departed hosts, or the gossip keys. All answers are JSON.
+//! history, the traffic, departed hosts, homes, or the gossip keys. All answers are JSON.
 //!
 //! Confirmations of routes are no such questions: their answer comes later, see [`super::route_ack`].
 
@@ -35,6 +35,8 @@ pub enum Topic {
     Traffic,
     /// Hosts that have died or left. The question travels like one for the traffic.
     Departures,
+    /// The homes of data. The question travels like one for the traffic.
+    Homes,
     /// Gossip keys. Question and answer are always encrypted, see [`Handle::ask_secret`].
     Keys,
 }
@@ -46,6 +48,7 @@ impl Topic {
             Self::Reach => metadata::tests_reach(&member.meta),
             Self::Traffic => metadata::counts_traffic(&member.meta),
             Self::Departures => metadata::lists_departures(&member.meta),
+            Self::Homes => metadata::keeps_homes(&member.meta),
             Self::History | Self::Keys => metadata::supports_queries(&member.meta),
         }
     }
@@ -106,7 +109,7 @@ pub async fn ask_at<T: DeserializeOwned>(
             // Keys never travel in plain text, even while gossip does.
             Topic::Keys => return gossip.ask_secret(address, body).await,
             Topic::Reach => Message::Reach { address: body },
-            Topic::History | Topic::Traffic | Topic::Departures => {
+            Topic::History | Topic::Traffic | Topic::Departures | Topic::Homes => {
                 Message::Query { question: body }
             }
         };
@@ -143,7 +146,7 @@ pub type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Passes the questions of other agents to the answerer of their topic.
 #[derive(Default)]
-pub struct QueryResponder([OnceLock<Answerer>; 5]);
+pub struct QueryResponder([OnceLock<Answerer>; 6]);
 
 impl fmt::Debug for QueryResponder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -174,9 +177,14 @@ impl QueryResponder {
             },
             (_, Message::Query { question }) => Message::QueryAnswer {
                 // These topics share one message. Each answerer recognises its own questions.
-                answer: [Topic::History, Topic::Traffic, Topic::Departures]
-                    .into_iter()
-                    .find_map(|topic| self.answer(topic, &question))?,
+                answer: [
+                    Topic::History,
+                    Topic::Traffic,
+                    Topic::Departures,
+                    Topic::Homes,
+                ]
+                .into_iter()
+                .find_map(|topic| self.answer(topic, &question))?,
             },
             _ => return None,
         };

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use catalog::{LocalHost, Snapshot};
 use routes::View;
 use tokio::sync::watch;
 use tracing::{debug, warn};
@@ -27,6 +28,28 @@ const PEERS_RETURN_MIN: Duration = Duration::from_secs(5);
 pub(crate) const PEERS_RETURN_MAX: Duration = Duration::from_secs(15);
 /// Time for the rest of an exchange that a peer has started.
 const EXCHANGE_TIME: Duration = Duration::from_millis(300);
+
+/// The pending part until the first join was tried.
+pub(crate) const JOIN: &str = "join";
+/// The pending part until the members were asked for later homes of data.
+const HOMES: &str = "homes of data";
+
+/// Returns the pending part of a host that could lead callers to an outdated copy, because it has not asked the members yet.
+pub(crate) fn awaited_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {
+    let has_data = || catalog.services().any(|record| record.traits.needs_home());
+    (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES)
+}
+
+/// Waits until the first join was tried. Returns `false` if the writer ends before.
+pub(crate) async fn join_ends(views_rx: &mut watch::Receiver<Arc<View>>) -> bool {
+    let is_joined = |view: &Arc<View>| {
+        !view
+            .awaited
+            .iter()
+            .any(|part| [View::START, JOIN].contains(part))
+    };
+    views_rx.wait_for(is_joined).await.is_ok()
+}
 
 /// Wait for agents that restart together with this one. Pure.
 #[derive(Debug)]

@@ -19,7 +19,7 @@ use super::{
     change_log::ChangeLog,
     claims_file::StoredTenures,
     drains_file::Kept,
-    readiness::{ReadinessGate, StartupProgress},
+    readiness::{self, ReadinessGate, StartupProgress},
     replica::Commanded,
     route_ack::{Applied, RoutedState, Routing, Subject},
     state_machine::{Action, Core, MemberChange},
@@ -408,8 +408,12 @@ impl Registry {
         self.core.set_host(&host);
         let catalog = self.core.snapshot();
         let replica = self.core.replica();
+        let mut awaited = replica.awaited();
+        if replica.has_joined() && !self.gate.is_open {
+            awaited.extend(readiness::awaited_homes(&host, catalog));
+        }
         let progress = StartupProgress {
-            awaited: replica.awaited(),
+            awaited,
             joined: replica.has_joined() && !self.core.awaits_peers(),
             undecided: !self.gate.is_open && replica.is_undecided(),
         };

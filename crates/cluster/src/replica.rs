@@ -249,7 +249,7 @@ impl Replica {
             SourceName::Kubernetes => "kubernetes listing",
             SourceName::Static => "static file",
         });
-        let sources = sources.chain((!self.joined).then_some("join"));
+        let sources = sources.chain((!self.joined).then_some(crate::readiness::JOIN));
         sources
             .chain(self.awaits_peers.then_some("restarting peers"))
             .collect()

@@ -8,6 +8,7 @@ use host::{compact::set_of, text::some_of};
 use problem::{Problem, shell_word};
 
 use crate::{
+    homes::is_working,
     objection::{Code, Objection},
     plan::Plan,
     programs::LocalContainer,
@@ -30,7 +31,9 @@ pub fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<Objecti
         objections.extend(match plan.local.contains(name.as_str()) {
             // The cluster's callers never reach it.
             true if plan.cluster.is_guest => None,
-            true => second_copy(plan, name).or_else(|| empty_copy(plan, name, container)),
+            true => outdated_copy(plan, name)
+                .or_else(|| second_copy(plan, name))
+                .or_else(|| empty_copy(plan, name, container)),
             false => abandoned_data(plan, name, container),
         });
     }
@@ -128,6 +131,35 @@ fn unseen_project(plan: &Plan<'_>) -> Option<Objection> {
     ))
 }
 
+/// A service whose volume on this host is from before its data went elsewhere.
+fn outdated_copy(plan: &Plan<'_>, name: &str) -> Option<Objection> {
+    let home = plan.home_elsewhere(name)?;
+    let (qualified, host, own) = (&home.service, &home.host, &plan.cluster.hostname);
+    let why = home.reason.explanation();
+    let problem = Problem::failed(PART, format!("the home of {qualified} is {host}"));
+    let problem = if plan.has_outdated_copy(name) {
+        problem
+            .because(format!("{why}, so the copy on this host gets no callers"))
+            .fix(format!("name the services of this host without {name}, which keeps its volume; only if this host has the newer data"))
+            .run(format!("sidecar home {} {}", shell_word(qualified), shell_word(own)))
+    } else if home.former_hosts.contains(own)
+        && !home.is_member
+        && !plan.previous.copies.contains(name)
+    {
+        // While the home is a member, the user can have copied the volume back.
+        problem
+            .because(format!(
+                "{why}, and the volume on this host may be from before that"
+            ))
+            .fix(format!(
+                "wait for {host}; or insist, and then restore the latest backup here"
+            ))
+    } else {
+        return None;
+    };
+    Some(Objection::new(Code::OutdatedCopy, [name, host], problem))
+}
+
 /// A service that would get a volume of its own here, while another host has its data.
 fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Objection> {
     if plan.previous.copies.contains(name) {
@@ -145,11 +177,9 @@ fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Objection> {
     .because(format!(
         "it writes to {place}, and this host would have other data"
     ));
-    let problem = match others.iter().find(|other| other.down) {
-        Some(dead) => problem
-            .fix(format!("{} is dead, and would start the service again; if it is gone for good", dead.hostname))
-            .run(format!("sidecar members --forget {}", shell_word(&dead.hostname))),
-        None => problem.fix("to move it, stop it there and copy its data; if the data may differ, give it the label SidecarData=false"),
+    let problem = match others.iter().copied().any(is_working) {
+        true => problem.fix("to move it, stop it there and copy its data; if the data may differ, give it the label SidecarData=false"),
+        false => problem.fix("it does not work there; if its data is lost, insist, which makes this host its home, and then restore a backup"),
     };
     let subjects = [qualified].into_iter().chain(hosts);
     Some(Objection::new(Code::SecondCopy, subjects, problem))
@@ -170,7 +200,7 @@ fn empty_copy(
     let host = plan.data_host(name)?;
     let problem = Problem::failed(PART, format!("{name} has its data on {host}"))
         .because("it would start empty here")
-        .fix("stop it there, and copy its volume to this host");
+        .fix("copy its volume to this host; or insist, which makes this host its home, and then restore a backup");
     Some(Objection::new(Code::EmptyCopy, [name, host], problem))
 }
 
@@ -182,6 +212,12 @@ fn abandoned_data(
 ) -> Option<Objection> {
     let service = &plan.project.services[name];
     if service.data_label() == Some(false) || plan.project.is_job(name) || plan.tools.contains(name)
+    {
+        return None;
+    }
+    // The callers have gone to the new home already. Compose would lose track of an anonymous volume, though.
+    let is_anonymous = container.is_some_and(|container| container.anonymous_volume.is_some());
+    if plan.home_elsewhere(name).is_some() && !plan.previous.copies.contains(name) && !is_anonymous
     {
         return None;
     }

@@ -10,6 +10,7 @@ pub mod choice;
 mod failure;
 pub mod files;
 pub mod guards;
+mod homes;
 pub mod image;
 pub mod objection;
 pub mod override_file;

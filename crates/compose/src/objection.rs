@@ -37,6 +37,8 @@ pub enum Code {
     SecondCopy,
     /// The service, and the host with its data.
     EmptyCopy,
+    /// The service, and its home.
+    OutdatedCopy,
     /// The service.
     AbandonedData,
     /// The shared thing, the local services and the other ones. Each of the two lists is one subject, with blanks.

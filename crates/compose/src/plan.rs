@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use api::schema::{AgentStatus, Instance};
+use api::schema::{AgentStatus, Homes, Instance};
 
 use crate::{
     choice::{Choice, StandInChoice},
@@ -26,6 +26,8 @@ pub struct ClusterFacts {
     pub is_guest: bool,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
+    /// `None` if the agent is of an earlier version.
+    pub homes: Option<Homes>,
 }
 
 #[derive(Debug)]
@@ -139,7 +141,8 @@ impl<'a> Plan<'a> {
         self.records(name).filter(|instance| !instance.is_removed())
     }
 
-    /// Older instances on other hosts that have other data than this host would have.
+    /// Instances on other hosts that have other data than this host would have, unless this host has the home. Without a
+    /// recorded one, that is the host of the oldest instance.
     pub fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
         if self.cluster.is_guest {
             return Vec::new();
@@ -150,7 +153,12 @@ impl<'a> Plan<'a> {
                 .data_label()
                 .unwrap_or_else(|| service.data_mount().is_some() || has_data(other))
         };
-        // The host with the first copy must be able to go on.
+        let copies = self.elsewhere(name).filter(is_copy);
+        if let Some(home) = self.home(name) {
+            return copies
+                .filter(|_| home.host != self.cluster.hostname)
+                .collect();
+        }
         let qualified = self.project.qualified(name);
         let own = self.cluster.instances.iter().filter(|own| {
             own.name == qualified && own.hostname == self.cluster.hostname && !own.is_gone()
@@ -158,14 +166,14 @@ impl<'a> Plan<'a> {
         let oldest = own.map(|own| (&own.created, &own.hostname)).min();
         let is_older =
             |other: &&Instance| oldest.is_none_or(|own| (&other.created, &other.hostname) < own);
-        self.elsewhere(name)
-            .filter(is_copy)
-            .filter(is_older)
-            .collect()
+        copies.filter(is_older).collect()
     }
 
-    /// The other host on which a service was last seen with data.
+    /// The other host that has the data of a service: its home, or else the host on which it was last seen with data.
     pub fn data_host(&self, name: &str) -> Option<&str> {
+        if let Some(home) = self.home(name) {
+            return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
+        }
         let records = self.records(name).filter(|record| has_data(record));
         match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
             Some(record) => Some(&record.hostname),

@@ -1,5 +1,7 @@
 //! The decisions of the command. The black-box tests run it with Compose.
 
+mod homes;
+
 use std::collections::BTreeSet;
 
 use api::schema::{Instance, ProjectPart};

@@ -30,6 +30,11 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         steps.extend(world.broken_paths(Mark::Warning, |_| is_own));
         steps.extend(ports(instance, world));
     }
+    steps.extend(project::data(
+        &instance.name,
+        Some(&instance.hostname),
+        world,
+    ));
     if !has_failed(&steps) {
         let claims = instance.claims();
         steps.extend(claims.flat_map(|claim| route(instance, claim, world)));
@@ -244,7 +249,7 @@ fn host(instance: &Instance, world: &World) -> Finding {
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
 fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance.claims().map(claim).collect();
-    steps.extend(project::ports(instance, world));
+    steps.extend(project::ports(instance));
     // Other hosts report the exclusion.
     if world.is_own(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")

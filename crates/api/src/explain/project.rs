@@ -1,13 +1,17 @@
 //! Steps for an instance of a Compose project: its named ports, and the way from this host's stand-in to it.
 
-use host::text::{counted, some_of};
+use host::text::{counted, some_of, to_millis};
 use problem::{Finding, Mark, Problem};
+use routes::DATA_PART;
 
 use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way};
-use crate::schema::{Endpoint, Instance, Port};
+use crate::{
+    durations::age,
+    schema::{Endpoint, Instance, Port},
+};
 
-/// Reports the ports at which the other services of its project reach an instance, and split data.
-pub(super) fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
+/// Reports the ports at which the other services of its project reach an instance.
+pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
     let Some(project) = &instance.project else {
         return Vec::new();
     };
@@ -25,8 +29,36 @@ pub(super) fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
             )
         }
     };
-    let mut steps = vec![Finding::ok("ports", what)];
-    steps.extend(world.problems(("compose", &instance.name), "data", Mark::Warning));
+    vec![Finding::ok("ports", what)]
+}
+
+/// Reports the home of a service, and split data. For an instance on another `host`, which gets no callers, that is a failure.
+pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Finding> {
+    let mut steps = Vec::new();
+    if let Some(home) = world.homes.of(service) {
+        let what = format!(
+            "its home is {} since {} ({} ago): {}",
+            home.host,
+            to_millis(&home.since),
+            age(&home.since, &world.overview.now),
+            home.reason.explanation()
+        );
+        steps.push(Finding::ok("home", what));
+        steps.extend(world.problems((DATA_PART, ""), "data", Mark::Warning));
+    }
+    let mut excluded = world.routes.excluded.iter();
+    let is_second_copy = excluded.any(|exclusion| {
+        exclusion.reason == "second-copy"
+            && exclusion.service == service
+            && Some(&*exclusion.hostname) == host
+    });
+    let state = if is_second_copy {
+        Mark::Failed
+    } else {
+        Mark::Warning
+    };
+    steps.extend(world.problems((DATA_PART, service), "data", state));
+    steps.extend(world.problems(("compose", service), "data", Mark::Warning));
     steps
 }
 

@@ -6,7 +6,7 @@ use discovery::docker::ContainerDiagnosis;
 use host::compact::CompactSort as _;
 use problem::{Finding, Mark, Problem, shell_word};
 
-use super::{DOCTOR, LISTED_MAX, World, as_step, part};
+use super::{DOCTOR, LISTED_MAX, World, as_step, part, project};
 use crate::{schema::Part, selection::similar};
 
 pub(super) fn explain(subject: &str, world: &World) -> Part {
@@ -62,6 +62,7 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
             .run(format!("sidecar explain {}", shell_word(similar[0]))),
     };
     steps.push(record.into());
+    steps.extend(project::data(subject, None, world));
     part(format!("{subject:?}"), steps)
 }
 

@@ -8,7 +8,9 @@ use problem::{Code, Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, as_step, port_of};
 use crate::{
-    schema::{CheckStatus, Failures, Host, Instance, Local, Overview, Proxy, Routes, SourceStatus},
+    schema::{
+        CheckStatus, Failures, Homes, Host, Instance, Local, Overview, Proxy, Routes, SourceStatus,
+    },
     selection::{by_id, by_name},
 };
 
@@ -21,6 +23,7 @@ pub struct World {
     pub overview: Overview,
     pub instances: Vec<Instance>,
     pub hosts: Vec<Host>,
+    pub homes: Homes,
     pub routes: Routes,
     pub local: Local,
     pub proxy: Proxy,

@@ -11,7 +11,7 @@ use catalog::Timestamp;
 use super::{
     commands,
     documents::{DocumentKind, ServiceDocument},
-    envoy_v1, forget, host_drain, key_commands, profile,
+    envoy_v1, forget, homes, host_drain, key_commands, profile,
     request_handler::RequestHandler,
     response::{
         self, JSON, Outcome, PLAIN, Rejection, allow_any_origin, body, empty, error, json,
@@ -83,6 +83,8 @@ impl RequestHandler {
             }
             ApiEndpoint::Drain(command) => commands::handle_drain(&self.api, command, head).await?,
             ApiEndpoint::ForgetHost(name) => forget::handle(&self.api, name, head).await?,
+            ApiEndpoint::ChooseHome(name) => homes::choose(&self.api, name, head).await?,
+            ApiEndpoint::ForgetHome(name) => homes::forget(&self.api, name, head).await?,
             ApiEndpoint::DrainHost => host_drain::drain(&self.api, head).await?,
             ApiEndpoint::UndrainHost => host_drain::undrain(&self.api, head).await?,
             ApiEndpoint::ChangeKeys(order) => key_commands::handle(&self.api, order, head).await?,

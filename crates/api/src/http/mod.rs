@@ -28,6 +28,7 @@ mod encoded;
 mod envoy_v1;
 mod forget;
 mod handlers;
+mod homes;
 mod host_drain;
 mod key_commands;
 mod limits;
@@ -113,6 +114,8 @@ pub struct Api {
     pub routing_tx: mpsc::Sender<cluster::registry::RoutingRequest>,
     /// Destination of commands to forget a dead host; `None` without gossip.
     pub departures: Option<cluster::departures::Departures>,
+    /// Destination of commands that name the home of a service; `None` without gossip.
+    pub homes: Option<cluster::homes::HomeKeeper>,
     /// History of all agents.
     pub history: history::collect::ClusterHistory,
     /// Calls of all hosts.

@@ -36,6 +36,10 @@ pub(super) enum ApiEndpoint {
     Drain(DrainCommand),
     /// Forgets a dead host, by name.
     ForgetHost(String),
+    /// Names the home of a service.
+    ChooseHome(String),
+    /// Forgets the home of a service.
+    ForgetHome(String),
     /// Drains the whole host.
     DrainHost,
     /// Undrains the whole host.
@@ -131,6 +135,10 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         }
         ["api", "v2", "hosts", name, "forget"] => post(ApiEndpoint::ForgetHost(decode(name)?)),
         ["api", "v2", "hosts", name, "expel"] => post(ApiEndpoint::Expel(decode(name)?)),
+        ["api", "v2", "homes", name] if !name.is_empty() => {
+            post(ApiEndpoint::ChooseHome(decode(name)?))
+        }
+        ["api", "v2", "homes", name, "forget"] => post(ApiEndpoint::ForgetHome(decode(name)?)),
         ["api", "v2", "invitations"] => post(ApiEndpoint::Invite),
         ["api", "v2", "guests"] => post(ApiEndpoint::InviteGuest),
         ["api", "v2", "host", "drain"] => post(ApiEndpoint::DrainHost),

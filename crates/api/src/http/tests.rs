@@ -265,6 +265,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         host_drain_tx,
         routing_tx,
         departures: None,
+        homes: None,
         traffic: traffic::ClusterTraffic::default(),
         history: history::collect::ClusterHistory::default(),
         drains_written_rx: channel::channel(written).1,

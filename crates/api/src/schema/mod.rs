@@ -8,6 +8,7 @@ mod admissions;
 mod agent;
 mod commands;
 mod explanation;
+mod homes;
 mod hosts;
 mod instances;
 mod news;
@@ -27,8 +28,8 @@ pub use traffic::{
 };
 
 pub use self::{
-    admissions::*, agent::*, commands::*, explanation::*, hosts::*, instances::*, news::*,
-    routing::*,
+    admissions::*, agent::*, commands::*, explanation::*, homes::*, hosts::*, instances::*,
+    news::*, routing::*,
 };
 
 /// Encodes a document as JSON.

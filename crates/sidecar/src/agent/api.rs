@@ -130,6 +130,7 @@ impl Agent {
             host_drain_tx: inputs.writer.host_drain_tx,
             routing_tx: inputs.writer.routing_tx,
             departures: Some(inputs.writer.departures),
+            homes: Some(inputs.writer.homes),
             history: inputs.history,
             traffic: inputs.traffic,
             drains_written_rx: inputs.writer.drains_written_rx,

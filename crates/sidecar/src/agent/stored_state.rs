@@ -5,6 +5,7 @@ use cluster::{
     claims_file::{self, StoredTenures},
     departures_file,
     drains_file::{self, Kept},
+    homes_file::{self, StoredHomes},
     known_members::KnownMembers,
     registry,
 };
@@ -22,6 +23,7 @@ pub(super) struct StoredState {
     pub(super) departed: Vec<DepartedHost>,
     pub(super) drains: Option<Kept>,
     pub(super) tenures: StoredTenures,
+    pub(super) homes: StoredHomes,
 }
 
 impl Agent {
@@ -38,6 +40,7 @@ impl Agent {
             self.advertised(),
         );
         let has_token = matches!(config.gossip_security.keys, GossipKeys::Token(_));
+        let (name, address) = (config.node_name.clone(), self.advertised());
         let stored = blocking(move || {
             let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
             let directory = directory.unwrap_or_default();
@@ -46,12 +49,14 @@ impl Agent {
             members.load(&directory);
             let departed = departures_file::load(&directory, &members, registry::now().wall);
             let containers = containers_file::load(&directory);
+            let homes = homes_file::load(&directory, &name, address);
             let stored = StoredState {
                 directory,
                 members,
                 departed,
                 drains,
                 tenures,
+                homes,
             };
             (stored, containers)
         });

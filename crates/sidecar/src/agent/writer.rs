@@ -7,6 +7,7 @@ use cluster::{
     claims_file,
     departures::Departures,
     drains_file::{self, Kept, Written},
+    homes::HomeKeeper,
     query::Topic,
     registry::{
         self, DrainRequest, HostDrainRequest, Inputs, Outputs, Registry, RoutingRequest,
@@ -42,6 +43,7 @@ pub(super) struct Writer {
     pub(super) routed_tx: watch::Sender<RoutedState>,
     pub(super) counters: Arc<Counters>,
     pub(super) departures: Departures,
+    pub(super) homes: HomeKeeper,
 }
 
 impl Agent {
@@ -88,6 +90,7 @@ impl Agent {
             commands_tx: commands_tx.downgrade(),
         };
         self.start_departures(&departures, &gossip, stored);
+        let homes = self.start_homes(view_tx.subscribe(), &gossip, stored);
         let outputs = Outputs {
             view_tx,
             changes,
@@ -118,7 +121,29 @@ impl Agent {
             routed_tx,
             counters,
             departures,
+            homes,
         }
+    }
+
+    fn start_homes(
+        &self,
+        views_rx: watch::Receiver<Arc<View>>,
+        gossip: &Gossip,
+        stored: &StoredState,
+    ) -> HomeKeeper {
+        let keeper = HomeKeeper::new(
+            gossip.handle.clone(),
+            views_rx,
+            self.host_tx.clone(),
+            stored.directory.clone(),
+            stored.homes.clone(),
+        );
+        let answering = keeper.clone();
+        let answer = move |question: &_| answering.answer(question);
+        gossip.responder.start(Topic::Homes, Box::new(answer));
+        self.tasks
+            .spawn(keeper.clone().keep(rand::random(), self.shutdown.clone()));
+        keeper
     }
 
     fn start_departures(&self, departures: &Departures, gossip: &Gossip, stored: &StoredState) {

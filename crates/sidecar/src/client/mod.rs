@@ -20,6 +20,7 @@ mod expel;
 mod explain;
 mod finding;
 mod history;
+mod home;
 mod invite;
 mod join_token;
 mod key_agent;
@@ -68,6 +69,8 @@ pub enum ClientCommand {
     /// Spread a Compose project: run these services on this host.
     #[cfg(target_os = "linux")]
     Compose(compose::Options),
+    /// Show or name the host that has the data of a service.
+    Home(home::Options),
     /// Use the services of a cluster from here, as a guest.
     Connect(connect::Options),
     /// Take an instance or a whole host out of rotation.
@@ -127,6 +130,7 @@ pub async fn run(
         ClientCommand::Watch(options) => watch::run(options, output).await,
         #[cfg(target_os = "linux")]
         ClientCommand::Compose(options) => compose::run(options, output).await,
+        ClientCommand::Home(options) => home::run(options, output).await,
         ClientCommand::Connect(options) => connect::run(options, output).await,
         ClientCommand::Drain(options) => drain::drain(options, output).await,
         ClientCommand::Undrain(options) => drain::undrain(options, output).await,

@@ -66,6 +66,7 @@ fn world(api: &Api, documents: &CachedDocuments, api_port: u16) -> World {
                 .map(|record| Instance::of(snapshot, record)),
         ),
         hosts: api.hosts.document().list.hosts.clone(),
+        homes: crate::http::homes::document(api),
         routes: routes_document::document(&routes),
         local: api.local.document(),
         proxy: proxy_document::document(&api.local.proxy()),

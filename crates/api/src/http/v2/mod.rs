@@ -40,7 +40,7 @@ pub use self::{
 use super::{
     documents::{CachedDocuments, DocumentKind, ServiceDocument},
     embedded::{Embedded, embed},
-    proxy_document,
+    homes, proxy_document,
     query::{Query, invalid},
     request_handler::RequestHandler,
     response::{self, Outcome, json, reject},
@@ -70,6 +70,8 @@ pub(super) enum V2Endpoint {
     Instance(String, String),
     /// Hosts and their state.
     Hosts,
+    /// The homes of services with data.
+    Homes,
     /// Invitations and expulsions.
     Admissions,
     /// Routes, and excluded instances with the reason.
@@ -113,6 +115,7 @@ pub(super) fn resolve(
         ["instances"] => V2Endpoint::Instances,
         ["instances", hostname, id] => V2Endpoint::Instance(some(hostname)?, some(id)?),
         ["hosts"] => V2Endpoint::Hosts,
+        ["homes"] => V2Endpoint::Homes,
         ["admissions"] => V2Endpoint::Admissions,
         ["routes"] => V2Endpoint::Routes,
         ["local"] => V2Endpoint::Local,
@@ -144,6 +147,7 @@ impl RequestHandler {
                 let hosts = encode(&self.api.hosts.document().list);
                 Ok(json_with_etag(hosts, head))
             }
+            V2Endpoint::Homes => Ok(uncached_json(encode(&homes::document(&self.api)))),
             V2Endpoint::Admissions => Ok(uncached_json(encode(&admissions::document(&self.api)))),
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.

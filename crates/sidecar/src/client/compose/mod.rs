@@ -24,7 +24,7 @@ use compose::{
 };
 use problem::Problem;
 
-use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, output::tell};
+use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, home, output::tell};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ pub struct Options {
     /// Remove the override file, so that Compose runs all services here.
     #[arg(long, conflicts_with_all = ["services", "none"])]
     off: bool,
-    /// Go on although data may be split or left behind.
+    /// Go on although data may be split or left behind, as for a restore.
     #[arg(long)]
     force: bool,
     /// Compose file, as for docker compose.
@@ -72,7 +72,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         return turn_off(&target, &files, &compose, output);
     }
     let services = chosen(options, &project, target.previous.as_ref())?;
-    let (cluster, directory) = ask_agent(&options.connection).await?;
+    let agent = Agent::of(&options.connection)?;
+    let (cluster, directory) = ask_agent(&agent).await?;
     let (containers, volumes, directory) = tokio::try_join!(
         programs::containers(&project.name),
         programs::volumes(),
@@ -85,10 +86,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let draft = target.draft(&override_file::render(&plan, &directory), &files)?;
     let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
     tokio::try_join!(compose.validate(&with_draft), image::provide())?;
+    // Before the file: with the service in it, a repetition would no longer move the home.
+    let decisions = move_homes(&agent, &plan).await?;
     draft.put_in_place()?;
 
     output.table(&report::table(&plan))?;
     output.lines(&report::notes(&plan))?;
+    output.lines(&decisions)?;
     output.lines(&report::next_steps(
         &plan,
         &containers,
@@ -134,12 +138,19 @@ fn weigh_objections(
     for objection in objections {
         plan.choice.overrule(objection.id);
     }
-    for name in &plan.local {
-        if !plan.other_copies(name).is_empty() {
-            plan.choice.copies.insert((*name).to_owned());
-        }
-    }
+    plan.accept_copies();
     Ok(())
+}
+
+/// Makes this host the home of the services that move here. Returns the report.
+async fn move_homes(agent: &Agent, plan: &Plan<'_>) -> Result<Vec<String>, Failure> {
+    let (cluster, mut lines) = (plan.cluster, Vec::new());
+    for (name, reason) in plan.new_homes() {
+        let service = plan.project.qualified(name);
+        let change = home::choose(agent, &service, &cluster.hostname, reason).await?;
+        lines.extend(home::report(&change.read()?, &cluster.instances));
+    }
+    Ok(lines)
 }
 
 /// Returns the services that the user wants on this host.
@@ -178,8 +189,7 @@ fn chosen(
     options.services.iter().map(known).collect()
 }
 
-async fn ask_agent(connection: &Connection) -> Result<(ClusterFacts, StandInDirectory), Failure> {
-    let agent = Agent::of(connection)?;
+async fn ask_agent(agent: &Agent) -> Result<(ClusterFacts, StandInDirectory), Failure> {
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let Some(directory) = overview.proxy.stand_ins else {
         let problem = match overview.guest {
@@ -200,6 +210,7 @@ async fn ask_agent(connection: &Connection) -> Result<(ClusterFacts, StandInDire
         is_guest: overview.guest.is_some(),
         status: overview.status,
         instances: all.instances,
+        homes: home::homes(agent).await?,
     };
     Ok((cluster, directory))
 }

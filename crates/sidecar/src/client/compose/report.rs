@@ -1,11 +1,13 @@
 //! The output of the command. Pure.
 
+use cluster::homes::older_agents_problem;
 use compose::{
     files::{Files, OverrideFile, Selection},
     plan::Plan,
     programs::{Compose, LocalContainer},
 };
 use host::{compact::set_of, text::some_of};
+use problem::shell_word;
 
 use crate::client::{table::Table, text::printable_message};
 
@@ -55,6 +57,7 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
             "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
         ));
     }
+    notes.extend(notes_on_homes(plan));
     let mut awaited = Vec::new();
     for (name, stand_in) in &plan.choice.stand_ins {
         let service = &plan.project.services[name];
@@ -87,6 +90,34 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
     notes.iter().map(|note| printable_message(note)).collect()
 }
 
+fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
+    let (cluster, mut notes) = (plan.cluster, Vec::new());
+    let names = plan.project.services.keys();
+    for (name, home) in names.filter_map(|name| Some((name, plan.home(name)?))) {
+        if home.host == cluster.hostname && !plan.local.contains(name.as_str()) {
+            notes.push(format!(
+                "The home of {name} is still this host, so its callers reach no instance. Add it to `sidecar compose` on its new host, or run: sidecar home {} HOST",
+                shell_word(&home.service)
+            ));
+        }
+    }
+    let older = match &cluster.homes {
+        Some(homes) => &homes.older_agents[..],
+        None => std::slice::from_ref(&cluster.hostname),
+    };
+    let mut services = plan.project.services.values();
+    let has_data = services.any(|service| {
+        service
+            .data_label()
+            .unwrap_or_else(|| service.data_mount().is_some())
+    });
+    // The report of a move names them, too.
+    if has_data && !older.is_empty() && plan.new_homes().is_empty() {
+        notes.push(format!("Warning: {}.", older_agents_problem(older)));
+    }
+    notes
+}
+
 fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
     let service = &plan.project.services[name];
     let mut notes = Vec::new();
@@ -104,7 +135,11 @@ fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
             "{name} uses the network of the host, so it reaches no service of another host by name."
         ));
     }
-    if let Some(host) = plan
+    if plan.choice.copies.contains(name) {
+        notes.push(format!(
+            "Warning: callers of {name} are balanced over its volumes on several hosts. If these may differ, give it the label SidecarData=false."
+        ));
+    } else if let Some(host) = plan
         .data_host(name)
         .filter(|_| !plan.previous.services.contains(name))
     {

@@ -74,6 +74,7 @@ impl LocalApi {
             host_drain_tx: mpsc::channel(1).0,
             routing_tx,
             departures: None,
+            homes: None,
             history: Default::default(),
             traffic: ClusterTraffic {
                 own: calls,

@@ -85,6 +85,27 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .json(404, "No former member has this name", named("Error"))
             .json(409, "The host is a member", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
+        Operation::new("GET /api/v2/homes", "homes", &["documents"])
+            .summary("The host that has the data of each service, since when and why")
+            .json(200, "The homes", types.subschema_for::<Homes>()),
+        Operation::new("POST /api/v2/homes/{service}", "chooseHome", &["commands"])
+            .summary("Lead all callers of a service with data to one host")
+            .secured()
+            .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
+            .text("query", "host", "A member, or an earlier home.")
+            .text("query", "reason", "`command`, the default, or `move` or `restore`.")
+            .json(200, "The decision is recorded", types.subschema_for::<HomeChange>())
+            .json(404, "The service has no data", named("Error"))
+            .json(409, "The table of homes is full", named("Error"))
+            .or(&["BadQuery", "Forbidden", "Misdirected"]),
+        Operation::new("POST /api/v2/homes/{service}/forget", "forgetHome", &["commands"])
+            .summary("Forget the home of a service that was removed")
+            .secured()
+            .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
+            .json(200, "The home is forgotten", types.subschema_for::<HomeChange>())
+            .json(404, "The service has no home", named("Error"))
+            .json(409, "The service runs", named("Error"))
+            .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
             .json(200, "The lists", types.subschema_for::<Admissions>()),

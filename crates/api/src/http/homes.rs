@@ -1,0 +1,120 @@
+//! The homes of services with data, and the commands that name or forget one.
+
+use axum::http::{StatusCode, request::Parts};
+use catalog::{HomeError, HomeReason, Service, Snapshot};
+use cluster::homes::HomeKeeper;
+use host::text::some_of;
+
+use super::{
+    Api,
+    query::{Query, invalid},
+    response::{Outcome, json, reject},
+};
+use crate::schema::{Home, HomeChange, Homes, encode};
+
+/// Maximum number of hosts that a refusal names.
+const NAMED_MAX: usize = 8;
+
+/// Lists the homes.
+pub(super) fn document(api: &Api) -> Homes {
+    let view = api.views_rx.borrow().clone();
+    // The table of the keeper has a decision as soon as its command returns.
+    let keeper = api.homes.as_ref();
+    let table = keeper.map_or_else(|| view.host.homes.clone(), HomeKeeper::homes);
+    let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
+    let homes = table.iter().filter_map(|(service, home)| {
+        let (host, decision) = (home.host()?, home.decision());
+        Some(Home {
+            service: service.to_owned(),
+            host: host.to_owned(),
+            is_member: view.catalog.members.contains_key(host),
+            generation: decision.generation,
+            reason: decision.reason,
+            since: decision.since.to_string(),
+            rivals: owned(home.rivals()),
+            former_hosts: owned(home.former_hosts()),
+        })
+    });
+    Homes {
+        homes: homes.collect(),
+        older_agents: keeper.map(HomeKeeper::older_agents).unwrap_or_default(),
+    }
+}
+
+/// Makes a host the home of a service. A repetition succeeds, and reaches agents that were away.
+pub(super) async fn choose(api: &Api, service: String, head: &Parts) -> Outcome {
+    let query = Query::of(head, &["host", "reason"])?;
+    let reason = match query.get("reason") {
+        None | Some("command") => HomeReason::Command,
+        Some("move") => HomeReason::Move,
+        Some("restore") => HomeReason::Restore,
+        Some(other) => return Err(invalid("reason", other, "command, move or restore")),
+    };
+    let snapshot = api.views_rx.borrow().catalog.clone();
+    let known = document(api);
+    let known = known.of(&service);
+    // `sidecar compose` knows the service from its file, also after the cluster has forgotten all instances.
+    let is_known = known.is_some() || copies(&snapshot, &service).next().is_some();
+    if !is_known && reason == HomeReason::Command {
+        let message = format!("{service:?} has no data, expected a service of `sidecar home`");
+        return reject(StatusCode::NOT_FOUND, message);
+    }
+    let host = query.get("host").unwrap_or_default();
+    // A wrong move can be undone while the former home is away.
+    let was_home = known.is_some_and(|home| {
+        home.host == host || home.former_hosts.iter().any(|former| former == host)
+    });
+    if !snapshot.members.contains_key(host) && !was_home {
+        let members = some_of(snapshot.members.keys(), NAMED_MAX);
+        return Err(invalid("host", host, &format!("a member: {members}")));
+    }
+    decide(api, service, Some(host), reason).await
+}
+
+/// Forgets the home of a service that was removed, so that its next start is a first one.
+pub(super) async fn forget(api: &Api, service: String, head: &Parts) -> Outcome {
+    Query::of(head, &[])?;
+    let view = api.views_rx.borrow().clone();
+    if view.host.homes.get(&service).is_none() {
+        let message = format!("{service:?} has no home, expected a service of `sidecar home`");
+        return reject(StatusCode::NOT_FOUND, message);
+    }
+    if let Some(copy) = copies(&view.catalog, &service).next() {
+        let message = format!(
+            "{service} runs on {}, expected a service that was removed: stop it first, or name another home",
+            copy.hostname
+        );
+        return reject(StatusCode::CONFLICT, message);
+    }
+    decide(api, service, None, HomeReason::Command).await
+}
+
+/// The running instances of a service that have data.
+fn copies<'a>(snapshot: &'a Snapshot, service: &'a str) -> impl Iterator<Item = &'a Service> {
+    let records = snapshot.services().map(AsRef::as_ref);
+    records.filter(move |record: &&Service| {
+        record.name == service && record.traits.needs_home() && !record.is_tombstone()
+    })
+}
+
+async fn decide(api: &Api, service: String, host: Option<&str>, reason: HomeReason) -> Outcome {
+    let Some(keeper) = &api.homes else {
+        return reject(
+            StatusCode::CONFLICT,
+            "this process is no member of a cluster",
+        );
+    };
+    let previous = keeper.homes().host_of(&service).map(str::to_owned);
+    let unconfirmed = match keeper.decide(&service, host, reason).await {
+        Ok(unconfirmed) => unconfirmed,
+        Err(error @ HomeError::Full) => return reject(StatusCode::CONFLICT, error),
+        Err(error @ HomeError::InvalidName(_)) => return reject(StatusCode::BAD_REQUEST, error),
+    };
+    Ok(json(encode(&HomeChange {
+        service,
+        host: host.map(str::to_owned),
+        previous,
+        unconfirmed,
+        older_agents: keeper.older_agents(),
+    })))
+}

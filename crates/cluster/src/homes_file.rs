@@ -1,0 +1,70 @@
+//! The homes of data on disk, so that they outlast a restart of all agents and the loss of a home.
+
+use std::net::IpAddr;
+
+use catalog::Homes;
+use host::state_file::{Kind, StateDirectory, StateFile};
+use serde::{Deserialize, Serialize};
+
+pub(crate) const FILE: StateFile = StateFile {
+    name: "homes.json",
+    version: 1,
+    // A full table with the longest names.
+    bytes_max: 8 << 20,
+    kind: Kind::Plain,
+    loss: "the agent knows the homes of data only from other agents",
+};
+
+/// Content of the file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredHomes {
+    /// The table.
+    pub homes: Homes,
+    /// The host and cluster for which it is valid.
+    #[serde(flatten)]
+    pub origin: Origin,
+}
+
+/// The host and cluster for which a table is valid.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The name that this host has in the table.
+    pub(crate) host: String,
+    pub(crate) address: Option<IpAddr>,
+    /// Identity of the cluster in which the generations count.
+    pub(crate) cluster: Option<String>,
+}
+
+/// Returns the table that the previous agent has left on the host with this name and address. Blocks.
+pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHomes {
+    let stored = directory.load_json(FILE);
+    // With another name and another address, this host was made from an image of the writer.
+    let is_own =
+        |stored: &StoredHomes| stored.origin.host == name || stored.origin.address == Some(address);
+    stored.filter(is_own).unwrap_or_else(|| StoredHomes {
+        origin: Origin {
+            host: name.to_owned(),
+            ..Origin::default()
+        },
+        ..StoredHomes::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VERSION_1: &str = r#"{"version":1,"homes":{"shop/db":[{"generation":2,"host":"b","reason":"restore","since":"2026-01-01T00:00:00Z","members":2,"is_replaced":false},{"generation":1,"host":"a","reason":"first-start","since":"2025-01-01T00:00:00Z","members":3,"is_replaced":true}]},"host":"a","address":"10.0.0.1","cluster":"00000000000000ff"}"#;
+
+    #[test]
+    fn file_is_valid_for_its_writer_after_a_change_of_name_or_address() {
+        let path = tempfile::tempdir().unwrap();
+        std::fs::write(path.path().join(FILE.name), VERSION_1).unwrap();
+        let directory = StateDirectory::open(path.path(), true);
+        let load = |name, last: u8| load(&directory, name, [10, 0, 0, last].into());
+        assert_eq!(FILE.encode(&load("a", 1)), VERSION_1.as_bytes());
+        assert_eq!(load("renamed", 1), load("a", 1));
+        assert_eq!(load("a", 2), load("a", 1));
+        assert!(load("clone", 2).homes.is_empty());
+    }
+}

@@ -1,0 +1,123 @@
+//! Decisions on the home of a database.
+
+use api::schema::{Home, Homes};
+use catalog::HomeReason;
+
+use super::*;
+
+/// A project whose database has data on this host, or none.
+fn shop(is_filled: bool) -> Project {
+    let mut project = project(
+        json!({ "db": { "volumes": [{ "type": "volume", "source": "rows" }] }, "web": {} }),
+    );
+    project.services.get_mut("db").unwrap().volumes[0].is_filled = is_filled;
+    project
+}
+
+/// A cluster in which the database has this home, and on `there` an instance with this status, if any.
+fn with_home(host: &str, status: Option<&str>, change: impl FnOnce(&mut Home)) -> ClusterFacts {
+    let mut home = Home {
+        service: "shop/db".into(),
+        host: host.into(),
+        is_member: true,
+        generation: 1,
+        reason: HomeReason::FirstStart,
+        since: String::new(),
+        rivals: Vec::new(),
+        former_hosts: Vec::new(),
+    };
+    change(&mut home);
+    let instances = Vec::from_iter(status.map(|status| database(status, &[])));
+    ClusterFacts {
+        homes: Some(Homes {
+            homes: vec![home],
+            ..Homes::default()
+        }),
+        ..cluster(&instances)
+    }
+}
+
+/// The objections to a choice, and its effects if the user insists: the reason of a new home, and whether both copies serve.
+fn outcome(
+    project: &Project,
+    [before, now]: [&str; 2],
+    cluster: &ClusterFacts,
+) -> (Vec<Code>, Option<HomeReason>, bool) {
+    let previous = Choice {
+        project: "shop".into(),
+        services: names(before),
+        ..Choice::default()
+    };
+    let mut plan = Plan::new(project, names(now), Some(&previous), cluster);
+    let objections = guards::objections(&plan, &[]).into_iter();
+    let codes = objections.map(|objection| objection.id.code).collect();
+    plan.accept_copies();
+    let reason = plan.new_homes().first().map(|(_, reason)| *reason);
+    (codes, reason, plan.choice.copies.contains("db"))
+}
+
+const ADDED: [&str; 2] = ["web", "web db"];
+
+#[test]
+fn copied_volume_moves_the_home_and_a_restore_needs_force() {
+    let stopped = with_home("there", None, |_| {});
+    let moved = (vec![], Some(HomeReason::Move), false);
+    assert_eq!(outcome(&shop(true), ADDED, &stopped), moved);
+    let restored = |code| (vec![code], Some(HomeReason::Restore), false);
+    assert_eq!(
+        outcome(&shop(false), ADDED, &stopped),
+        restored(Code::EmptyCopy)
+    );
+    let mut dead = with_home("there", Some("Tombstone"), |home| home.is_member = false);
+    dead.instances[0].down = true;
+    assert_eq!(
+        outcome(&shop(false), ADDED, &dead),
+        restored(Code::SecondCopy)
+    );
+    let failing = with_home("there", Some("Unhealthy"), |_| {});
+    assert_eq!(
+        outcome(&shop(true), ADDED, &failing),
+        restored(Code::SecondCopy)
+    );
+}
+
+#[test]
+fn copy_that_is_forced_beside_a_working_one_moves_nothing() {
+    let working = with_home("there", Some("Alive"), |_| {});
+    let expected = (vec![Code::SecondCopy], None, true);
+    assert_eq!(outcome(&shop(true), ADDED, &working), expected);
+}
+
+#[test]
+fn repeated_choice_of_a_former_home_never_gets_the_callers_back() {
+    for status in [None, Some("Alive"), Some("Unhealthy")] {
+        let cluster = with_home("there", status, |_| {});
+        let expected = (vec![Code::OutdatedCopy], None, false);
+        assert_eq!(outcome(&shop(true), ["db", "db"], &cluster), expected);
+        assert_eq!(
+            outcome(&shop(true), ["db", "web"], &cluster),
+            (vec![], None, false)
+        );
+    }
+}
+
+#[test]
+fn old_volume_is_no_copy_of_a_home_that_is_away() {
+    let away = with_home("there", None, |home| {
+        home.is_member = false;
+        home.former_hosts.push("here".into());
+    });
+    let expected = (vec![Code::OutdatedCopy], Some(HomeReason::Restore), false);
+    assert_eq!(outcome(&shop(true), ADDED, &away), expected);
+}
+
+#[test]
+fn home_goes_on_beside_an_older_copy_and_keeps_its_data() {
+    let cluster = with_home("here", Some("Alive"), |_| {});
+    assert_eq!(
+        outcome(&shop(true), ["db", "db"], &cluster),
+        (vec![], None, false)
+    );
+    let expected = (vec![Code::AbandonedData], None, false);
+    assert_eq!(outcome(&shop(true), ["db", "web"], &cluster), expected);
+}
