@@ -23,12 +23,14 @@ use super::{
     layout::{HOSTS, Plane, REPLICAS, SERVICES, host_of},
     node::Node,
     now,
+    store::Store,
 };
 use crate::{API_PORT, Engine, Image, Lab, eventually, sidecar};
 
 #[derive(Debug)]
 pub(super) struct Cluster<'lab> {
     pub(super) lab: &'lab Lab,
+    pub(super) store: Mutex<Store<'lab>>,
     /// Containers of each service, by replica.
     pub(super) services: Vec<Mutex<Vec<Container<'lab>>>>,
     /// Lock of planned restarts of agents: the manual changes one host at a time.
@@ -72,6 +74,7 @@ impl<'lab> Cluster<'lab> {
         let node = |(host, &plane)| Mutex::new(Node::new(lab, host, plane, token));
         let cluster = Self {
             lab,
+            store: Mutex::new(Store::start(lab)),
             services: SERVICES.map(|_| Mutex::default()).into(),
             rollout: Mutex::default(),
             keys: Mutex::default(),
@@ -188,6 +191,7 @@ impl<'lab> Cluster<'lab> {
     /// Starts the containers that have not survived, and waits until all hosts have applied the routes to exactly the
     /// containers, and `doctor` finds no problem.
     pub(super) fn settle(&self) {
+        self.settle_store();
         let mut running = Vec::new();
         for (service, containers) in self.services.iter().enumerate() {
             for container in lock(containers).iter() {

@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 
 use super::{
     PATIENCE,
-    layout::{DATAGRAM_PORT, Ports, Protocol, SERVICES, STREAM_PORT, instance_name},
+    layout::{
+        DATAGRAM_PORT, Ports, Protocol, SERVICES, STORE, STORE_PORT, STREAM_PORT, instance_name,
+    },
 };
 use crate::{Engine, Lab, engine, eventually};
 
@@ -68,6 +70,36 @@ impl<'lab> Container<'lab> {
             description["Labels"]["SidecarCompose"] = service.name.into();
         }
         server
+    }
+
+    /// The copy of the store that a decision has started. It shares `log` with the machine.
+    pub(super) fn store(lab: &'lab Lab, host: usize, generation: u64, log: &Path) -> Self {
+        let (name, log) = (format!("store-{generation}"), log.display().to_string());
+        let mut store = Self::new(lab, host, &name, &["store", &generation.to_string(), &log]);
+        let description = &mut store.description;
+        description["Labels"] = json!({
+            "SidecarCompose": STORE,
+            "HealthCheck": "Tcp",
+            "HealthCheckTimeout": "10s",
+            "ProxyMode": "tcp",
+            format!("ServicePort_{STREAM_PORT}"): STORE_PORT.to_string(),
+        });
+        description["ExposedPorts"] = json!({ format!("{STREAM_PORT}/tcp"): {} });
+        description["HostConfig"]["Binds"] = json!([format!("{log}:{log}"), "rows:/rows"]);
+        description["StopSignal"] = "SIGKILL".into();
+        store
+    }
+
+    /// A copy with only the labels of Compose, which is older than all decisions.
+    pub(super) fn unshared_store(lab: &'lab Lab, host: usize, log: &Path) -> Self {
+        let mut store = Self::store(lab, host, 0, log);
+        let (project, service) = STORE.split_once('/').expect("it is in a project");
+        store.description["Labels"] = json!({
+            "com.docker.compose.project": project,
+            "com.docker.compose.service": service,
+            "com.docker.compose.container-number": "1",
+        });
+        store
     }
 
     /// The client of a host's containers. It shares `file` with the machine.

@@ -69,6 +69,7 @@ impl Cluster<'_> {
                 self.roll_out(event, |node| self.switch(host, node, event.plane));
             }
             Change::HostGuest => self.host_guest(event),
+            Change::MoveStore => self.move_store(event),
             Change::RotateKey => {
                 let _keys = lock(&self.keys);
                 self.announce(event, HOSTS[host]);
@@ -148,15 +149,18 @@ impl Cluster<'_> {
                 self.lab.lose_no_more(other_host);
             }
             Fault::FlushFirewall => self.flush_firewall(event),
-            Fault::CutPower => self.cut_power(event),
+            Fault::CutPower => self.cut_power(event, || ()),
             Fault::ExpelAndInvite => self.expel_and_invite(event),
+            Fault::RestoreStore => self.restore_store(event),
+            Fault::ReturnFormerHome => self.return_former_home(event),
+            Fault::CleanDirectory => self.clean_directory(event),
         }
     }
 }
 
 impl<'lab> Cluster<'lab> {
     /// Notes the beginning of an event, which has its locks now.
-    fn announce(&self, event: &Event, subject: &str) {
+    pub(super) fn announce(&self, event: &Event, subject: &str) {
         self.step(format!(
             "{} of {subject}, hold {:?}",
             event.kind.name(),
@@ -174,13 +178,13 @@ impl<'lab> Cluster<'lab> {
         act(container);
     }
 
-    fn with_node(&self, event: &Event, act: impl FnOnce(&mut Node<'lab>)) {
+    fn with_node<T>(&self, event: &Event, act: impl FnOnce(&mut Node<'lab>) -> T) -> T {
         let mut node = lock(&self.nodes[event.host]);
         self.announce(
             event,
             &format!("{} with {:?}", HOSTS[event.host], node.plane),
         );
-        act(&mut node);
+        act(&mut node)
     }
 
     fn roll_out(&self, event: &Event, act: impl FnOnce(&mut Node<'lab>)) {
@@ -376,7 +380,7 @@ impl<'lab> Cluster<'lab> {
         }
     }
 
-    fn cut_power(&self, event: &Event) {
+    pub(super) fn cut_power<T>(&self, event: &Event, meanwhile: impl FnOnce() -> T) -> T {
         let (lab, host) = (self.lab, event.host);
         let _freezer = lock(&self.freezer);
         let _filter = lock(&self.filters[host]);
@@ -384,6 +388,7 @@ impl<'lab> Cluster<'lab> {
         self.with_node(event, |node| {
             lab.cut_power(host);
             node.forget_programs();
+            let outcome = meanwhile();
             sleep(event.hold);
             lab.cable(host, true);
             self.step(format!("  {} has power", HOSTS[host]));
@@ -392,6 +397,7 @@ impl<'lab> Cluster<'lab> {
             node.launch();
             engine.wait_within(PATIENCE);
             node.await_ready();
-        });
+            outcome
+        })
     }
 }

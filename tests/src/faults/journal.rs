@@ -15,6 +15,8 @@ pub(super) struct Journal {
     spans: Vec<Span>,
     violations: Vec<(Duration, String)>,
     pub(super) verdicts: BTreeMap<Verdict, usize>,
+    /// Number of the store's writes that were judged.
+    pub(super) writes: usize,
 }
 
 impl Journal {

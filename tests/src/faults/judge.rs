@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::layout::{HOSTS, Protocol, SERVICES, service_of, stood_in_on};
+use super::layout::{HOSTS, Protocol, SERVICES, STORE, service_of, stood_in_on};
 
 /// A sequence of requests of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -203,6 +203,10 @@ pub(super) fn judge_routes(document: &Value, containers: &[Running]) -> Result<(
         .map(|key| elements(&document[key]))
         .concat()
     {
+        // The writes show where its route leads.
+        if route["service"] == STORE {
+            continue;
+        }
         for endpoint in elements(&route["endpoints"]) {
             let (port, mode, name) = (&route["service_port"], &route["mode"], &route["service"]);
             let (id, host) = (&endpoint["id"], &endpoint["hostname"]);

@@ -22,6 +22,9 @@ pub(super) const SERVICES: [Service; 4] = [
     Service::new("shop/app", 10_082, &[Protocol::Http], Ports::Unpublished),
     Service::new("cache/app", 10_083, TCP_AND_UDP, Ports::Unpublished),
 ];
+/// The service with data, and its service port.
+pub(super) const STORE: &str = "orders/db";
+pub(super) const STORE_PORT: u16 = 10_084;
 const TCP_AND_UDP: &[Protocol] = &[Protocol::Tcp, Protocol::Udp];
 
 #[derive(Debug, Clone, Copy)]

@@ -2,12 +2,13 @@
 //!
 //! Five hosts have a Docker engine each, and begin with different data planes. Four services answer with their names, in
 //! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
-//! Rounds of planned changes and of faults take turns.
+//! A fifth service, the store, has data and takes numbered writes. Rounds of planned changes and of faults take turns.
 //!
 //! | invariant | checked by |
 //! |---|---|
 //! | no answer of another service, ever | `judge` |
 //! | without a fault, no failed request, and none for a drained instance | `judge` |
+//! | no write to an outdated copy from a host that knows of a newer one | `writes` |
 //! | after each round, right routes and a clean `doctor` on all hosts, and an answer for each client | `cluster`, `run` |
 //! | at the end, no leaked process, descriptor, memory, table or BPF program | `leaks` |
 
@@ -23,6 +24,8 @@ mod node;
 mod run;
 mod schedule;
 mod server;
+mod store;
+mod writes;
 
 use std::{
     io,
@@ -103,19 +106,22 @@ fn variable<T: FromStr>(name: &str) -> Option<T> {
     Some(number.unwrap_or_else(|_| panic!("{name} is {value:?}, expected a number")))
 }
 
-/// Entry point of `lab-faults`: `serve NAME`, or `ask-on-host` or `ask-in-container` with `HOST PAUSE_MS FILE`.
+/// Entry point of `lab-faults`: `serve NAME`, `store GENERATION FILE`, or `ask-on-host` or `ask-in-container` with `HOST PAUSE_MS FILE`.
 ///
 /// # Errors
 /// When an argument is wrong, a port is in use, or the file cannot be written.
 pub fn main() -> io::Result<()> {
     let arguments = Vec::from_iter(std::env::args().skip(1));
-    let number = |text: &str| text.parse().map_err(io::Error::other);
+    let number = |text: &str| text.parse::<usize>().map_err(io::Error::other);
     let ask = |places: &[Place], host, pause, file| {
         client::ask(number(host)?, places, number(pause)?, file)
     };
     match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         ["serve", name] => server::serve(name),
+        ["store", generation, file] => writes::store(number(generation)? as u64, file),
         ["ask-on-host", host, pause, file] => {
+            let (writer, memory) = (number(host)?, format!("{file}.known-{host}"));
+            std::thread::spawn(move || writes::write(writer, Path::new(&memory)));
             ask(&[Place::Host, Place::StandIn], host, pause, file)
         }
         ["ask-in-container", host, pause, file] => ask(&[Place::Container], host, pause, file),

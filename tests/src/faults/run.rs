@@ -171,6 +171,7 @@ impl<'run, 'lab> Run<'run, 'lab> {
         });
         let settling = last_event.elapsed();
         self.hear_all_flows();
+        cluster.judge_writes();
         self.progress(&format!("{title}, settled in {settling:.0?}"));
     }
 
@@ -239,9 +240,8 @@ impl<'run, 'lab> Run<'run, 'lab> {
     #[expect(clippy::print_stdout, reason = "a long run shows its progress")]
     fn progress(&self, what: &str) {
         let seconds = self.started.elapsed().as_secs();
-        println!(
-            "{seconds:5} s  {what}: {:?}",
-            lock(&self.cluster.journal).verdicts
-        );
+        let journal = lock(&self.cluster.journal);
+        let (verdicts, writes) = (&journal.verdicts, journal.writes);
+        println!("{seconds:5} s  {what}: {verdicts:?}, {writes} writes");
     }
 }

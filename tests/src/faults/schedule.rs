@@ -45,6 +45,7 @@ kinds! {
         RotateKey,
         /// A guest is invited, calls its service, and is expelled.
         HostGuest,
+        MoveStore,
     }
 }
 
@@ -71,6 +72,12 @@ kinds! {
         CutPower,
         /// A host is expelled, and returns by an invitation.
         ExpelAndInvite,
+        /// The store is restored on another host while its home is cut off.
+        RestoreStore,
+        /// The same while its home has no power. That host returns with its copy.
+        ReturnFormerHome,
+        /// A second store starts without the labels of the override file.
+        CleanDirectory,
     }
 }
 
