@@ -138,6 +138,7 @@ fn assert_undisturbed(handle: &Handle, events_rx: &mut Events) {
     assert!(malformed.is_empty(), "{malformed:?}");
 }
 
+#[ignore = "needs serf; tests/run runs it"]
 #[tokio::test]
 async fn member_joins_serf_with_the_same_key() {
     let short = Key::new(&[3; 16]).expect("16 bytes");
@@ -155,6 +156,7 @@ async fn member_joins_serf_with_the_same_key() {
     }
 }
 
+#[ignore = "needs serf; tests/run runs it"]
 #[tokio::test]
 async fn serf_agent_with_another_key_or_none_is_not_joined() {
     let serf = Serf::start("127.0.0.62", "serf", KEY_1);
@@ -169,6 +171,7 @@ async fn serf_agent_with_another_key_or_none_is_not_joined() {
     see(&[&a], &["a", "serf"]).await;
 }
 
+#[ignore = "needs serf; tests/run runs it"]
 #[tokio::test]
 async fn keys_rotate_together_with_a_serf_agent() {
     let keys = format!("[{KEY_1:?}]");

@@ -668,13 +668,14 @@ async fn all_output(dir: &Path, variables: &Texts, port: u16) -> String {
 }
 
 /// Runs itself in a network namespace of its own: a broken URL or check may name any host.
+#[ignore = "needs ip, and the right to create namespaces; tests/run runs it"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_output_contains_no_secret() {
     const ISOLATED: &str = "SIDECAR_TEST_IS_ISOLATED";
     if std::env::var_os(ISOLATED).is_some() {
         return search_output_of_agents().await;
     }
-    let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --nocapture";
+    let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --ignored --nocapture";
     let mut isolated = Command::new("unshare");
     isolated.args(["--map-root-user", "--net", "sh", "-c", script]);
     isolated.arg(std::env::current_exe().unwrap());

@@ -280,6 +280,7 @@ mod tests {
         assert_eq!(control_group_of(Protocol::Udp, absent, from), None);
     }
 
+    #[ignore = "needs CAP_NET_ADMIN; tests/run runs it"]
     #[test]
     fn closed_listener_leaves_its_port_to_others() {
         // No other test uses this address.

@@ -70,6 +70,7 @@ mod tests {
 
     use super::*;
 
+    #[ignore = "needs CAP_NET_ADMIN; tests/run runs it"]
     #[tokio::test]
     async fn port_published_during_a_start_is_closed_after_it() {
         let listener = std::net::TcpListener::bind("127.77.3.1:0").unwrap();

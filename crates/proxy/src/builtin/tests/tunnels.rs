@@ -605,6 +605,7 @@ async fn udp_session_that_the_receiver_evicts_goes_on_without_a_failure() {
 }
 
 #[cfg(target_os = "linux")]
+#[ignore = "needs CAP_NET_ADMIN; tests/run runs it"]
 #[tokio::test]
 async fn new_clients_pass_a_firewall_that_has_forgotten_the_connections() {
     let mut pair = Pair::start(ProxyMode::Tcp).await;
