@@ -86,4 +86,11 @@ mod tests {
         let loaded = document(load(&directory));
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content);
     }
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(FILE, |directory| {
+            FILE.encode(&document(load(directory)))
+        });
+    }
 }

@@ -362,4 +362,11 @@ mod tests {
             assert_eq!(partner.unwrap().name, expected, "{dead:?}");
         }
     }
+
+    #[test]
+    fn messages_of_released_versions_survive() {
+        use host::released::{assert_messages_survive, gossip};
+        assert_messages_survive::<PeerQuestion>(gossip("departed-question"));
+        assert_messages_survive::<Vec<DepartedHost>>(gossip("departed-answer"));
+    }
 }

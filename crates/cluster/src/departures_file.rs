@@ -117,4 +117,11 @@ mod tests {
             (100, None)
         );
     }
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(FILE, |directory| {
+            encode(directory.load_json(FILE).unwrap())
+        });
+    }
 }

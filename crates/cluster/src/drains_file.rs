@@ -141,4 +141,11 @@ mod tests {
         task.await.unwrap();
         assert_eq!(load(&directory), Some(Kept::default()));
     }
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(FILE, |directory| {
+            FILE.encode(&load(directory).unwrap())
+        });
+    }
 }

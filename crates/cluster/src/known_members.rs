@@ -394,4 +394,11 @@ mod tests {
         assert_eq!(stored.lost()[0], lost("a", None));
         assert!(!load_at(&directory, "one", "clone", 9).is_same_host);
     }
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(FILE, |directory| {
+            FILE.encode(&directory.load_json::<MembersFile>(FILE).unwrap())
+        });
+    }
 }

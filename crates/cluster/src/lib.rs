@@ -27,6 +27,8 @@ mod quota;
 pub mod reach;
 pub mod readiness;
 pub mod registry;
+#[cfg(test)]
+mod released;
 pub mod replica;
 pub mod route_ack;
 pub mod seeds;

@@ -274,4 +274,10 @@ mod tests {
             ("b", closed)
         );
     }
+
+    #[test]
+    fn messages_of_released_versions_survive() {
+        use host::released::{assert_messages_survive, gossip};
+        assert_messages_survive::<ReachReport>(gossip("reach-answer"));
+    }
 }

@@ -3,6 +3,7 @@
 mod homes;
 
 use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::schema::{Instance, ProjectPart};
 use serde_json::{Value, json};
@@ -365,4 +366,30 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
     };
     assert!(choice.has_overruled(&on("there")));
     assert!(!choice.has_overruled(&on("elsewhere")));
+}
+
+/// Compose recreates a container whose settings change, so the same call has to give the same settings after an upgrade.
+#[test]
+fn override_files_of_released_versions_are_read_and_written() {
+    let projects = BTreeMap::from_iter(host::released::files("compose.json"));
+    for (release, recorded) in host::released::files("compose.override.yaml") {
+        let project = Project::parse(&projects[&release]).unwrap();
+        let (previous, cluster) = (Choice::of_file(&recorded).unwrap(), cluster(&[]));
+        let plan = Plan::new(
+            &project,
+            previous.services.clone(),
+            Some(&previous),
+            &cluster,
+        );
+        let ours = override_file::render(&plan, "/run/alpha/stand-ins");
+
+        let body = |file: &str| file.split_once("\nservices:\n").unwrap().1.to_owned();
+        assert_eq!(body(&ours), body(&recorded), "{release}");
+        let head = |file: &str| -> Value {
+            let choice = file.split_once("# sidecar-compose-1: ").unwrap().1;
+            serde_json::from_str(choice.lines().next().unwrap()).unwrap()
+        };
+        let lost = host::released::lost(&head(&recorded), &head(&ours), Value::eq);
+        assert_eq!(lost, [""; 0], "{release}");
+    }
 }

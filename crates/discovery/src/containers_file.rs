@@ -84,4 +84,11 @@ mod tests {
         fs::write(path.path().join(FILE.name), content("earlier")).unwrap();
         assert!(load(&directory).is_empty());
     }
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(FILE, |directory| {
+            FILE.encode(&directory.load_json::<Document>(FILE).unwrap())
+        });
+    }
 }

@@ -216,4 +216,11 @@ mod tests {
         let answer = answer(&history, &checks_rx, &question).unwrap();
         assert_eq!(answer, r#"{"history":[]}"#);
     }
+
+    #[test]
+    fn messages_of_released_versions_survive() {
+        use host::released::{assert_messages_survive, gossip};
+        assert_messages_survive::<PeerQuestion>(gossip("history-question"));
+        assert_messages_survive::<PeerAnswer>(gossip("history-answer"));
+    }
 }

@@ -116,4 +116,16 @@ mod tests {
             assert_eq!(load(&directory), events(expected));
         }
     }
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(FILE, |directory| {
+            let events = load(directory);
+            let began = events[0].at;
+            write(directory, &History::of(events, began), None).unwrap();
+            directory
+                .load(FILE, |content| Ok(content.to_vec()))
+                .unwrap()
+        });
+    }
 }

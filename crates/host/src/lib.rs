@@ -15,6 +15,8 @@ pub mod log_limiter;
 pub mod process;
 pub mod process_stats;
 pub mod reaper;
+#[cfg(any(test, feature = "testing"))]
+pub mod released;
 pub mod repeated_failure;
 pub mod secret_file;
 pub mod shell_words;

@@ -79,3 +79,19 @@ pub(crate) fn save_roster(directory: &StateDirectory, roster: &Roster) -> bool {
     let roster = roster.clone();
     directory.save(ROSTER, ROSTER.encode(&RosterFile { roster }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(KEYS, |directory| {
+            load_keys(directory).unwrap().encode().as_bytes().into()
+        });
+        host::released::assert_state_survives(ROSTER, |directory| {
+            let roster = load_roster(directory).unwrap();
+            ROSTER.encode(&RosterFile { roster })
+        });
+    }
+}

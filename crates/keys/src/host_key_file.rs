@@ -151,4 +151,11 @@ mod tests {
         assert_eq!(start("b", 2, Some(4), None), second);
         assert_ne!(start("c", 3, Some(4), None), second);
     }
+
+    #[test]
+    fn files_of_released_versions_survive() {
+        host::released::assert_state_survives(HOST_KEY, |directory| {
+            HOST_KEY.encode(&directory.load(HOST_KEY, parse).unwrap())
+        });
+    }
 }

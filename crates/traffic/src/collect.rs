@@ -199,4 +199,11 @@ mod tests {
         let history = r#"{"history":{"service":null,"since":9}}"#;
         assert_eq!(traffic.answer(&history.into()).await, None);
     }
+
+    #[test]
+    fn messages_of_released_versions_survive() {
+        use host::released::{assert_messages_survive, gossip};
+        assert_messages_survive::<PeerQuestion>(gossip("traffic-question"));
+        assert_messages_survive::<HostReport>(gossip("traffic-answer"));
+    }
 }

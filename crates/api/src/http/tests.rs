@@ -7,6 +7,7 @@ mod events;
 mod host_drain;
 mod openapi;
 mod recorded;
+mod released;
 mod streams;
 mod v2;
 mod wait;

@@ -41,6 +41,8 @@ mod watcher;
 #[cfg(test)]
 mod fixtures;
 #[cfg(test)]
+mod released;
+#[cfg(test)]
 mod tests;
 
 use std::{net::IpAddr, time::Duration};

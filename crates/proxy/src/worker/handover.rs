@@ -246,11 +246,15 @@ mod tests {
     #[test]
     fn takes_over_ports_from_released_versions() {
         for version in released::versions() {
-            let udp_count = version.sockets - 1 - 3;
-            let listeners = listeners(9500..9503, (9504..).take(udp_count));
+            // Steered ports have no listeners of their own.
+            let state = &version.from_proxy.last().unwrap()["HandOver"];
+            let tcp_count = state["ports"].as_array().unwrap().len();
+            let tcp_ports = 9500..9500 + u16::try_from(tcp_count).unwrap();
+            let udp_count = version.sockets - 1 - tcp_count;
+            let listeners = listeners(tcp_ports.clone(), (9504..).take(udp_count));
             let inherited = take_over(&version.from_proxy, &listeners);
             let ports: Vec<u16> = inherited.listeners.tcp.keys().copied().collect();
-            assert_eq!(ports, [9500, 9501, 9502], "{}", version.name);
+            assert_eq!(ports, Vec::from_iter(tcp_ports), "{}", version.name);
             assert_eq!(inherited.listeners.udp.len(), udp_count);
             let routes = inherited.state.routes;
             let services: Vec<&str> = routes.values().map(|route| &*route.service).collect();

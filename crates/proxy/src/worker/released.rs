@@ -1,6 +1,9 @@
 //! Recorded messages of released versions, from `tests/vectors/worker`, and tests that both sides understand each
 //! other.
 
+use std::mem::discriminant;
+
+use host::released;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -53,27 +56,8 @@ pub(super) fn versions() -> Vec<Version> {
     versions.collect()
 }
 
-/// Lists the fields that `recorded` has and `ours` lacks, or has with another type.
-fn missing(recorded: &Value, ours: &Value, path: &str, fields: &mut Vec<String>) {
-    match (recorded, ours) {
-        (Value::Object(recorded), Value::Object(ours)) => {
-            for (key, value) in recorded {
-                let path = format!("{path}.{key}");
-                match ours.get(key) {
-                    Some(ours) => missing(value, ours, &path, fields),
-                    None => fields.push(path),
-                }
-            }
-        }
-        (Value::Array(recorded), Value::Array(ours)) => {
-            for (index, (recorded, ours)) in recorded.iter().zip(ours).enumerate() {
-                missing(recorded, ours, &format!("{path}[{index}]"), fields);
-            }
-        }
-        (Value::Null, _) | (_, Value::Null) => {}
-        _ if std::mem::discriminant(recorded) == std::mem::discriminant(ours) => {}
-        _ => fields.push(path.to_owned()),
-    }
+fn has_same_type(recorded: &Value, ours: &Value) -> bool {
+    recorded.is_null() || ours.is_null() || discriminant(recorded) == discriminant(ours)
 }
 
 #[test]
@@ -97,11 +81,16 @@ fn messages_keep_every_field_that_released_versions_require() {
                 message => message,
             };
             let ours = serde_json::to_value(ours).unwrap();
-            let mut fields = Vec::new();
-            missing(recorded, &ours, "", &mut fields);
+            let fields = released::lost(recorded, &ours, has_same_type);
             assert_eq!(fields, [""; 0], "{}", version.name);
         }
     }
+}
+
+/// These have projects, tunnels and sticky routes, unlike the recordings above.
+#[test]
+fn handover_and_status_of_a_host_in_a_cluster_survive() {
+    released::assert_messages_survive::<FromWorker>(released::lines("proxy.jsonl"));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use super::*;
 use crate::{http::tests::passed_check, webhooks::ListenerStatus};
 use control::haproxy::HaproxyStatus;
 use health::{CheckResults, Checks};
+use host::released;
 use proxy::{
     builtin::{
         BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
@@ -150,21 +151,6 @@ async fn full_scrape() -> String {
     metrics.render()
 }
 
-/// Returns the lines of a list in `tests/vectors/released`, of all releases.
-fn released(list: &str) -> BTreeSet<String> {
-    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/vectors/released");
-    let releases = fs::read_dir(root)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let mut lines = BTreeSet::new();
-    for release in releases.filter(|path| path.is_dir()) {
-        let text = fs::read_to_string(release.join(list)).unwrap();
-        lines.extend(text.lines().map(str::to_owned));
-    }
-    assert!(!lines.is_empty(), "{list}");
-    lines
-}
-
 /// Splits `name{label,label}` into the name and the labels.
 fn name_and_labels(family: &str) -> (&str, BTreeSet<&str>) {
     let mut parts = family
@@ -178,7 +164,7 @@ async fn released_metrics_are_exported_with_their_types_and_labels() {
     // Direct connections are not counted by packet, so these families have no samples, and thus no labels.
     let retired = ["sidecar_kernel_bytes_total", "sidecar_kernel_packets_total"];
     let table = table(&full_scrape().await);
-    for line in released("metrics") {
+    for line in released::lines("metrics") {
         let (family, kind) = line.split_once(' ').unwrap();
         let (name, labels) = name_and_labels(family);
         let is_exported = table.lines().skip(2).any(|row| {
@@ -200,7 +186,7 @@ async fn released_statsd_metrics_are_read() {
     let values = reading.counters.iter().chain(&reading.gauges);
     let mut names = Vec::from_iter(values.map(|(name, _)| *name));
     names.extend(reading.timers.iter().map(|(name, _)| *name));
-    for name in released("statsd") {
+    for name in released::lines("statsd") {
         assert!(names.contains(&name.as_str()), "{name}");
     }
 }

@@ -1,8 +1,7 @@
 //! Tests that the variables, commands and flags of every released version are still accepted.
 
-use std::{collections::BTreeSet, fs};
-
 use clap::CommandFactory as _;
+use host::released;
 
 use super::{environment, resolve};
 use crate::{
@@ -10,21 +9,6 @@ use crate::{
     config::{ValueOrigin, variables::COMMAND_ADDRESS},
     haproxy_api::settings::{HaproxyApiFlags, Settings},
 };
-
-/// Returns the lines of a list in `tests/vectors/released`, of all releases.
-fn released(list: &str) -> BTreeSet<String> {
-    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/vectors/released");
-    let releases = fs::read_dir(root)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let mut lines = BTreeSet::new();
-    for release in releases.filter(|path| path.is_dir()) {
-        let text = fs::read_to_string(release.join(list)).unwrap();
-        lines.extend(text.lines().map(str::to_owned));
-    }
-    assert!(!lines.is_empty(), "{list}");
-    lines
-}
 
 /// Whether the agent takes the value of a variable, rejects it, or warns that Go Sidecar's variable has no effect.
 fn agent_reads(name: &str) -> bool {
@@ -60,7 +44,7 @@ fn released_variables_are_read() {
     assert!(!agent_reads("SIDECAR_NO_SUCH_SETTING"));
     let defaults = companion_settings(&[]);
     assert!(defaults.is_some());
-    for name in released("variables") {
+    for name in released::lines("variables") {
         let is_read = if name.starts_with("HAPROXY_API_") || name.starts_with("HAPROXYAPI_") {
             // As a log level this differs from the default. As any other value it differs too, or is invalid.
             companion_settings(&[(&name, "debug")]) != defaults
@@ -74,7 +58,7 @@ fn released_variables_are_read() {
 #[test]
 fn released_commands_and_flags_exist() {
     let program = Cli::command();
-    for line in released("flags") {
+    for line in released::lines("flags") {
         if line.contains("proxy-worker") && !cfg!(target_os = "linux") {
             continue;
         }

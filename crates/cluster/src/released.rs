@@ -1,0 +1,76 @@
+//! Tests with the gossip of released versions, from `tests/vectors/released`. Agents of all versions work in one cluster, so
+//! this one has to read each message, and to write it as its sender did.
+
+use bytes::Bytes;
+use catalog::{Service, json};
+use data_encoding::HEXLOWER;
+use host::released;
+use serde_json::Value;
+
+use crate::{anti_entropy::Message, metadata, status_update::StatusUpdate};
+
+/// Returns the payloads of one kind. Those that are not JSON were recorded in hexadecimal.
+fn recorded(kind: &str) -> Vec<Bytes> {
+    let payload = |text: String| match text.starts_with('{') {
+        true => Bytes::from(text),
+        false => HEXLOWER.decode(text.as_bytes()).unwrap().into(),
+    };
+    released::gossip(kind).into_iter().map(payload).collect()
+}
+
+fn records() -> Vec<Service> {
+    let decode = |payload: &Bytes| json::decode_service(payload).unwrap();
+    recorded("record").iter().map(decode).collect()
+}
+
+#[test]
+fn records_are_relayed_unchanged() {
+    for (payload, record) in recorded("record").iter().zip(records()) {
+        assert_eq!(
+            json::encode_service(&record),
+            str::from_utf8(payload).unwrap()
+        );
+    }
+}
+
+#[test]
+fn status_updates_apply_to_their_records() {
+    let records = records();
+    for payload in recorded("update") {
+        let update = StatusUpdate::decode(&payload).unwrap();
+        let updated = records.iter().find_map(|record| update.applied_to(record));
+        assert_eq!(
+            updated.as_ref().and_then(StatusUpdate::encode),
+            Some(payload)
+        );
+    }
+}
+
+#[test]
+fn messages_of_exchanges_are_read_and_written() {
+    for payload in recorded("exchange") {
+        let (head, message) = Message::decode(&payload).unwrap();
+        assert_eq!(message.encode(&head), payload, "{message:?}");
+    }
+}
+
+#[test]
+fn metadata_is_read_and_written() {
+    for meta in recorded("metadata") {
+        assert!(metadata::is_ours(&meta) && metadata::tests_reach(&meta));
+        assert!(metadata::serves_detached_hosts(&meta));
+        let mut theirs: Value = serde_json::from_slice(&meta).unwrap();
+        let locality = metadata::locality(&meta).unwrap_or_default();
+        let ours = metadata::write(theirs["ClusterName"].as_str().unwrap(), &locality).unwrap();
+        let ours = metadata::with_tunnels(&ours, theirs["Tunnels"] == 2);
+        let ours = metadata::with_host_key(&ours, metadata::host_key(&meta).unwrap());
+        let ours = metadata::with_membership(ours.as_bytes(), metadata::membership(&meta).unwrap());
+        let ours = metadata::with_start(&ours, metadata::start(&meta).unwrap());
+        let ours = metadata::with_version(&ours, metadata::version(&meta).unwrap());
+        let ours: Value = serde_json::from_slice(&ours).unwrap();
+        // Each new question raises this number.
+        assert!(ours["Queries"].as_u64() >= theirs["Queries"].as_u64());
+        theirs["Queries"] = ours["Queries"].clone();
+        assert_eq!(released::lost(&theirs, &ours, Value::eq), [""; 0]);
+    }
+}
