@@ -12,6 +12,7 @@ use crate::{
     check::{Check, SETTLED, equals, serves, wait},
     cluster_fixtures::{PORT, checked_service, on_all, run, run_until, service, steadily},
     dock::{PAGE, SERVE_UNTIL_EXIT},
+    upgrade::before,
 };
 
 /// The longest `for` of a critical alert.
@@ -108,8 +109,8 @@ fn deploy_and_upgrade_raise_no_alert_unlike_a_crash() {
         engine.run_script(name, options, SERVE_UNTIL_EXIT)[..12].to_owned()
     };
     let mut agents = [
-        AgentBuilder::new(&lab, 0).start(),
-        engine.agent(&lab, 1).start(),
+        AgentBuilder::new(&lab, 0).program(&before()).start(),
+        engine.agent(&lab, 1).program(&before()).start(),
     ];
     let old = start("old");
     wait("the service is reached", || serves(lab.host(0), 9500, PAGE));

@@ -357,7 +357,6 @@ fn laptop_follows_changes_of_keys_until_it_is_expelled() {
     assert_eq!(expect_endpoints(&laptop, "secret", &[]), Ok(()));
 }
 
-/// `tests/compatibility` runs it with a released build. Otherwise both builds are the same.
 #[test]
 fn laptop_follows_an_earlier_build() {
     let lab = Lab::new(&["server", "laptop", "router"]);

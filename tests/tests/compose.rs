@@ -156,7 +156,6 @@ fn second_database_is_refused_or_reported(
     reports("a second shop/db runs on this host");
 }
 
-/// `tests/compatibility` runs this with a released build. Otherwise both builds are the same.
 #[test]
 fn earlier_build_relays_a_project_and_opens_no_port() {
     let lab = Lab::new(&["dock", "earlier", "late"]);

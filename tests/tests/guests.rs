@@ -18,7 +18,7 @@ use crate::{
     plane_fixtures::{
         announce, any, describe, ping, receive, respond, respond_udp, udp_socket, udp_target,
     },
-    upgrade::{before, settings},
+    upgrade::before,
 };
 
 const ECHO: u16 = 8400;
@@ -339,16 +339,9 @@ fn lines_of_hosts_and_guests_are_not_interchangeable() {
     );
 }
 
-/// `tests/compatibility` runs it with a released build. Otherwise both builds are the same.
+/// A release before 0.4.0 knows no guests, and is reached through the member.
 #[test]
-fn earlier_build_is_reached_through_a_member() {
-    if !settings(&before())
-        .iter()
-        .any(|(name, _)| name == "SIDECAR_JOIN")
-    {
-        // The first release has no join lines, and so its clusters have no guests.
-        return;
-    }
+fn earlier_build_serves_a_guest() {
     let lab = Lab::new(&["gate", "earlier", "laptop"]);
     let _server = respond(lab.host(1), PORT, "earlier");
     let token = join_token(&lab, lab.host(0), "").token();

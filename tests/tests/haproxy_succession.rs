@@ -1,5 +1,5 @@
 //! Behaviour that both modes of HAProxy share: its end after a change of the data plane, and syslog. The first agent is
-//! of the build in `SIDECAR_BIN_BEFORE`, if that is set.
+//! that of a release.
 
 use std::{fs, net::Ipv4Addr};
 

@@ -11,7 +11,7 @@ use crate::{
     check::{Check, SETTLED, ensure, equals},
     cluster_fixtures::{PORT, Run, contains, expect_endpoints, items, on_all, service},
     join_token::{join_token, private},
-    upgrade::{before, replace, settings},
+    upgrade::{before, replace},
 };
 
 const WEB: u16 = 9700;
@@ -171,16 +171,8 @@ fn host_that_was_expelled_while_stopped_returns_by_a_new_invitation_only() {
     await_members(&agents, &["server", "out"]);
 }
 
-/// `tests/compatibility` runs it with a released build. Otherwise both builds are the same.
 #[test]
 fn earlier_build_keeps_an_invited_host_and_follows_key_changes() {
-    if !settings(&before())
-        .iter()
-        .any(|(name, _)| name == "SIDECAR_JOIN")
-    {
-        // The first release has no join lines: the manual returns to plain text before such a downgrade.
-        return;
-    }
     let names = ["inviter", "invited", "third"];
     let lab = Lab::new(&names);
     let token = join_token(&lab, lab.host(0), "").token();
@@ -189,13 +181,16 @@ fn earlier_build_keeps_an_invited_host_and_follows_key_changes() {
     let [invited, third] = [1, 2].map(|host| private(&lab, host, &line).start());
     let mut agents = [inviter, invited, third];
     await_members(&agents, &names);
+    let key_pair = fingerprint(&agents[1], "invited").unwrap();
     replace(&mut agents[1], &before());
     await_members(&agents, &names);
-    if fingerprint(&agents[1], "invited").is_err() {
+    if blackbox::Release::selected().is_before("0.4.0") {
         eventually("the older agent is known", SETTLED, || {
             ensure(fingerprint(&agents[0], "invited").is_err(), "a fingerprint")
         });
         operate(&lab, 0, "expel third").fails(1, &["invited cannot take part"]);
+    } else {
+        assert_eq!(fingerprint(&agents[1], "invited"), Ok(key_pair));
     }
     for driver in [0, 1] {
         let earlier = stored_key(&lab, 0);

@@ -117,7 +117,7 @@ fn all_data_planes_agree_on_sessions_and_backups() {
 }
 
 #[test]
-fn clients_leave_a_demoted_redis_even_after_a_drain_and_an_upgrade() {
+fn clients_leave_a_demoted_redis_even_after_a_drain_and_a_change_of_proxy() {
     let lab = Lab::new(&["first", "second"]);
     let hosts = lab.hosts();
     let server = [

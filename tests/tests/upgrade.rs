@@ -1,12 +1,13 @@
-//! Rolling upgrades of a cluster from another build, and the downgrade. `tests/compatibility` runs these tests with a
-//! released build. Otherwise both builds are the same.
+//! Rolling upgrades of a cluster from a [`Release`], and the downgrade.
 
 use std::{
     path::{Path, PathBuf},
     process::Command,
 };
 
-use blackbox::{Agent, AgentBuilder, Host, Lab, Process, Responder, Status, Traffic, sidecar};
+use blackbox::{
+    Agent, AgentBuilder, Host, Lab, Process, Release, Responder, Status, Traffic, sidecar,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -27,9 +28,9 @@ const NEW: u16 = 10_002;
 /// Request rate on each host.
 const PER_SECOND: u32 = 100;
 
-/// The old build: `SIDECAR_BIN_BEFORE`, or the one under test.
+/// The released program from which tests upgrade.
 pub(crate) fn before() -> PathBuf {
-    std::env::var_os("SIDECAR_BIN_BEFORE").map_or_else(sidecar, PathBuf::from)
+    Release::selected().program()
 }
 
 fn service(name: &str, port: u16, service_port: u16) -> Value {
@@ -90,12 +91,8 @@ fn rolling_upgrade_and_downgrade_fail_no_request() {
 #[test]
 fn members_show_the_version_of_a_host_before_and_after_its_upgrade() {
     let current = env!("CARGO_PKG_VERSION");
-    let earlier = match std::env::var("SIDECAR_COMMIT_BEFORE").as_deref() {
-        Ok("b6d7f16") => "0.1.0",
-        Ok("bc6a7f3") => "0.2.0",
-        Ok("981cc2d") => "0.3.0",
-        _ => &version_number(&before()),
-    };
+    let earlier = Release::selected().version;
+    assert_ne!(earlier, current, "a release is followed by a new version");
     let lab = Lab::new(&NAMES[..2]);
     let _alpha = AgentBuilder::new(&lab, 0).start();
     let mut beta = AgentBuilder::new(&lab, 1).program(&before()).start();
@@ -108,12 +105,6 @@ fn members_show_the_version_of_a_host_before_and_after_its_upgrade() {
     wait("the earlier version is listed", || beta_runs(earlier));
     replace(&mut beta, &sidecar());
     wait("this version is listed", || beta_runs(current));
-}
-
-fn version_number(build: &Path) -> String {
-    let output = Command::new(build).arg("--version").output();
-    let printed = String::from_utf8(output.unwrap().stdout).unwrap();
-    printed.split_whitespace().nth(1).unwrap().to_owned()
 }
 
 /// Services of the first host before each upgrade: `shop`, the owner of [`DISPUTED`], and the latest new service.
@@ -205,7 +196,7 @@ fn every_data_plane_follows_changes_during_and_after_upgrades() {
 }
 
 /// All settings that a build prints, with their defaults: `  * NAME: value (default)`.
-pub(crate) fn settings(build: &Path) -> Vec<(String, String)> {
+fn settings(build: &Path) -> Vec<(String, String)> {
     let output = Command::new(build).arg("config").env_clear().output();
     let printed = String::from_utf8(output.unwrap().stdout).unwrap();
     let settings = printed.lines().filter_map(|line| {

@@ -1,4 +1,4 @@
-//! Replacement of an agent of an earlier version. `tests/compatibility` runs these tests with a released build.
+//! Replacement of an agent of a release.
 
 use super::*;
 use crate::upgrade::{before, replace};
@@ -51,7 +51,7 @@ fn old_rules_are_removed(plane: &str, has_bpf: bool, restarts: usize) {
     let host = lab.host(0);
     let mut site = Site::start(&lab, kernel(&lab, 0, &[]).without("SIDECAR_CGROUP"));
     if table(host, TABLE).is_err() {
-        // The earlier build makes no table.
+        // This release makes no table, so the test adds that of the first ones.
         host.output(&["nft", OLD_RULES]);
     }
     let to_web = Connection::to(host, WEB, "web");

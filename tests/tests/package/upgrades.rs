@@ -1,23 +1,19 @@
-//! Upgrades and downgrades of the package. In CI only the packaging is an earlier one, and the program in it is the one under
-//! test: nothing is compiled twice. `tests/compatibility` supplies the program of the earlier commit, too.
+//! Upgrades and downgrades of the package. The earlier one has the program of a release, in its own packaging or in the first.
 
-use blackbox::{AgentBuilder, Lab, PROXY_IP, Responder, project, stripped, under_load};
+use blackbox::{AgentBuilder, Lab, PROXY_IP, Release, Responder, project, stripped, under_load};
 
 use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, System, web};
 use crate::{agent_fixtures::succeeds, upgrade::before};
 
-/// Makes [`EARLIER_PACKAGE`] for this commit, and returns the origin of its packaging.
-#[expect(clippy::print_stdout, reason = "the report of tests/compatibility")]
-fn pack_earlier(lab: &Lab, commit: &str) -> String {
+/// Makes [`EARLIER_PACKAGE`] with the packaging of this commit.
+fn pack_earlier(lab: &Lab, commit: &str) {
     let script = project()
         .join("tests/earlier-package")
         .display()
         .to_string();
     let file = lab.dir().join("earlier.deb").display().to_string();
     let program = stripped(lab, &before());
-    let origin = lab.host(0).output(&[&script, commit, &program, &file]);
-    println!("{} around {}", origin.trim_end(), before().display());
-    origin
+    lab.host(0).output(&[&script, commit, &program, &file]);
 }
 
 /// Upgrades from the package of this commit, returns to it, upgrades again, and purges the result.
@@ -25,7 +21,7 @@ fn upgrade_from(commit: &str) {
     let lab = Lab::new(&["packaged", "other"]);
     let _services = Responder::on_each(&lab, PORT);
     let system = System::start(&lab);
-    let origin = pack_earlier(&lab, commit);
+    pack_earlier(&lab, commit);
     system.apt(&format!("install {EARLIER_PACKAGE}"));
     let settings = system.configure("SIDECAR_CLUSTER_NAME=lab", &[web()]);
     let _other = AgentBuilder::new(&lab, 1).start();
@@ -49,20 +45,19 @@ fn upgrade_from(commit: &str) {
     assert_eq!(system.mode_of_settings(), "600 root");
 
     // The first releases do not record that they have added the address, so the package has to leave it.
-    if origin.contains("first release") && std::env::var_os("SIDECAR_BIN_BEFORE").is_some() {
+    if Release::selected().is_before("0.3.0") {
         system.run(&format!("touch /run/sidecar/added-{PROXY_IP}"));
     }
     system.purge();
 }
 
 #[test]
-fn upgrade_from_previous_commit_keeps_traffic_and_settings() {
-    let commit = std::env::var("SIDECAR_COMMIT_BEFORE");
-    upgrade_from(commit.as_deref().unwrap_or("HEAD^"));
+fn upgrade_from_a_release_keeps_traffic_and_settings() {
+    upgrade_from(Release::selected().commit);
 }
 
 #[test]
-fn upgrade_from_first_release_keeps_traffic_and_settings() {
+fn upgrade_from_the_first_packaging_keeps_traffic_and_settings() {
     upgrade_from("first");
 }
 

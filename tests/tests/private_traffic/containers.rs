@@ -56,18 +56,18 @@ fn unpublished_ports_survive_restarts_rotation_and_host_loss() {
     connections_open_at_once(&hosts[1], SERVER, 30);
     start_again(&mut agents[SERVER]);
     Sessions::expect_progress(&mut sessions, "a time without an agent");
-    // The key changes first: a proxy that an upgrade has replaced learns no new key.
+    // The key changes first: a proxy that has been replaced learns no new key.
     for step in ["--rotate", "--finish"] {
         change_key(&lab, step);
         Sessions::expect_progress(&mut sessions, step);
     }
     for (agent, name) in agents.iter_mut().zip(NAMES) {
-        upgrade(agent);
-        Sessions::expect_progress(&mut sessions, &format!("an upgrade of {name}"));
+        replace_proxy(agent);
+        Sessions::expect_progress(&mut sessions, &format!("a new proxy on {name}"));
     }
     for step in ["--rotate", "--finish"] {
         change_key(&lab, step);
-        Sessions::expect_progress(&mut sessions, &format!("{step} after the upgrades"));
+        Sessions::expect_progress(&mut sessions, &format!("{step} with the new proxies"));
     }
     for (traffic, name) in traffic.into_iter().zip(NAMES) {
         let report = traffic.stop();
@@ -220,7 +220,7 @@ fn large_messages_arrive_unchanged(client: &Host) {
 }
 
 /// Replaces the program, so that a new proxy takes over from the old one.
-fn upgrade(agent: &mut Agent) {
+fn replace_proxy(agent: &mut Agent) {
     let before = workers(&agent.host);
     replace(agent, &sidecar());
     let after = workers(&agent.host);

@@ -1,12 +1,11 @@
-//! Ports of containers with an agent of another build. `tests/compatibility` runs these tests with a released
-//! build. Otherwise both builds are the same.
+//! Ports of containers with an agent of a release.
 
 use std::time::Duration;
 
-use blackbox::{Route, sidecar, throughout};
+use blackbox::{Release, Route, sidecar, throughout};
 
 use super::*;
-use crate::upgrade::{before, replace, settings};
+use crate::upgrade::{before, replace};
 
 #[test]
 fn earlier_build_routes_published_and_relays_private_ports() {
@@ -25,10 +24,11 @@ fn earlier_build_routes_published_and_relays_private_ports() {
     wait("the published port is routed", || {
         served_by(&lab.hosts()[..2], &["both"])
     });
-    let settings = settings(&before());
-    if !settings.iter().any(|(name, _)| name == "SIDECAR_PRIVATE") {
+    if Release::selected().is_before("0.3.0") {
         let unpublished = service_port(0, Protocol::Database);
         assert_eq!(earlier.host.route(unpublished), Route::Closed);
+    } else {
+        wait_session(&earlier.host, 0, Protocol::Database);
     }
 
     // The late host can get the record only from the earlier build.

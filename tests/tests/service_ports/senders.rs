@@ -72,7 +72,7 @@ fn steady_sender_is_served_after_every_restart() {
     wait_reply(&sender, "the agent was stopped");
 }
 
-/// `tests/compatibility` runs this test with a released build as the old proxy.
+/// The old proxy is that of a release.
 #[test]
 fn port_opens_again_beside_a_proxy_that_stays_for_a_connection() {
     let lab = Lab::new(&["client", "server"]);
