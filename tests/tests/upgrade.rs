@@ -1,5 +1,7 @@
 //! Rolling upgrades of a cluster from a [`Release`], and the downgrade.
 
+mod compose;
+
 use std::{
     path::{Path, PathBuf},
     process::Command,

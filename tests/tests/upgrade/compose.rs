@@ -1,0 +1,105 @@
+//! Compose projects that a release has set up: their stand-ins keep its program, and their override files outlast it.
+
+use std::{
+    io::{Write as _, read_to_string},
+    net::SocketAddr,
+    path::Path,
+    time::Duration,
+};
+
+use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, Release, sidecar};
+
+use super::{before, replace};
+use crate::{
+    check::*,
+    join_token::{join_token, private},
+    plane_fixtures::*,
+};
+
+const CALL_PAUSE: Duration = Duration::from_millis(20);
+
+fn web_and_database() -> String {
+    format!(
+        "services:
+  web:
+    image: {IMAGE}
+    stop_signal: SIGKILL
+    depends_on: {{ db: {{ condition: service_healthy }} }}
+  db:
+    image: {IMAGE}
+    stop_signal: SIGKILL
+    volumes: [/data]
+"
+    )
+}
+
+fn deploy(project: &ProjectDirectory<'_>, build: &Path, services: &str) {
+    let build = build.display();
+    project.types(&format!(
+        "{build} compose {services} && docker compose up -d --wait"
+    ));
+}
+
+#[test]
+fn project_of_a_release_loses_no_call_and_keeps_its_database() {
+    let lab = Lab::new(&["front", "back"]);
+    let (host, release) = (lab.host(0), before());
+    let engines = [
+        Engine::start_newest(&lab, host, "front"),
+        Engine::start(&lab, lab.host(1), "back"),
+    ];
+    let token = join_token(&lab, host, "").token();
+    let mut agents = [0, 1].map(|host| {
+        let agent = private(&lab, host, &token).program(&release);
+        let agent = agent.env("SIDECAR_DISCOVERY", "docker");
+        agent.env("DOCKER_URL", &engines[host].url()).start()
+    });
+    agents.iter().for_each(wait_ready);
+    let [front, back] =
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    for (project, service) in [(&back, "db"), (&front, "web")] {
+        project.write("compose.yaml", &web_and_database());
+        deploy(project, &release, service);
+    }
+    let database = || engines[1].inspect("shop-db-1")["State"]["StartedAt"].clone();
+    let first_start = database();
+    let networks = &engines[0].inspect("shop-db-1")["NetworkSettings"]["Networks"];
+    let ip = networks["shop_default"]["IPAddress"].as_str().unwrap();
+    let stand_in = SocketAddr::new(ip.parse().unwrap(), 80);
+
+    let (mut calls, mut failures) = (0, Vec::new());
+    let call = || {
+        calls += 1;
+        let response = host.get_patiently(stand_in, "/", SETTLED).map_err(describe);
+        failures.extend(
+            response
+                .and_then(|response| equals(response.body, "back"))
+                .err(),
+        );
+    };
+    while_probing(CALL_PAUSE, call, || {
+        for build in [sidecar(), release.clone(), sidecar()] {
+            let mut kept = host.connect(stand_in).unwrap();
+            kept.write_all(b"GET / HTTP/1.0\r\n").unwrap();
+            for agent in &mut agents {
+                replace(agent, &build);
+            }
+            kept.write_all(b"\r\n").unwrap();
+            kept.set_read_timeout(Some(SETTLED)).unwrap();
+            assert!(read_to_string(kept).unwrap().ends_with("back"), "{build:?}");
+            // Without services, the command takes them from the override file of the other build.
+            deploy(&back, &build, "");
+            deploy(&front, &build, "");
+            assert_eq!(database(), first_start, "{build:?}");
+        }
+    });
+    assert_eq!(failures, [""; 0], "of {calls} calls");
+    assert!(calls > 10, "{calls} calls");
+
+    // Only now does the stand-in depend on this proxy for its health.
+    front.types("docker restart shop-db-1 && docker compose up -d --wait");
+    let version = front.types("docker exec shop-db-1 /sidecar --version");
+    assert_eq!(contains(version, Release::selected().version), Ok(()));
+    let answer = front.types("docker exec shop-web-1 /bin/busybox wget -qO- http://db/");
+    assert_eq!(answer, "back");
+}
