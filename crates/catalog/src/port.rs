@@ -9,7 +9,7 @@
 //! A port that waits for its ServicePort travels in the same way, as `waiting-tcp-9500`, so that no version routes to it. The
 //! API lists it as usual, with the key `Standing`. Ports that no other service has claimed have neither form.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -122,6 +122,12 @@ impl Port {
     /// Whether its address is valid only on its own host, as that of a container without a published port.
     pub fn is_private(&self) -> bool {
         self.access != Access::Public
+    }
+
+    /// Whether it is the way through a tunnel to a port that is published only at a loopback address.
+    pub fn is_tunnel_to_loopback(&self) -> bool {
+        let is_loopback = || self.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        self.access == Access::Tunnel && self.service_port != 0 && is_loopback()
     }
 
     /// Whether clients reach it by the name of its service and its own number, through a stand-in. It is a private port

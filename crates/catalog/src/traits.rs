@@ -17,6 +17,7 @@ const COPY: &str = "copy";
 const STICKY: &str = "sticky";
 const BACKUP: &str = "backup";
 const CLOSE: &str = "close";
+const ANYWHERE: &str = "anywhere";
 
 /// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -101,6 +102,16 @@ impl Traits {
     /// See [`Self::closes`].
     pub fn set_closing(&mut self) {
         self.add(CLOSE, "");
+    }
+
+    /// Whether it is published at a loopback address, and has `Locality=any`. For other instances that is the default.
+    pub fn is_used_anywhere(&self) -> bool {
+        self.value(ANYWHERE).is_some()
+    }
+
+    /// See [`Self::is_used_anywhere`].
+    pub fn set_used_anywhere(&mut self) {
+        self.add(ANYWHERE, "");
     }
 
     /// Whether other hosts must see a failed check during a drain, because it ends connections or sessions.

@@ -15,7 +15,7 @@
 //! The result depends neither on refresh timestamps nor on the order of arrival, so every host derives the
 //! same routes from the same records, with three exceptions. Only its own host can route to a claim at an address that
 //! every host has for itself: a loopback address, that of Docker's bridge, or that of the services. Services can prefer
-//! near instances ([`locality`]), and all prefer hosts that this one reaches.
+//! near instances ([`locality`], [`loopback`]), and all prefer hosts that this one reaches.
 //! Private ports of other hosts, and all their ports if one of the two hosts is private, are reached through [`tunnels`].
 //! And each host decides the [`placement`] of a port. The real port may differ between instances, and an instance may offer one
 //! ServicePort at several addresses.
@@ -29,6 +29,7 @@ mod datagrams;
 mod guests;
 mod homes;
 mod locality;
+mod loopback;
 mod named;
 mod offer;
 mod ownership;

@@ -15,6 +15,7 @@ use super::{
     address::{is_host_only, is_loopback, target},
     guests::guest_targets,
     homes,
+    loopback,
     offer::{Claim, Offer, ServiceInstances, exclusion, locality},
     ownership,
     placement::{Claimant, Placement, placement},
@@ -402,6 +403,7 @@ impl Router {
         let (protocol, number) = port;
         let mut route = self.services[owner].route(owner, protocol, owned);
         route.place(self.placement(port, Some(owner), &claims, snapshot));
+        loopback::prefer_own(&mut route, owned, &snapshot.hostname);
         let key = RouteKey::ServicePort(port);
         let after_return =
             self.preferences

@@ -14,7 +14,7 @@ use blackbox::{
 use rustix::{net::sockopt::set_socket_linger, process::Signal};
 
 use super::*;
-use crate::{join_token::private, upgrade::replace};
+use crate::{agent_fixtures::succeeds, join_token::private, upgrade::replace};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 /// Host of the database and the other protocols.
@@ -106,6 +106,34 @@ fn port_published_on_loopback_is_reached_through_a_tunnel() {
     let options = format!("-p 127.0.0.1:8080:80 -l ServiceName=hello -l ServicePort_80={HELLO}");
     run(&engine, "one", &options);
     wait("both hosts reach it", || served_by(lab.hosts(), &["one"]));
+}
+
+#[test]
+fn host_with_its_own_instance_on_loopback_uses_that_one() {
+    let lab = Lab::new(&NAMES);
+    let engines: [Engine; 2] = engines(&lab);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let agent = |host| private(&lab, host, &token).env("SIDECAR_PRIVATE", "false");
+    let _agents = [0, 1].map(|host| with_docker(agent(host), &engines[host]).start());
+    let _client = agent(2).start();
+    let options = format!("-p 127.0.0.1:8080:80 -l ServiceName=hello -l ServicePort_80={HELLO}");
+    for (engine, name) in engines.iter().zip(NAMES) {
+        run(engine, name, &options);
+    }
+    succeeds(lab.host(0), "wait hello --count 2 --timeout 60s");
+    for (host, used) in lab
+        .hosts()
+        .iter()
+        .zip([&NAMES[..1], &NAMES[1..2], &NAMES[..2]])
+    {
+        wait("the host uses them", || balances(host, HELLO, used));
+    }
+    for subject in ["hello", &HELLO.to_string()] {
+        let explained = succeeds(lab.host(2), &format!("explain {subject}"));
+        contains(explained, "127.0.0.1 through a tunnel").unwrap();
+    }
+    engines[0].docker(&["kill", "one"]);
+    wait("all use the other", || served_by(lab.hosts(), &["two"]));
 }
 
 /// Starts the README's example on all hosts, two containers with the other protocols on one, and another database.

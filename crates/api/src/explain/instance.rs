@@ -5,7 +5,7 @@ use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{
-    DOCTOR, World, as_step, balancing, has_failed, part,
+    DOCTOR, World, as_step, balancing, has_failed, loopback, part,
     plane::{self, way},
     port::{rivals, title},
     project, refusals, unknown,
@@ -249,6 +249,8 @@ fn host(instance: &Instance, world: &World) -> Finding {
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
 fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance.claims().map(claim).collect();
+    let claims = instance.claims();
+    steps.extend(claims.filter_map(|claim| loopback::users([instance], claim.service_port)));
     steps.extend(project::ports(instance));
     // Other hosts report the exclusion.
     if world.is_own(instance) && instance.lacks_tunnel() {

@@ -7,6 +7,7 @@
 mod balancing;
 mod instance;
 mod local_ports;
+mod loopback;
 mod plane;
 mod port;
 mod project;

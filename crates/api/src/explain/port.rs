@@ -4,7 +4,7 @@ use host::text::some_of;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{
-    LISTED_MAX, World, balancing, part,
+    LISTED_MAX, World, balancing, loopback, part,
     plane::{self, way},
     refusals,
 };
@@ -37,6 +37,9 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
         steps.push(claim.into());
     }
     if let Some(route) = route {
+        let instances = world.instances.iter();
+        let of_owner = instances.filter(|instance| instance.name == route.service);
+        steps.extend(loopback::users(of_owner, port));
         steps.extend(balancing::effects(route, world));
         steps.extend(plane::serving(route, world));
         steps.extend(plane::details(route, world));

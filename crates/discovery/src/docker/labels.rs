@@ -15,7 +15,7 @@ mod tests;
 
 use std::net::IpAddr;
 
-use catalog::{LocalityPolicy, Protocol, ProxyMode, Service, Status, Timestamp};
+use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
 use host::compact::CompactSort as _;
 use net::http_client::without_credentials;
 
@@ -226,6 +226,11 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         locality: locality(container, &mut warnings),
         traits: project::traits(container),
     };
+    let locality = container.label(LOCALITY).unwrap_or_default();
+    let mut announced = service.port_list().iter();
+    if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
+        service.traits.set_used_anywhere();
+    }
     warnings.extend(balancing::apply(&mut service, |label| {
         container.label(label)
     }));

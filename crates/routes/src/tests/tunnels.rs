@@ -91,6 +91,72 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
     assert!(Arc::new(routes).direct().by_port.is_empty());
 }
 
+/// An instance that is published only at 127.0.0.1, on a host with a key.
+fn on_loopback(host: &str) -> Service {
+    let mut service = at_ip("127.0.0.1", container(host, "web", Access::Public));
+    let ports = service.ports.as_mut().unwrap();
+    ports.push(Port {
+        access: Access::Tunnel,
+        ..ports[0].clone()
+    });
+    service
+}
+
+#[test]
+fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
+    use catalog::{LocalityPolicy, Sticky};
+    let own = |change: fn(&mut Service)| {
+        let mut own = on_loopback("here");
+        change(&mut own);
+        own
+    };
+    let (there, both) = (on_loopback("there"), &["here", "there"][..]);
+    let unpublished = |host| container(host, "web", Access::Tunnel);
+    for (own, other, used, reserve) in [
+        (own(|_| ()), &there, &["here"][..], 1),
+        (
+            own(|own| own.locality = Some(LocalityPolicy::Host)),
+            &there,
+            &["here"],
+            1,
+        ),
+        (
+            own(|own| own.status = Status::Unhealthy),
+            &there,
+            &["there"],
+            0,
+        ),
+        (
+            own(|own| own.status = Status::Draining),
+            &there,
+            &["there"],
+            0,
+        ),
+        (own(|own| own.traits.set_used_anywhere()), &there, both, 0),
+        (
+            own(|own| own.locality = Some(LocalityPolicy::Zone)),
+            &there,
+            both,
+            0,
+        ),
+        (
+            own(|own| own.traits.set_sticky(&Sticky::Client)),
+            &there,
+            both,
+            0,
+        ),
+        (own(|_| ()), &unpublished("there"), both, 0),
+        (unpublished("here"), &there, both, 0),
+    ] {
+        let mut state = state("here", [&own, other]);
+        state.set_tunnel_host("there", peer(2, false));
+        let routes = derive(&mut Router::default(), &state, &host(true, false));
+        let route = &routes.by_port[&9500];
+        let hosts = Vec::from_iter(route.endpoints.iter().map(|endpoint| &*endpoint.hostname));
+        assert_eq!((&*hosts, route.reserve.len()), (used, reserve), "{own:?}");
+    }
+}
+
 #[test]
 fn tunnel_tag_identifies_host_service_and_port() {
     let web = container("there", "web", Access::Tunnel);

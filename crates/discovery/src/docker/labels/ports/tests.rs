@@ -228,3 +228,26 @@ fn port_that_only_loopback_has_gets_a_tunnel_with_a_key() {
         );
     }
 }
+
+#[test]
+fn locality_any_is_announced_only_where_it_is_not_the_default() {
+    for (ip, locality, expected) in [
+        ("127.0.0.1", " Any", true),
+        ("127.0.0.1", "", false),
+        ("127.0.0.1", "host", false),
+        ("0.0.0.0", "any", false),
+    ] {
+        let container = parse(json!({
+            "Id": "a1b2c3d4e5f6",
+            "Labels": {"ServicePort_80": "10080", "Locality": locality},
+            "Ports": [{"IP": ip, "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"}],
+        }));
+        let context = MappingContext {
+            has_gossip_key: true,
+            ..context()
+        };
+        let instance = map_container(&container, context).instance.unwrap();
+        let is_announced = instance.service.traits.is_used_anywhere();
+        assert_eq!(is_announced, expected, "{ip} {locality:?}");
+    }
+}

@@ -1,0 +1,27 @@
+//! Step about instances that are published only at a loopback address.
+
+use std::net::IpAddr;
+
+use problem::{Finding, Problem};
+
+use crate::schema::{Instance, Port};
+
+/// Tells which hosts use such an instance at a service port, if one of `instances` is one.
+pub(super) fn users<'a>(
+    instances: impl IntoIterator<Item = &'a Instance>,
+    service_port: u16,
+) -> Option<Finding> {
+    let is_tunnel_to_loopback = |claim: &&Port| {
+        claim.service_port == service_port
+            && claim.private.as_deref() == Some("tunnel")
+            && claim.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
+    let existing = instances.into_iter().filter(|instance| !instance.is_gone());
+    let mut claims = existing.flat_map(Instance::claims);
+    let ip = &claims.find(is_tunnel_to_loopback)?.ip;
+    let what = format!("other hosts reach a port at {ip} through a tunnel");
+    let rule = Problem::warning("loopback", what).because(
+        "a host with such an instance uses its own while that is healthy, unless Locality or Sticky says otherwise",
+    );
+    Some(Finding::from(rule).passed())
+}
