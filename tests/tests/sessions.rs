@@ -1,4 +1,4 @@
-//! `Sticky`, `Backup` and `OnUnhealthy` on hosts with different data planes.
+//! `Sticky`, `SidecarBackup` and `OnUnhealthy` on hosts with different data planes.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +9,12 @@ use std::{
 use blackbox::{AgentBuilder, Host, Lab, Page, sidecar};
 use serde_json::json;
 
-use crate::{agent_fixtures::succeeds, check::*, plane_fixtures::*, upgrade::replace};
+use crate::{
+    agent_fixtures::{cli, succeeds},
+    check::*,
+    plane_fixtures::*,
+    upgrade::replace,
+};
 
 const BY_COOKIE: u16 = 10_000;
 const BY_CLIENT: u16 = 10_001;
@@ -37,7 +42,7 @@ fn all_data_planes_agree_on_sessions_and_backups() {
             with(target("client", "tcp", 8000, BY_CLIENT), "Sticky", "client"),
             with(
                 target("single", "tcp", 8000, WITH_BACKUPS),
-                "Backup",
+                "SidecarBackup",
                 host > 0,
             ),
         ];
@@ -114,6 +119,29 @@ fn all_data_planes_agree_on_sessions_and_backups() {
         backup.len() == 1 && !backup.contains("builtin"),
         "{backup:?}"
     );
+}
+
+#[test]
+fn service_with_only_backups_has_a_warning_until_our_label_overrides_them() {
+    let lab = Lab::new(&["solo"]);
+    let host = lab.host(0);
+    let _servers = [respond(host, 8000, "one"), respond(host, 8001, "two")];
+    let saved =
+        [8000, 8001].map(|port| with(target("web", "http", port, WITH_BACKUPS), "Backup", true));
+    let mut agent = AgentBuilder::new(&lab, 0).services(&saved).start();
+    let warns = |command| contains(cli(host, command).1, "web has only backups");
+    for command in ["doctor", "explain web"] {
+        wait("the command warns", || warns(command));
+    }
+    announce(
+        &lab,
+        &mut agent,
+        &saved.map(|entry| with(entry, "SidecarBackup", false)),
+    );
+    wait("both serve", || {
+        balances(host, WITH_BACKUPS, &["one", "two"])
+    });
+    assert!(warns("doctor").is_err() && warns("explain web").is_err());
 }
 
 #[test]

@@ -1,19 +1,21 @@
-//! The settings `Sticky`, `Backup` and `OnUnhealthy`, which all sources have. Pure.
+//! The settings `Sticky`, `SidecarBackup` and `OnUnhealthy`, which all sources have. Pure.
 
 use catalog::{Port, ProxyMode, Service, Sticky, Traits};
 
 use crate::{Remark, parse_switch};
 
 pub(crate) const STICKY: &str = "Sticky";
-pub(crate) const BACKUP: &str = "Backup";
+pub(crate) const BACKUP: &str = "SidecarBackup";
+/// Its name in 0.4.0, which backup tools use too. Only a true value is ours, and only without [`BACKUP`].
+pub(crate) const PLAIN_BACKUP: &str = "Backup";
 pub(crate) const ON_UNHEALTHY: &str = "OnUnhealthy";
-pub(crate) const SETTINGS: [&str; 3] = [STICKY, BACKUP, ON_UNHEALTHY];
+pub(crate) const SETTINGS: [&str; 4] = [STICKY, BACKUP, PLAIN_BACKUP, ON_UNHEALTHY];
 /// Maximum length of a value in messages, in characters.
 const VALUE_CHARS_MAX: usize = 80;
 
 /// Adds the settings to a record, and returns their mistakes. `value` looks a setting up.
 ///
-/// A record without an offered port gets none. Other tools use a label `Backup` too.
+/// A record without an offered port gets none.
 pub(crate) fn apply<'a>(
     service: &mut Service,
     value: impl Fn(&str) -> Option<&'a str>,
@@ -22,8 +24,12 @@ pub(crate) fn apply<'a>(
     if !service.port_list().iter().any(Port::is_offered) {
         return mistakes;
     }
-    for name in SETTINGS {
-        let value = value(name).unwrap_or_default().trim();
+    let value = |name: &str| value(name).unwrap_or_default().trim();
+    for name in [STICKY, BACKUP, ON_UNHEALTHY] {
+        let value = match value(name) {
+            "" if name == BACKUP && parse_switch(value(PLAIN_BACKUP)) == Some(true) => "true",
+            value => value,
+        };
         if let Err((expected, likely)) = set(&mut service.traits, name, value) {
             let value = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
             let remark = Remark::new(format!("{name}={value:?} is not one of {expected}"));

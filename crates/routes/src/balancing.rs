@@ -1,4 +1,4 @@
-//! Effects of the labels `Sticky`, `Backup` and `OnUnhealthy` on routes.
+//! Effects of the labels `Sticky`, `SidecarBackup` and `OnUnhealthy` on routes.
 //!
 //! They follow from the records alone, so all hosts agree, whichever instances each of them reaches. A service has `Sticky`
 //! and `OnUnhealthy` as soon as one of its instances has the label. Of different values, that of the oldest applies.

@@ -50,6 +50,7 @@ pub use offer::addresses_of;
 pub use ownership::{CheckResult, Contender, RESERVED_FOR, Tenure, Tenures};
 pub use placement::{Listen, Placement};
 pub use port_map::PortMap;
+pub use report::only_backups;
 pub use router::Router;
 pub use tunnels::{Destination, GuestTarget, Onward, Target, Tunneled, Tunnels};
 pub use view::{RouteDeriver, View, routing_begins};
@@ -124,7 +125,7 @@ pub struct Route {
     /// See [`Placement::is_withheld`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_withheld: bool,
-    /// Present if an instance has `Sticky`, `Backup` or `OnUnhealthy`.
+    /// Present if an instance has `Sticky`, `SidecarBackup` or `OnUnhealthy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing: Option<Box<Balancing>>,
     /// The recorded home of the service, if it has data.

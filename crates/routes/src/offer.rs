@@ -82,6 +82,11 @@ impl ServiceInstances {
         self.is_home_recorded = recorded.is_some();
     }
 
+    /// Whether there are instances, and all are backups.
+    pub(super) fn has_only_backups(&self) -> bool {
+        self.records().next().is_some() && self.records().all(|instance| instance.traits.is_backup())
+    }
+
     /// Returns the route of a port with these claims of the service.
     pub(super) fn route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
         let mut modes = claims.iter().filter_map(|claim| claim.service.mode());

@@ -1,8 +1,16 @@
-//! Problems of instances that are not routed.
+//! Problems of instances that get no traffic.
 
 use problem::Problem;
 
 use super::{Exclusion, ExclusionReason, homes};
+
+/// Returns the problem of a service whose instances are all backups.
+pub fn only_backups(service: &str) -> Problem {
+    Problem::warning("backup", format!("service {service} has only backups"))
+        .about(service)
+        .because("all its instances have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
+        .fix("start an instance that is no backup; if Backup=true is meant for another tool, add SidecarBackup=false")
+}
 
 impl Exclusion {
     /// Returns the exclusion as a problem. Unless data is at risk, it is a warning: every host has it, and only the

@@ -51,6 +51,8 @@ pub struct Router {
     /// Instances excluded because another service owns their ServicePort.
     port_conflicts: BTreeMap<PortKey, Vec<Exclusion>>,
     preferences: Preferences,
+    /// Names of the services whose instances are all backups.
+    pub(super) only_backups: BTreeSet<String>,
 }
 
 impl Router {
@@ -317,6 +319,10 @@ impl Router {
         instances.select_mode();
         self.is_lasting_due |= instances.update_lasting();
         let has_exclusions = !instances.excluded.is_empty();
+        match instances.has_only_backups() {
+            true => self.only_backups.insert(name.to_owned()),
+            false => self.only_backups.remove(name),
+        };
         for port in old_claims.keys() {
             if let Some(names) = self.claimants.get_mut(port) {
                 names.remove(name);

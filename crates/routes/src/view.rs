@@ -10,7 +10,7 @@ use catalog::{LocalHost, Snapshot};
 use problem::Reporter;
 use tokio::sync::watch;
 
-use super::{Exclusion, Router, Routes, homes::divided_callers, named::split_data};
+use super::{Exclusion, Router, Routes, homes::divided_callers, named::split_data, only_backups};
 
 /// State shared by all readers. Its version is that of the catalog.
 #[derive(Debug, Clone)]
@@ -64,6 +64,7 @@ pub struct RouteDeriver {
     routes: Arc<Routes>,
     number: u64,
     exclusions: Reporter,
+    backups: Reporter,
     split_data: Reporter,
 }
 
@@ -77,6 +78,7 @@ impl RouteDeriver {
             router: Router::of_host_at(advertised),
             routes: Arc::default(),
             exclusions: Reporter::default(),
+            backups: Reporter::default(),
             split_data: Reporter::default(),
             number: u64::try_from(start).unwrap_or_default(),
         }
@@ -87,7 +89,7 @@ impl RouteDeriver {
         self.router.next_deadline(Instant::now())
     }
 
-    /// Returns the routes of a snapshot for this host. Reports exclusions and split data as problems.
+    /// Returns the routes of a snapshot for this host. Reports exclusions, split data and services of backups as problems.
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);
@@ -119,6 +121,8 @@ impl RouteDeriver {
                 ..newest.clone()
             });
         }
+        let services = self.router.only_backups.iter();
+        self.backups.set(services.map(|name| only_backups(name)));
         self.routes.clone()
     }
 }

@@ -1,4 +1,4 @@
-//! Steps for a service with the labels `Sticky`, `Backup` or `OnUnhealthy`.
+//! Steps for a service with the labels `Sticky`, `SidecarBackup` or `OnUnhealthy`.
 
 use catalog::Sticky;
 use host::text::some_of;
@@ -65,6 +65,13 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
         if !endpoints.is_empty() {
             steps.push(Finding::ok(step, format!("{effect}: {}", names(endpoints))));
         }
+    }
+    let instances = world.instances.iter();
+    let mut existing = instances
+        .filter(|instance| instance.name == route.service && !instance.is_gone())
+        .peekable();
+    if existing.peek().is_some() && existing.all(|instance| instance.backup) {
+        steps.push(routes::only_backups(&route.service).into());
     }
     if balancing.closes {
         steps.push(Finding::ok(
@@ -143,7 +150,7 @@ fn older_hosts(world: &World) -> Option<Finding> {
         Problem::warning(
             "hosts",
             format!(
-                "Sticky, Backup and OnUnhealthy have no effect on {}",
+                "Sticky, SidecarBackup and OnUnhealthy have no effect on {}",
                 some_of(names, LISTED_MAX)
             ),
         )

@@ -159,7 +159,7 @@ pub struct Instance {
     /// Its label `Sticky`; missing without it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sticky: Option<String>,
-    /// True with the label `Backup`; otherwise missing.
+    /// True with the label `SidecarBackup`; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
     /// True with the label `OnUnhealthy=close`; otherwise missing.

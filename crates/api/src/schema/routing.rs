@@ -47,12 +47,12 @@ pub struct Route {
     /// Whether it has private ports or tunnels, so that the built-in proxy serves it with every data plane; missing if not.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
-    /// Missing unless an instance has the label `Sticky`, `Backup` or `OnUnhealthy`. The built-in proxy then serves the route.
+    /// Missing unless an instance has the label `Sticky`, `SidecarBackup` or `OnUnhealthy`. The built-in proxy then serves the route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balancing: Option<Balancing>,
 }
 
-/// Effect of the labels `Sticky`, `Backup` and `OnUnhealthy` on a route.
+/// Effect of the labels `Sticky`, `SidecarBackup` and `OnUnhealthy` on a route.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Balancing {

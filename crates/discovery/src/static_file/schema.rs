@@ -39,6 +39,7 @@ pub(super) struct RawService {
     pub(super) locality: Preference,
     sticky: Setting,
     backup: Setting,
+    plain_backup: Setting,
     on_unhealthy: Setting,
     pub(super) ports: Option<List<RawPort>>,
 }
@@ -128,6 +129,7 @@ impl RawService {
         balancing::apply(record, |name| match name {
             balancing::STICKY => Some(&self.sticky.0),
             balancing::BACKUP => Some(&self.backup.0),
+            balancing::PLAIN_BACKUP => Some(&self.plain_backup.0),
             _ => Some(&self.on_unhealthy.0),
         })
     }
@@ -229,7 +231,8 @@ object!(RawService, "a service such as {\"Name\": \"db\", \"Ports\": […]}", {
     "Weight" => weight,
     "Locality" => locality,
     "Sticky" => sticky,
-    "Backup" => backup,
+    "SidecarBackup" => backup,
+    "Backup" => plain_backup,
     "OnUnhealthy" => on_unhealthy,
     "Ports" => ports,
 });

@@ -24,7 +24,7 @@ pub(super) enum IneligibleReason {
     #[error("an instance has no published port, or is reached through a tunnel")]
     Private,
     /// The kernel knows neither clients nor their open connections.
-    #[error("the service has the label Sticky, Backup or OnUnhealthy")]
+    #[error("the service has the label Sticky, SidecarBackup or OnUnhealthy")]
     Balancing,
     /// The agent's own ports must stay reachable.
     #[error("the ServicePort is one of the agent's own")]

@@ -1,4 +1,4 @@
-//! Routes of services with `Sticky`, `Backup` or `OnUnhealthy`.
+//! Routes of services with `Sticky`, `SidecarBackup` or `OnUnhealthy`.
 
 use catalog::{LocalityPolicy, Sticky, Traits};
 
@@ -98,5 +98,22 @@ fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
             (route.is_relayed(), route.is_private),
             (has_other_proxy, false)
         );
+    }
+}
+
+#[test]
+fn service_has_only_backups_while_no_primary_exists() {
+    let backup = labelled("backup", 1, Traits::set_backup);
+    let primary = |status| with_status(status, labelled("primary", 2, |_| ()));
+    let (mut router, mut state) = (Router::default(), state("here", []));
+    for (record, expected) in [
+        (backup.clone(), true),
+        (primary(Status::Unhealthy), false),
+        (primary(Status::Tombstone), true),
+        (with_status(Status::Tombstone, backup), false),
+    ] {
+        announce(&mut state, record.clone());
+        derive(&mut router, &state, &LocalHost::default());
+        assert_eq!(router.only_backups.contains("db"), expected, "{record:?}");
     }
 }

@@ -463,9 +463,27 @@ fn container_is_unlabelled_without_any_of_our_labels() {
 }
 
 #[test]
+fn our_backup_label_overrides_the_plain_one() {
+    for (mut labels, is_backup) in [
+        (json!({"SidecarBackup": "true"}), true),
+        (json!({"Backup": "true"}), true),
+        (json!({"Backup": "daily"}), false),
+        (json!({"Backup": "true", "SidecarBackup": "false"}), false),
+        (json!({"Backup": "false", "SidecarBackup": "true"}), true),
+        (json!({"Backup": "daily", "SidecarBackup": "true"}), true),
+    ] {
+        labels["ServicePort_80"] = json!("9000");
+        let mapped = mapped(&container(labels.clone(), &[("0.0.0.0", 80, 32768, "tcp")]));
+        assert_eq!(mapped.warnings, [], "{labels}");
+        let traits = mapped.instance.unwrap().service.traits;
+        assert_eq!(traits.is_backup(), is_backup, "{labels}");
+    }
+}
+
+#[test]
 fn mistakes_in_the_balancing_are_named_but_labels_of_backup_tools_are_not() {
     let described = [
-        json!({"ServicePort_80": "9000", "Sticky": "true", "Backup": "daily", "OnUnhealthy": "kill"}),
+        json!({"ServicePort_80": "9000", "Sticky": "true", "SidecarBackup": "daily", "OnUnhealthy": "kill"}),
         json!({"ServicePort_80": "9000", "Sticky": "cookie", "ProxyMode": "tcp", "backup": "true"}),
         json!({"Backup": "daily"}),
     ];
@@ -473,7 +491,7 @@ fn mistakes_in_the_balancing_are_named_but_labels_of_backup_tools_are_not() {
         a1b2c3d4e5f6 "acme/web:1.8.2" http
         10.20.0.11:32768/tcp <- 9000
         ! Sticky="true" is not one of cookie, cookie:NAME, header:NAME, client
-        ! Backup="daily" is not one of true, false
+        ! SidecarBackup="daily" is not one of true, false
         ! OnUnhealthy="kill" is not one of close, keep
         a1b2c3d4e5f6 "acme/web:1.8.2" tcp
         10.20.0.11:32768/tcp <- 9000
