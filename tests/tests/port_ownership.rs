@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use blackbox::{Agent, AgentBuilder, Lab, Route, Status};
+use blackbox::{Agent, AgentBuilder, Lab, Route, Status, eventually};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    agent_fixtures::stop,
-    check::{serves, wait},
+    agent_fixtures::{document, stop, write_services},
+    check::{ensure, serves, wait},
     cluster_fixtures::{PORT, checked_service, on_all, run_until, service, steadily},
     dock::{Dock, HTTP_CHECK},
     plane_fixtures::{announce, drain, respond, wait_ready, with},
@@ -70,6 +70,67 @@ fn owner_keeps_its_port_through_a_replacement_and_a_restart_of_all_agents() {
     agents[0].restart();
     agents[2].restart();
     wait_served(&agents, "shop");
+}
+
+/// Time within which a port must pass on: far less than its reservation.
+const AT_ONCE: Duration = Duration::from_secs(20);
+
+/// Waits until `service` has the port on the host of this agent.
+fn wait_owner(agent: &Agent, service: &str) {
+    eventually(&format!("{service} has the port"), AT_ONCE, || {
+        let routes = document(agent, "/api/v2/routes")?;
+        ensure(routes["routes"][0]["service"] == service, routes)
+    });
+}
+
+#[test]
+fn renamed_static_service_keeps_its_port_from_a_waiting_rival() {
+    let lab = Lab::new(&["alpha", "beta"]);
+    let mut owner = AgentBuilder::new(&lab, 0).services(&[shop(1)]).start();
+    wait_owner(&owner, "shop");
+    let wiki = [service("wiki", SERVICE_PORT)];
+    let rival = AgentBuilder::new(&lab, 1).services(&wiki).start();
+    run_until(lab.host(0), "explain wiki", 1, &["belongs to shop"]);
+    announce(&lab, &mut owner, &[service("store", SERVICE_PORT)]);
+    wait_owner(&rival, "store");
+
+    for (signal, name) in [(Signal::USR1, "market"), (Signal::TERM, "bazaar")] {
+        stop(&mut owner, signal);
+        write_services(&lab, lab.host(0), &[service(name, SERVICE_PORT)]);
+        owner.restart();
+        wait_owner(&rival, name);
+    }
+}
+
+#[test]
+fn container_with_the_same_name_or_compose_service_takes_the_port_at_once() {
+    let dock = Dock::alone();
+    let run = |container: &str, service: &str, options: &str| {
+        let labels = format!("-l ServiceName={service} -l ServicePort_80=9500 {HTTP_CHECK}");
+        dock.engine
+            .run(container, &format!("-P {labels} {options}"));
+    };
+    let compose = "-l com.docker.compose.project=shop -l com.docker.compose.service=web \
+                   -l com.docker.compose.container-number=1";
+    run("web", "first", "");
+    wait_owner(dock.agent(), "first");
+    dock.engine.cli("rename web old");
+    run("web", "second", compose);
+    dock.engine.cli("rm --force old");
+    wait_owner(dock.agent(), "second");
+
+    dock.engine.cli("rm --force web");
+    run("shop-web-2", "third", compose);
+    wait_owner(dock.agent(), "third");
+
+    dock.engine.cli("rm --force shop-web-2");
+    run("same-image", "fourth", "");
+    run_until(
+        &dock.agent().host,
+        "explain fourth",
+        1,
+        &["kept for its previous owner"],
+    );
 }
 
 #[test]

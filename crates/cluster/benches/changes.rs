@@ -101,6 +101,7 @@ impl Writer {
             service,
             checked,
             can_serve: false,
+            container_names: Vec::new(),
         });
     }
 

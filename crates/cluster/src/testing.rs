@@ -105,6 +105,7 @@ pub(super) fn checked(service: Service) -> LocalUpdate {
         service,
         checked: true,
         can_serve: false,
+        container_names: Vec::new(),
     }
 }
 

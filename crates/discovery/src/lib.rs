@@ -81,6 +81,8 @@ pub struct Instance {
     pub project: Option<String>,
     /// The same with its service, such as `shop/db`.
     pub compose_service: Option<String>,
+    /// Name of a container.
+    pub container_name: Option<String>,
     /// Advice for the problems of its check.
     pub guidance: Guidance,
 }
@@ -101,8 +103,16 @@ impl Instance {
             crash: None,
             project: None,
             compose_service: None,
+            container_name: None,
             guidance: Guidance::default(),
         }
+    }
+
+    /// Names that a container passes on to its replacement: its own, and that of its Compose service. Only the latter has a
+    /// slash.
+    pub fn container_names(&self) -> Vec<String> {
+        let names = self.container_name.iter().chain(&self.compose_service);
+        names.cloned().collect()
     }
 }
 

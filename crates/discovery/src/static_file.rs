@@ -240,6 +240,11 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
     instance
 }
 
+/// Whether a record stems from a static file, also from that of a previous agent.
+pub fn is_target(record: &Service) -> bool {
+    record.id == stable_id(record)
+}
+
 /// The ID of a record: the same after every restart, and when other entries come and go. 12 hex digits: FNV-1a (64 bits,
 /// folded to 48) over host, name, image, ports and eight zero bytes, each text followed by a byte that no text contains.
 /// Peers see the ID: changing the algorithm renames every static service of a cluster.

@@ -55,6 +55,8 @@ struct MonitoredInstance {
     is_leaving: bool,
     /// See [`Instance::is_unlabelled`].
     is_unlabelled: bool,
+    /// See [`Instance::container_names`].
+    container_names: Vec<String>,
     plan: CheckPlan,
     state: CheckState,
     guidance: Guidance,
@@ -264,6 +266,7 @@ impl<P: Probe> HealthChecker<P> {
     fn monitor(&mut self, instance: Instance, predecessor: Option<&str>) -> Option<LocalUpdate> {
         let mut plan = check::plan(&instance, &self.defaults);
         let container = listening::Container::of(&instance);
+        let container_names = instance.container_names();
         let service = instance.service;
         let is_leaving = instance.is_leaving;
         let previous = self.monitored.remove(&service.id);
@@ -277,8 +280,10 @@ impl<P: Probe> HealthChecker<P> {
         let previous = match previous {
             // The change does not affect the check.
             Some(mut previous) if previous.plan == plan && previous.service == service => {
-                let differs = previous.is_leaving != is_leaving;
+                let differs = previous.is_leaving != is_leaving
+                    || previous.container_names != container_names;
                 previous.is_leaving = is_leaving;
+                previous.container_names = container_names;
                 let update = differs.then(|| previous.update());
                 previous.is_unlabelled = instance.is_unlabelled;
                 previous.guidance = instance.guidance;
@@ -343,6 +348,7 @@ impl<P: Probe> HealthChecker<P> {
             service,
             is_leaving,
             is_unlabelled: instance.is_unlabelled,
+            container_names,
         };
         monitored.report();
         let update = monitored.update();
@@ -544,6 +550,7 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
         service: instance.service.clone(),
         is_leaving: instance.is_leaving,
         is_unlabelled: instance.is_unlabelled,
+        container_names: instance.container_names(),
         plan: check::plan(instance, &check_defaults(config)),
         state: CheckState::new(),
         guidance: Guidance::default(),
@@ -607,6 +614,7 @@ impl MonitoredInstance {
             service,
             checked: self.state.is_decided(),
             can_serve: status == Status::Draining || self.state.damped_until().is_some(),
+            container_names: self.container_names.clone(),
         }
     }
 

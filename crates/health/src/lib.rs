@@ -49,6 +49,8 @@ pub enum LocalUpdate {
         /// Whether it can serve although its status says otherwise: it is stopping, paused or held back. The last instance
         /// of a service does.
         can_serve: bool,
+        /// See [`discovery::Instance::container_names`].
+        container_names: Vec<String>,
     },
     /// The container of an instance has crashed. It is shown if its service has no other instance.
     Crashed {

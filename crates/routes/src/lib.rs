@@ -47,7 +47,7 @@ pub use datagrams::udp_endpoints;
 pub use homes::DATA_PART;
 pub use named::{Availability, NamedService, NamedServices};
 pub use offer::addresses_of;
-pub use ownership::{CheckResult, Contender, RESERVED_FOR, Tenure, Tenures};
+pub use ownership::{CheckResult, Contender, Program, RESERVED_FOR, Tenure, Tenures};
 pub use placement::{Listen, Placement};
 pub use port_map::PortMap;
 pub use report::only_backups;

@@ -11,11 +11,15 @@
 //!
 //! The current status of an instance never counts: a failed check would route the owner's clients to another program.
 
+mod program;
 mod tenures;
 
 use catalog::{ProxyMode, Service, Standing, Timestamp};
 
-pub use self::tenures::{CheckResult, Contender, RESERVED_FOR, Tenure, Tenures};
+pub use self::{
+    program::Program,
+    tenures::{CheckResult, Contender, RESERVED_FOR, Tenure, Tenures},
+};
 use super::ExclusionReason;
 
 /// Strength of the claim of an instance, the strongest first.

@@ -28,6 +28,7 @@ fn present(service: Service) -> LocalUpdate {
         service,
         checked: true,
         can_serve: false,
+        container_names: Vec::new(),
     }
 }
 

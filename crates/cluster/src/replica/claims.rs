@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use catalog::{LocalHost, Now, PortClaim, Service, Standing};
-use routes::{CheckResult, Contender, Tenure, Tenures};
+use discovery::static_file;
+use routes::{CheckResult, Contender, Program, Tenure, Tenures};
 
 use super::{InstanceKey, LocalInstance, Replica, key_of};
 
@@ -46,6 +47,11 @@ impl Replica {
         for _ in 0..ROUNDS_MAX {
             let mut due = BTreeSet::from_iter(self.tenures.take_due(now.monotonic));
             for change in &self.effects.changes[observed..] {
+                // The record alone identifies a static target, so it may be one that the previous agent has announced.
+                if change.service.is_tombstone() && static_file::is_target(&change.service) {
+                    self.tenures
+                        .note_end(&change.service, Program::Static, now.monotonic);
+                }
                 let is_own = self.instances.contains_key(&key_of(&change.service));
                 let has_rival = |claim: &PortClaim| self.state.has_rival(claim);
                 due.extend(self.tenures.observe(change, is_own, has_rival, now));
@@ -163,6 +169,7 @@ fn contender<'a>(own: &'a LocalInstance, announced: Option<&'a Service>) -> Cont
     };
     Contender {
         service: &own.service,
+        program: own.program(),
         created: own.first_created,
         announced,
         check,

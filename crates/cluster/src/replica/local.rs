@@ -7,7 +7,8 @@ use std::{
 };
 
 use catalog::{Author, Now, Service, Standing, Status, Timestamp};
-use routes::RESERVED_FOR;
+use discovery::static_file;
+use routes::{Program, RESERVED_FOR};
 
 use super::{InstanceKey, RecordBroadcast, Replica, key_of};
 use crate::drains::DrainOrder;
@@ -15,6 +16,9 @@ use health::LocalUpdate;
 
 /// Time after a crash in which other instances may have crashed with it: each host may have seen the others' as alive.
 const CRASH_TOGETHER: Duration = Duration::from_secs(2);
+
+/// Maximum number of names that are remembered of one container.
+const CONTAINER_NAMES_MAX: usize = 8;
 
 /// Refresh interval of unchanged records, if a peer needs refreshes: Go peers forget records
 /// without a new stamp after 80 s (Go Sidecar refreshes every 60 s).
@@ -46,6 +50,10 @@ pub(super) struct LocalInstance {
     pub(super) checked: bool,
     /// Whether it can serve although its status says otherwise.
     pub(super) can_serve: bool,
+    /// Whether it is a target of the static file.
+    is_static: bool,
+    /// Names of its container, including former ones: a deploy may rename the old container to free its name.
+    container_names: Vec<String>,
     /// Its crash, if it is announced only as the last instance of its service.
     crash: Option<CrashedInstance>,
     /// Whether it serves, or is shown after a crash, because its service has no other instance.
@@ -87,6 +95,13 @@ enum IfUnchanged {
 }
 
 impl LocalInstance {
+    pub(super) fn program(&self) -> Program<'_> {
+        match self.is_static {
+            true => Program::Static,
+            false => Program::Named(&self.container_names),
+        }
+    }
+
     /// Whether it may have to serve, or to be shown after a crash, because its service has no other instance.
     fn can_be_last(&self, now: Now) -> bool {
         let is_unsettled = self.crash.is_some_and(|crash| {
@@ -154,13 +169,14 @@ impl Replica {
                 service,
                 checked,
                 can_serve,
+                container_names,
             } => {
                 let health = ReportedHealth {
                     checked,
                     can_serve,
                     crashed_at: None,
                 };
-                self.update_instance(service, health, now);
+                self.update_instance(service, container_names, health, now);
             }
             LocalUpdate::Crashed { service, ended } => {
                 let health = ReportedHealth {
@@ -168,15 +184,15 @@ impl Replica {
                     can_serve: false,
                     crashed_at: Some(ended),
                 };
-                self.update_instance(service, health, now);
+                self.update_instance(service, Vec::new(), health, now);
             }
             LocalUpdate::Gone { id } => {
                 for key in self.own_keys(&id) {
+                    self.write_tombstone(&key, Timestamp::EPOCH, now);
                     if let Some(own) = self.instances.remove(&key) {
                         self.refreshes.remove(&(own.refresh_at, key.clone()));
                     }
                     self.drains.forget(&key);
-                    self.write_tombstone(&key, Timestamp::EPOCH, now);
                 }
             }
             LocalUpdate::Listed(source) => {
@@ -187,7 +203,13 @@ impl Replica {
     }
 
     /// Announces an instance that is new or has changed.
-    fn update_instance(&mut self, service: Service, health: ReportedHealth, now: Now) {
+    fn update_instance(
+        &mut self,
+        service: Service,
+        mut container_names: Vec<String>,
+        health: ReportedHealth,
+        now: Now,
+    ) {
         let ReportedHealth {
             checked,
             can_serve,
@@ -211,8 +233,15 @@ impl Replica {
         let first_created = previous.map_or(service.created, |own| {
             own.first_created.min(service.created)
         });
+        for name in previous.iter().flat_map(|own| &own.container_names) {
+            if container_names.len() < CONTAINER_NAMES_MAX && !container_names.contains(name) {
+                container_names.push(name.clone());
+            }
+        }
         let is_new = previous.is_none();
         let own = LocalInstance {
+            is_static: static_file::is_target(&service),
+            container_names,
             service,
             checked,
             can_serve,
@@ -503,6 +532,10 @@ impl Replica {
     pub(super) fn write_tombstone(&mut self, key: &InstanceKey, newer_than: Timestamp, now: Now) {
         if let Some(stored) = self.live_record(key) {
             let tombstone = self.with_final_standings(tombstone_of(stored));
+            if let Some(own) = self.instances.get(key) {
+                let container = Program::Named(&own.container_names);
+                self.tenures.note_end(&tombstone, container, now.monotonic);
+            }
             self.publish(tombstone, now, newer_than);
         }
     }

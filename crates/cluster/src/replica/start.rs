@@ -225,6 +225,7 @@ mod tests {
             service: service("me", "1", 110, Alive),
             checked: true,
             can_serve: false,
+            container_names: Vec::new(),
         };
         replica.local(update, now(301));
         replica

@@ -102,6 +102,7 @@ fn present(id: &str, status: Status, checked: bool) -> LocalUpdate {
         service: service("me", id, 0, status),
         checked,
         can_serve: false,
+        container_names: Vec::new(),
     }
 }
 
@@ -162,6 +163,7 @@ fn restart_keeps_the_creation_time() {
         service: record_of(id, 100, 0, Alive),
         checked,
         can_serve: false,
+        container_names: Vec::new(),
     };
     let created = |replica: &Replica, id: &str| {
         let record = replica.snapshot().service("me", id);
@@ -445,6 +447,7 @@ fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
             service,
             checked: true,
             can_serve: false,
+            container_names: Vec::new(),
         };
         replica.local(update, now(103));
         assert_eq!(status_of(&replica, "me", "1"), Some(announced));
@@ -519,6 +522,7 @@ fn host_drain_covers_later_instances_and_leaves_single_drains_alone() {
         service: service("appliance", "2", 0, Alive),
         checked: true,
         can_serve: false,
+        container_names: Vec::new(),
     };
     replica.local(elsewhere, now(105));
     assert_eq!(status_of(&replica, "appliance", "2"), Some(Alive));
@@ -739,6 +743,7 @@ fn leaving(id: &str) -> LocalUpdate {
         service: service("me", id, 0, Draining),
         checked: true,
         can_serve: true,
+        container_names: Vec::new(),
     }
 }
 

@@ -273,6 +273,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         crash: None,
         project: compose::project(container).map(str::to_owned),
         compose_service: compose::qualified_service(container),
+        container_name: Some(container.display_name().to_owned()),
         guidance: Guidance::default(),
     });
     // The most severe complaint comes first, in case the list is truncated.

@@ -188,6 +188,7 @@ fn print(update: LocalUpdate) -> String {
             service,
             checked,
             can_serve,
+            ..
         } => {
             let checked = if checked { "checked" } else { "unchecked" };
             let port = service.port_list()[0].port;

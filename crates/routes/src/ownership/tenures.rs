@@ -2,7 +2,8 @@
 //!
 //! 1. A new claim waits while a rival holds the port or the mode, unless its own service holds them, too.
 //! 2. A port whose holder has gone is reserved for that service for a minute, unless the holder was draining. The minute runs on
-//!    the steady clock of the waiting host. A mode is not reserved: a deploy may change it.
+//!    the steady clock of the waiting host. A mode is not reserved: a deploy may change it. A reservation does not hold back the
+//!    same [`Program`] under a new name.
 //! 3. A waiting claim takes a free port only while its check passes.
 //! 4. A claim that has never passed a check gives way to any rival once its check has failed.
 //! 5. Of two claims that hold, the weaker one by [`Rank`] starts to wait.
@@ -25,7 +26,11 @@ use catalog::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Rank, strongest};
+use super::{
+    Rank,
+    program::{Identity, Program},
+    strongest,
+};
 use crate::address::{is_host_only, is_loopback, target};
 
 /// Time for which a service without an instance keeps its ports: enough to replace a container or to restart an agent.
@@ -72,6 +77,8 @@ impl Tenure {
 pub struct Contender<'a> {
     /// The instance.
     pub service: &'a Service,
+    /// The program behind it.
+    pub program: Program<'a>,
     /// The age that its record will have.
     pub created: Timestamp,
     /// Its live record in the catalog, which a previous agent may have written.
@@ -103,6 +110,8 @@ pub struct Tenures {
     waits: BTreeMap<PortClaim, Wait>,
     /// Claims of all hosts whose holders have gone lately.
     reservations: BTreeMap<PortClaim, Reservation>,
+    /// Programs that have given up a claim lately, with the end of the reservation that this may have caused.
+    ended: BTreeMap<(PortClaim, Identity), Instant>,
     /// Claims whose tenure has changed since [`Tenures::take_changed`].
     changed: BTreeSet<PortClaim>,
     swept_at: Option<Instant>,
@@ -197,7 +206,20 @@ impl Tenures {
 
     /// Whether a claim that has no live rival still depends on the records of other instances.
     pub fn is_in_doubt(&self, claim: &PortClaim, now: Instant) -> bool {
-        self.tenure(claim) == Some(Tenure::Waiting) || self.rival_reservation(claim, now).is_some()
+        self.tenure(claim) == Some(Tenure::Waiting)
+            || self.rival_reservations(claim, now).next().is_some()
+    }
+
+    /// Takes note of the program behind an instance that ends, before the claims that this concerns are decided again.
+    pub fn note_end(&mut self, record: &Service, program: Program<'_>, now: Instant) {
+        for (claim, _) in Self::claims_of(record) {
+            for identity in program.identities(record, &claim) {
+                if self.ended.len() < RESERVATIONS_MAX {
+                    self.ended
+                        .insert((claim.clone(), identity), now + RESERVED_FOR);
+                }
+            }
+        }
     }
 
     /// Takes note of a change of the catalog. Returns the claims of this host that have to be decided again. `is_own` states
@@ -293,7 +315,15 @@ impl Tenures {
             .proven
             .or_else(|| own_reservation.map(|own| own.standing));
         let wait = self.waits.remove(claim).unwrap_or_default();
-        let is_free = survey.holder.is_none() && wait.is_over(now);
+        let (of_former_names, of_others): (Vec<_>, Vec<_>) = self
+            .rival_reservations(claim, now)
+            .partition(|(rival, _)| self.is_former_claim(rival, contenders, now));
+        let former_claims =
+            Vec::from_iter(of_former_names.into_iter().map(|(claim, _)| claim.clone()));
+        let is_renamed = !former_claims.is_empty();
+        let reservations = of_others.into_iter().map(|(_, reservation)| *reservation);
+        let reservation = reservations.max_by_key(|reservation| reservation.until);
+        let is_free = survey.holder.is_none() && (is_renamed || wait.is_over(now));
         let wanted = match (tenure, inherited, best_check(contenders)) {
             (Tenure::Holding | Tenure::Acting, ..) => tenure,
             (_, Some(standing), _) => Tenure::of(standing),
@@ -306,7 +336,6 @@ impl Tenures {
         let is_established = survey.sibling.is_some() || own_reservation.is_some();
         let is_unknown = |own: &Contender<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
-        let reservation = self.rival_reservation(claim, now);
         let may_contend = |holder| is_established || has_unknown_past && may_be_junior(holder);
         let is_blocked = match survey.holder {
             Some((_, holder)) => !may_contend(holder) || survey.outranks(wanted, contenders),
@@ -316,6 +345,12 @@ impl Tenures {
         if tenure == Tenure::Waiting && survey.holder.is_some() {
             // It may stem from the tombstones of an older agent, whose claims never waited.
             self.reservations.remove(claim);
+        }
+        if tenure == Tenure::Holding {
+            // The port has passed on, and a further rename has only this service as its predecessor.
+            for former in &former_claims {
+                self.reservations.remove(former);
+            }
         }
         if tenure == Tenure::Waiting {
             let wait = wait.behind(survey.holder.map(|(_, holder)| holder), reservation);
@@ -337,6 +372,7 @@ impl Tenures {
         self.swept_at = Some(now);
         self.reservations
             .retain(|_, reservation| reservation.until > now);
+        self.ended.retain(|_, until| *until > now);
         let in_use = in_use();
         self.entries.retain(|claim, entry| {
             let was_unused = std::mem::replace(&mut entry.is_unused, !in_use.contains(claim));
@@ -473,21 +509,36 @@ impl Tenures {
         true
     }
 
-    /// Returns the longest reservation of the claim's port for another service.
-    fn rival_reservation(&self, claim: &PortClaim, now: Instant) -> Option<Reservation> {
+    /// Returns the reservations of the claim's port for other services.
+    fn rival_reservations(
+        &self,
+        claim: &PortClaim,
+        now: Instant,
+    ) -> impl Iterator<Item = (&PortClaim, &Reservation)> {
         let of_port = self.reservations.range(claim.first_of_port()..);
         let of_port = of_port.take_while(|(other, _)| other.has_port_of(claim));
-        let rivals =
-            of_port.filter(
-                |(other, reservation)| match reservation.is_named_after_image {
-                    true => repository(&other.service) != repository(&claim.service),
-                    false => other.service != claim.service,
-                },
-            );
-        let longest = rivals
-            .map(|(_, rival)| *rival)
-            .max_by_key(|rival| rival.until);
-        longest.filter(|rival| rival.until > now)
+        let current = of_port.filter(move |(_, reservation)| reservation.until > now);
+        current.filter(
+            |(other, reservation)| match reservation.is_named_after_image {
+                true => repository(&other.service) != repository(&claim.service),
+                false => other.service != claim.service,
+            },
+        )
+    }
+
+    /// Whether the program of a contender has lately made this claim of another service.
+    fn is_former_claim(
+        &self,
+        claim: &PortClaim,
+        contenders: &[Contender<'_>],
+        now: Instant,
+    ) -> bool {
+        let contenders = contenders.iter();
+        let mut identities = contenders.flat_map(|own| own.program.identities(own.service, claim));
+        identities.any(|identity| {
+            let until = self.ended.get(&(claim.clone(), identity));
+            until.is_some_and(|until| *until > now)
+        })
     }
 
     fn set(&mut self, claim: &PortClaim, tenure: Tenure) {

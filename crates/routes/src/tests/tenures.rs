@@ -58,6 +58,7 @@ fn claim(service: &Service) -> PortClaim {
 fn contender(service: &Service, check: CheckResult) -> Contender<'_> {
     Contender {
         service,
+        program: Program::Named(&[]),
         created: service.created,
         announced: None,
         check,

@@ -192,6 +192,7 @@ fn unchecked(record: &Service) -> LocalUpdate {
         },
         checked: false,
         can_serve: false,
+        container_names: Vec::new(),
     }
 }
 

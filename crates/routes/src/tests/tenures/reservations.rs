@@ -21,6 +21,67 @@ fn port_passes_on_a_minute_after_its_holder_has_ended() {
 }
 
 #[test]
+fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
+    use Program::{Named, Static};
+    let former = |real_port| instance("here", "old-1", "old", 1, &[(80, real_port)]);
+    let [first, second, other] = [
+        ["web-1", "shop/web"],
+        ["web-2", "shop/web"],
+        ["db-1", "shop/db"],
+    ]
+    .map(|names| names.map(str::to_owned));
+    // All have the same image, and `web` has the real port 8080.
+    for (former, was, is, expected) in [
+        (former(8080), Static, Static, Holding),
+        (former(8081), Static, Static, Waiting),
+        (at_ip("10.0.0.2", former(8080)), Static, Static, Waiting),
+        (former(8080), Static, Named(&first), Waiting),
+        (
+            former(8081),
+            Named(&first[..1]),
+            Named(&first[..1]),
+            Holding,
+        ),
+        (former(8081), Named(&first), Named(&second), Holding),
+        (former(8080), Named(&first), Named(&other), Waiting),
+        (former(8080), Named(&[]), Named(&[]), Waiting),
+    ] {
+        // The new instance may start before or after the end of the former one.
+        for mut agent in [Agent::new(), Agent::behind(&former)] {
+            agent.tenures.note_end(&former, was, agent.now());
+            agent.see(Status::Alive, ended(former.clone()));
+            let web = web();
+            let own = Contender {
+                program: is,
+                ..contender(&web, Passed)
+            };
+            assert_eq!(
+                agent.decide_for(own, &[]),
+                expected,
+                "{was:?} {is:?} {former:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn renamed_program_waits_for_the_reservation_of_a_third_service() {
+    let former = instance("here", "old-1", "old", 1, &[(80, 8080)]);
+    let mut agent = Agent::new();
+    agent.see(Status::Alive, ended(wiki()));
+    agent
+        .tenures
+        .note_end(&former, Program::Static, agent.now());
+    agent.see(Status::Alive, ended(former));
+    let web = web();
+    let own = Contender {
+        program: Program::Static,
+        ..contender(&web, Passed)
+    };
+    assert_eq!(agent.decide_for(own, &[]), Waiting);
+}
+
+#[test]
 fn newcomer_waits_only_for_a_port_that_another_service_has_held() {
     for (previous, record, expected) in [
         (Status::Alive, ended(wiki()), Waiting),
