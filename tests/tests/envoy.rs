@@ -1,7 +1,8 @@
 //! A real Envoy that an agent configures.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
+    io::{Read as _, Write as _},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     sync::Arc,
     time::Duration,
 };
@@ -13,7 +14,7 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use crate::{
-    agent_fixtures::{cli, write_services},
+    agent_fixtures::{cli, stop_for_restart, succeeds, write_services},
     check::*,
     plane_fixtures::*,
 };
@@ -102,6 +103,48 @@ fn serves_through_an_agent_restart_and_keeps_unchanged_clusters() {
     serves(host, WEB, "web").unwrap();
     assert_eq!(updates(), before, "unchanged clusters were replaced");
     assert_eq!(Envoy::statistic(host, WARMING), Ok(0));
+}
+
+/// Sends a request on an open connection, and returns the response of [`web`].
+fn ask(mut stream: &TcpStream, request: &str) -> String {
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    while !response.ends_with("\r\n\r\nweb") {
+        let mut byte = [0];
+        let outcome = stream.read_exact(&mut byte);
+        outcome.unwrap_or_else(|error| panic!("{error} after {response:?}"));
+        response.push(byte[0].into());
+    }
+    response
+}
+
+#[test]
+fn kept_connections_go_on_when_their_service_moves_to_the_built_in_proxy() {
+    const GET: &str = "GET / HTTP/1.1\r\nHost: lab\r\n\r\n";
+    let lab = Lab::new(&[HOST]);
+    let host = lab.host(0);
+    let _server = respond(host, 8001, "web");
+    let mut agent = agent(&lab, &[web()]).start();
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    wait_served(host, WEB, "web");
+    let kept = [(); 2].map(|()| host.connect(proxied(WEB)).unwrap());
+    for stream in &kept {
+        contains(ask(stream, GET), "server: envoy").unwrap();
+    }
+    announce(&lab, &mut agent, &[with(web(), "Sticky", "cookie")]);
+    wait("Envoy has given up the port", || {
+        equals(
+            Envoy::statistic(host, "listener_manager.listener_removed")?,
+            1,
+        )
+    });
+    succeeds(host, "wait web");
+    // Only the built-in proxy sets the cookie.
+    contains(ask(&kept[0], GET), "set-cookie").unwrap();
+    stop_for_restart(&mut agent);
+    start_again(&mut agent);
+    succeeds(host, "wait web");
+    contains(ask(&kept[1], GET), "set-cookie").unwrap();
 }
 
 #[test]

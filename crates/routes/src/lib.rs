@@ -403,18 +403,6 @@ impl Routes {
         }
     }
 
-    /// Returns the other ones, for HAProxy and Envoy.
-    #[must_use]
-    pub fn direct(self: &Arc<Self>) -> Arc<Self> {
-        if !self.by_port.values().any(|route| route.is_relayed()) {
-            return self.clone();
-        }
-        Arc::new(Self {
-            by_port: self.tcp_routes(|route| !route.is_relayed()),
-            ..Self::clone(self)
-        })
-    }
-
     /// Returns the routes without the endpoints behind tunnels, for a proxy that would send its clients' data to gossip ports.
     #[must_use]
     pub fn without_tunnels(&self) -> Self {

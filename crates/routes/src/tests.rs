@@ -251,11 +251,8 @@ fn other_proxies_get_only_ports_at_which_they_may_listen() {
         udp: [(82, listen(Listen::Direct))].into(),
         ..Routes::default()
     });
-    assert!(routes.direct().by_port.keys().eq([&80]));
     let relayed = routes.relayed();
     assert!(relayed.by_port.keys().eq([&81]) && relayed.udp.contains_key(&82));
-    let direct = routes.direct();
-    assert!(Arc::ptr_eq(&direct.direct(), &direct));
 }
 
 #[test]

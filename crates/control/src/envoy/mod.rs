@@ -90,7 +90,7 @@ impl EnvoyPlane {
     pub fn new(settings: Settings) -> Self {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
-            composer: Composer::new(settings.bind),
+            composer: Composer::new(settings.bind).with_relay(settings.is_needed),
             hosts: settings.hostnames.map(HostResolver::new),
             settings_file: settings.settings_file.map(SettingsFile::new),
             is_needed: settings.is_needed,
@@ -142,7 +142,7 @@ impl Plane for EnvoyPlane {
         }
         // Beside another data plane, Envoy serves hosts of its own choice: it gets all ports.
         let routes = &match self.is_needed {
-            true => view.routes.direct(),
+            true => view.routes.clone(),
             false => Arc::new(view.routes.without_tunnels()),
         };
         self.composer.follow(routes, &view.catalog);

@@ -31,14 +31,18 @@ pub(super) fn is_grpc(cluster: &str) -> bool {
 }
 
 /// Returns the ServicePort and the route of a cluster such as `web:80:grpc`, or `web_80_grpc`: Envoy replaces colons and other
-/// signs in the names of statistics. The cluster of a former service at the port has no route.
+/// signs in the names of statistics. The cluster of a former service at the port has no route, nor has one that leads to the
+/// built-in proxy, which counts its requests.
 pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<(u16, &'a Route)> {
     const SEPARATORS: [char; 2] = [':', '_'];
     let of_grpc = cluster.strip_suffix("grpc");
     let listener = of_grpc.and_then(|rest| rest.strip_suffix(SEPARATORS));
     let (service, port) = listener.unwrap_or(cluster).rsplit_once(SEPARATORS)?;
     let port = port.parse().ok()?;
-    let route = routes.by_port.get(&port)?;
+    let route = routes
+        .by_port
+        .get(&port)
+        .filter(|route| !route.is_relayed())?;
     (letters(service) == letters(&route.service)).then_some((port, route))
 }
 

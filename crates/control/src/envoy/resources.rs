@@ -6,12 +6,16 @@
 //! its own endpoints resource, too: Envoy does not request a resource again for another cluster, which
 //! would then wait for it until a timeout of 15 s.
 //!
+//! A port that moves to the built-in proxy loses its listener, but Envoy keeps the connections of that listener for minutes.
+//! So the clusters of an HTTP port stay, and lead to the built-in proxy. All its HTTP ports have them, since an agent does not
+//! know which ones Envoy served before its start.
+//!
 //! A resource is encoded only when its inputs change, and all streams share it. Its version is a hash
 //! of its bytes, so the same content has the same version on every host and after every restart.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
 };
 
@@ -28,7 +32,7 @@ use super::{
     service_settings::SettingsByService,
 };
 use proxy::is_listener;
-use routes::{Endpoint, Route, Routes};
+use routes::{Endpoint, Listen, Route, Routes};
 
 /// Number of publications with remembered changes. A stream that is further behind compares all
 /// resources.
@@ -176,6 +180,8 @@ impl Resources {
 #[derive(Debug)]
 pub struct Composer {
     bind: IpAddr,
+    /// Whether the built-in proxy serves the [relayed](Route::is_relayed) ports in place of Envoy.
+    has_relay: bool,
     routes: Arc<Routes>,
     draining: Draining,
     service_settings: Arc<SettingsByService>,
@@ -189,12 +195,19 @@ impl Composer {
     pub fn new(bind: IpAddr) -> Self {
         Self {
             bind,
+            has_relay: false,
             routes: Arc::default(),
             draining: Draining::default(),
             service_settings: Arc::default(),
             hosts: Arc::default(),
             resources: Resources::default(),
         }
+    }
+
+    /// Sets whether Envoy leaves the [relayed](Route::is_relayed) ports to the built-in proxy.
+    #[must_use]
+    pub fn with_relay(self, has_relay: bool) -> Self {
+        Self { has_relay, ..self }
     }
 
     /// Returns the current resources.
@@ -242,9 +255,14 @@ impl Composer {
     /// Returns the host names of all instances.
     pub(super) fn hostnames(&self) -> BTreeSet<&str> {
         let routed = self.routes.by_port.values();
+        let routed = routed.filter(|route| !self.is_relayed(route));
         let routed = routed.flat_map(|route| route.instances());
         let all = routed.chain(self.draining.endpoints());
         all.map(|endpoint| endpoint.hostname.as_str()).collect()
+    }
+
+    fn is_relayed(&self, route: &Route) -> bool {
+        self.has_relay && route.is_relayed()
     }
 
     fn all_keys(&self) -> BTreeSet<ServiceKey> {
@@ -266,8 +284,13 @@ impl Composer {
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
         let service_settings = self.service_settings.of(service);
-        let endpoints = self.endpoints(*port, route, self.draining.of(key));
-        let has_cluster = !endpoints.is_empty() || route.is_some_and(|route| route.is_vacant());
+        let relayed = route.filter(|route| self.is_relayed(route));
+        let own_route = route.filter(|_| relayed.is_none());
+        let endpoints = match relayed {
+            Some(route) => self.relay_endpoints(*port, route),
+            None => self.endpoints(*port, route, self.draining.of(key)),
+        };
+        let has_cluster = !endpoints.is_empty() || own_route.is_some_and(|route| route.is_vacant());
         // Without a route, the clusters stay for the connections of the earlier listener.
         let has_grpc = has_cluster
             && route.map_or_else(
@@ -279,7 +302,7 @@ impl Composer {
             has_cluster
                 && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.drains))
         };
-        let listener = route
+        let listener = own_route
             .map(|route| route.mode)
             .filter(has_listener)
             .map(|mode| {
@@ -302,6 +325,25 @@ impl Composer {
         let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, has_grpc, true);
         let listener = resource(Kind::Listener, &name, listener);
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
+    }
+
+    /// Returns the built-in proxy as the only endpoint of a port that it serves. A connection in mode tcp needs none, since it
+    /// never chooses another endpoint.
+    fn relay_endpoints(&self, port: u16, route: &Route) -> BTreeMap<SocketAddr, EndpointShare> {
+        if route.mode == ProxyMode::Tcp || route.listen == Listen::Never {
+            return BTreeMap::new();
+        }
+        let ip = match self.bind {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+            ip => ip,
+        };
+        let share = EndpointShare {
+            weight: 1,
+            drains: false,
+            is_reserve: false,
+        };
+        BTreeMap::from([(SocketAddr::new(ip, port), share)])
     }
 
     /// Returns the endpoints by address, which is their only identity in Envoy. Instances that share an

@@ -88,7 +88,7 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
         [CONTAINER, TUNNELED, "172.17.0.2:80 via 10.0.0.3:7946"]
     );
     assert_eq!(destinations(&routes.without_tunnels()), [CONTAINER]);
-    assert!(Arc::new(routes).direct().by_port.is_empty());
+    assert!(routes.by_port[&9500].is_relayed());
 }
 
 /// An instance that is published only at 127.0.0.1, on a host with a key.

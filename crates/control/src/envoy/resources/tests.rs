@@ -37,7 +37,7 @@ use super::*;
 use crate::envoy::names::{listener_of, port_of};
 use proxy::test_data;
 
-const BIND: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 168, 168, 168));
+const BIND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168));
 
 fn instance(id: &str, name: &str, mode: &str, address: &str, service_port: u16) -> Service {
     let address: SocketAddr = address.parse().unwrap();
@@ -432,4 +432,40 @@ fn instance_at_the_listener_address_is_left_out() {
     assert_eq!(composer.resources().count(Kind::Listener), 0);
     let composer = composed(&[own, instance("2", "loop", "tcp", "10.0.0.1:80", 80)]);
     assert_eq!(endpoints(&composer, "loop:80").len(), 1);
+}
+
+#[test]
+fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
+    for (bind, listen, expected) in [
+        (BIND, Listen::Redirected, Some("192.168.168.168:80")),
+        ([0, 0, 0, 0].into(), Listen::Direct, Some("127.0.0.1:80")),
+        // The number belongs to a container.
+        (BIND, Listen::Never, None),
+    ] {
+        let services = [web(1), draining(web(2)), db()];
+        let mut composer = Composer::new(bind).with_relay(true);
+        follow(&mut composer, &services);
+        let cluster =
+            |composer: &Composer| composer.resources().get(Kind::Cluster, "web:80").cloned();
+        let before = cluster(&composer);
+        let snapshot = snapshot(&services);
+        let mut routes = Routes::of(&snapshot);
+        for port in [80, 81] {
+            let route = Route {
+                listen,
+                is_withheld: true,
+                ..Route::clone(&routes.by_port[&port])
+            };
+            routes.by_port.insert(port, Arc::new(route));
+        }
+        composer.follow(&Arc::new(routes), &snapshot);
+        assert_eq!(composer.resources().count(Kind::Listener), 0);
+        assert_eq!(composer.resources().get(Kind::Cluster, "db:81"), None);
+        assert_eq!(cluster(&composer), expected.and(before));
+        if let Some(address) = expected {
+            let relay = [(address.to_owned(), HealthStatus::Unknown, None)];
+            assert_eq!(endpoints(&composer, "web:80"), relay);
+            assert_eq!(endpoints(&composer, "web:80:grpc"), relay);
+        }
+    }
 }
