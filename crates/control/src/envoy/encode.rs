@@ -256,7 +256,16 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
     .encode_to_vec()
 }
 
+/// Form of an HTTP listener. Envoy closes the connections of a listener that changes, so each released form stays valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ListenerForm {
+    Current,
+    /// That of 0.3.0, whose routes leave the idle timeout of requests to the connection manager.
+    Former,
+}
+
 pub(super) fn listener(
+    form: ListenerForm,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -275,7 +284,13 @@ pub(super) fn listener(
         ),
         ProxyMode::Http | ProxyMode::Ws => (
             "envoy.filters.network.http_connection_manager",
-            pack_any(connection_manager(name, service, mode, service_settings)),
+            pack_any(connection_manager(
+                form,
+                name,
+                service,
+                mode,
+                service_settings,
+            )),
         ),
     };
     Listener {
@@ -294,6 +309,7 @@ pub(super) fn listener(
 }
 
 fn connection_manager(
+    form: ListenerForm,
     name: &str,
     service: &str,
     mode: ProxyMode,
@@ -311,7 +327,8 @@ fn connection_manager(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
             // 0 disables it. That of the connection manager still limits the wait for the head of a request.
-            idle_timeout: Some(duration(service_settings.idle_timeout.unwrap_or_default())),
+            idle_timeout: (form == ListenerForm::Current)
+                .then(|| duration(service_settings.idle_timeout.unwrap_or_default())),
             ..RouteAction::default()
         })),
         ..Route::default()

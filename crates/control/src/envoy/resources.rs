@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     draining::Draining,
-    encode::{self, EndpointShare},
+    encode::{self, EndpointShare, ListenerForm},
     names::{ServiceKey, grpc_cluster_of},
     service_settings::SettingsByService,
 };
@@ -94,6 +94,8 @@ pub struct Resource {
     pub version: String,
     /// The message, without its type URL.
     pub encoded: Vec<u8>,
+    /// The same resource as an earlier release has encoded it, if that differs. An Envoy that has it keeps it.
+    pub former: Option<Arc<Self>>,
 }
 
 impl Resource {
@@ -102,7 +104,14 @@ impl Resource {
             name: name.clone(),
             version: format!("{:016x}", xxh3_64(&encoded)),
             encoded,
+            former: None,
         }
+    }
+
+    /// Adds the encoding of an earlier release.
+    pub(super) fn with_former(self, encoded: Vec<u8>) -> Self {
+        let former = (encoded != self.encoded).then(|| Arc::new(Self::new(&self.name, encoded)));
+        Self { former, ..self }
     }
 }
 
@@ -307,7 +316,10 @@ impl Composer {
             .filter(has_listener)
             .map(|mode| {
                 let address = SocketAddr::new(self.bind, *port);
-                encode::listener(&name, service, address, mode, &service_settings)
+                let [current, former] = [ListenerForm::Current, ListenerForm::Former].map(|form| {
+                    encode::listener(form, &name, service, address, mode, &service_settings)
+                });
+                Resource::new(&name, current).with_former(former)
             });
         let resource = |kind, name: &Arc<str>, encoded: Option<Vec<u8>>| {
             let resource = encoded.map(|encoded| Resource::new(name, encoded));
@@ -323,7 +335,7 @@ impl Composer {
         };
         let [cluster, assignment] = upstream(&name, has_cluster, false);
         let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, has_grpc, true);
-        let listener = resource(Kind::Listener, &name, listener);
+        let listener = (Kind::Listener, name, listener);
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }
 

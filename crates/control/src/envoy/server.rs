@@ -286,6 +286,7 @@ impl XdsRequest for DiscoveryRequest {
             nonce: self.response_nonce,
             error: error_message(self.error_detail),
             names: self.resource_names,
+            version: self.version_info,
             ..Request::default()
         };
         (self.node, self.type_url, request)
@@ -317,6 +318,7 @@ impl XdsRequest for DeltaDiscoveryRequest {
             names: self.resource_names_subscribe,
             unsubscribe: self.resource_names_unsubscribe,
             initial: self.initial_resource_versions.into_iter().collect(),
+            version: String::new(),
         };
         (self.node, self.type_url, request)
     }

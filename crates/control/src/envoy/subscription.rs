@@ -10,6 +10,8 @@
 //! - After a rejection, the changes of the response are sent again in parts until each rejected
 //!   resource is identified. Rejected resources are omitted, or keep their previous version, until they
 //!   change. They do not block other resources.
+//! - A listener that the client has from the agent of an earlier release keeps that [form](Resource::former), since Envoy would
+//!   close its connections. In state of the world, only a hash of all listeners shows this.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -57,6 +59,8 @@ pub struct Request {
     pub unsubscribe: Vec<String>,
     /// Names and versions of the resources that the client already has; delta, first request.
     pub initial: Vec<(String, String)>,
+    /// [`Response::version`] of the last response that the client has accepted; state of the world.
+    pub version: String,
 }
 
 /// A response for one resource type.
@@ -281,9 +285,16 @@ impl Subscription {
         let removals = trial.map(|_| &state.dirty);
         let candidates = trial.unwrap_or(&state.dirty).iter();
         let candidates = candidates.chain(removals.into_iter().flatten());
+        let has_all_former =
+            !state.is_answered && state.first_version == former_version(kind, resources);
         for name in candidates {
-            let target = resources.get(kind, name).filter(|_| state.wants(name));
             let client = state.client.get(name);
+            let has = |former: &&Arc<Resource>| {
+                has_all_former || client.and_then(ClientState::version) == Some(&former.version)
+            };
+            let target = resources.get(kind, name).filter(|_| state.wants(name));
+            let target =
+                target.map(|current| current.former.as_ref().filter(has).unwrap_or(current));
             match target {
                 Some(resource) => {
                     let is_current =
@@ -415,12 +426,7 @@ impl Subscription {
                         None => all.remove(name),
                     };
                 }
-                let mut hash = Xxh3::new();
-                for resource in all.values() {
-                    hash.update(resource.name.as_bytes());
-                    hash.update(resource.version.as_bytes());
-                }
-                let version = format!("{:016x}", hash.digest());
+                let version = version_of(all.values());
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
                 let resources = match kind {
@@ -439,6 +445,22 @@ impl Subscription {
             removed,
         }
     }
+}
+
+/// Returns the [`Response::version`] for these resources, which are ordered by name.
+fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String {
+    let mut hash = Xxh3::new();
+    for resource in resources {
+        hash.update(resource.name.as_bytes());
+        hash.update(resource.version.as_bytes());
+    }
+    format!("{:016x}", hash.digest())
+}
+
+/// Returns the version that an earlier release has given to all resources of a type.
+fn former_version(kind: Kind, resources: &Resources) -> String {
+    let all = resources.all(kind);
+    version_of(all.map(|current| current.former.as_ref().unwrap_or(current)))
 }
 
 /// Truncates an Envoy's error message.

@@ -469,3 +469,17 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
         }
     }
 }
+
+/// With any other encoding, an upgrade closes the connections of Envoy.
+#[test]
+fn listeners_are_encoded_as_in_the_releases() {
+    let composer = composed(&[web(1), db()]);
+    let versions = |name| {
+        let listener = composer.resources().get(Kind::Listener, name).unwrap();
+        let former = listener.former.as_ref().unwrap_or(listener);
+        [&*former.version, &*listener.version]
+    };
+    // Of 0.3.0 and 0.4.0.
+    assert_eq!(versions("web:80"), ["2272dd0b75f1eb5b", "8b419ba421ac17aa"]);
+    assert_eq!(versions("db:81"), ["619606933300b6bc"; 2]);
+}

@@ -55,6 +55,8 @@ pub(super) struct RejectedResource {
 pub(super) struct KindState {
     kind: Kind,
     pub(super) is_subscribed: bool,
+    /// [`Request::version`] of the first request.
+    pub(super) first_version: String,
     wildcard: bool,
     had_names: bool,
     /// Names that the client subscribes to explicitly, so that it must learn if there is no such resource.
@@ -151,6 +153,9 @@ impl KindState {
         resources: Option<&Resources>,
     ) {
         let is_first = !std::mem::replace(&mut self.is_subscribed, true);
+        if is_first {
+            self.first_version.clone_from(&request.version);
+        }
         let is_all_new = match protocol {
             Protocol::Sotw => self.replace_names(request.names, is_first),
             Protocol::Delta => self.change_names(request, is_first),

@@ -498,3 +498,49 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
+    let name: Arc<str> = "web:80".into();
+    let listener = |current: &str, former: &str| {
+        let resource = Resource::new(&name, current.into()).with_former(former.into());
+        [(Kind::Listener, name.clone(), Some(resource))]
+    };
+    for protocol in [Protocol::Delta, Protocol::Sotw] {
+        for (before, expected) in [
+            ("former", "former"),
+            ("current", "current"),
+            ("other", "current"),
+        ] {
+            let mut client = Client::new(protocol);
+            client.publish(services(&["web:80"], Some(before)));
+            let mut client = client.start();
+            let first = Request {
+                version: version_of(client.resources.all(Kind::Listener)),
+                ..Request::default()
+            };
+            client.resources.apply(listener("current", "former"));
+            client.reconnect();
+            client.resubscribe(Kind::Cluster);
+            client.resubscribe(Kind::Endpoints);
+            match protocol {
+                Protocol::Delta => client.resubscribe(Kind::Listener),
+                Protocol::Sotw => client.send(Kind::Listener, first),
+            }
+            let assert_holds = |client: &mut Client, content: &str| {
+                client.settle();
+                let version = &client.versions[Kind::Listener.index()]["web:80"];
+                let expected = Resource::new(&name, content.into()).version;
+                assert_eq!(*version, expected, "{protocol:?} {before} {content}");
+            };
+            assert_holds(&mut client, expected);
+            client.publish(services(&["db:81"], Some("1")));
+            assert_holds(&mut client, expected);
+            client
+                .resources
+                .apply(listener("changed", "former, changed"));
+            client.publish([]);
+            assert_holds(&mut client, "changed");
+        }
+    }
+}
