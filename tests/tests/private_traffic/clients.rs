@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    agent_fixtures::{document, stop, succeeds},
+    agent_fixtures::{cli, document, stop, succeeds},
     check::*,
     join_token::{join_token, private},
     plane_fixtures::*,
@@ -89,6 +89,7 @@ fn other_machines_are_refused_without_net_admin_until_the_setting_names_them() {
     PRIVATE.wait_served(gateway);
     PUBLISHED.wait_served(other);
     assert!(!explain(gateway, PRIVATE.web).contains(SETTING));
+    assert!(!cli(gateway, "doctor").1.contains(SETTING));
 
     PRIVATE.expect_refused(other, &agent);
     let container = container(&lab);
@@ -102,6 +103,8 @@ fn other_machines_are_refused_without_net_admin_until_the_setting_names_them() {
         assert_eq!(contains(explain(gateway, port), &remedy), Ok(()));
     }
     assert!(!explain(gateway, PUBLISHED.web).contains(SETTING));
+    let report = cli(gateway, "doctor").1;
+    assert_eq!(report.matches(&remedy).count(), 3, "{report}");
 
     // The other machine has the address and the port of the container's session.
     let session = udp_socket(&container, 4000, REPLY);

@@ -22,7 +22,10 @@ use std::collections::BTreeSet;
 use host::{compact::set_of, text::counted};
 use problem::{Finding, Mark, Problem};
 
-pub use self::world::{Engine, World};
+pub use self::{
+    refusals::refused_clients,
+    world::{Engine, World},
+};
 use crate::schema::{Explanation, Part};
 
 /// Maximum number of instances to explain for one service; only the number of the others is shown.

@@ -63,6 +63,7 @@ fn port(service_port: u16, port: &PortStatus, mode: &str) -> ProxyPort {
         connections_unserved: port.connections_unserved,
         refused_total: port.refused_total,
         last_refused: port.last_refused,
+        refused_earlier: port.refused_earlier.clone(),
         connect_failures: port.connect_failures,
         to_endpoints_bytes: port.to_endpoints_bytes,
         to_clients_bytes: port.to_clients_bytes,

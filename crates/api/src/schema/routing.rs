@@ -163,6 +163,9 @@ pub struct ProxyPort {
     /// Address of the client that was refused last; missing if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_refused: Option<IpAddr>,
+    /// Up to seven other clients that were refused before, the latest last; missing if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub refused_earlier: Vec<IpAddr>,
     pub connect_failures: u64,
     pub to_endpoints_bytes: u64,
     pub to_clients_bytes: u64,

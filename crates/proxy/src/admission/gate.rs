@@ -13,12 +13,16 @@ use std::{
 
 use host::lock;
 
+/// Maximum number of refused clients that a port remembers.
+const CLIENTS_MAX: usize = 8;
+
 /// State of admission at one port.
 #[derive(Debug, Default)]
 pub struct Gate {
     is_private: AtomicBool,
     refused: AtomicU64,
-    last_refused: Mutex<Option<IpAddr>>,
+    /// Without duplicates, the latest last.
+    refused_clients: Mutex<Vec<IpAddr>>,
 }
 
 impl Gate {
@@ -37,9 +41,13 @@ impl Gate {
 
     /// Counts a refusal. Returns whether it is the first one, which is to be logged.
     pub fn record_refusal(&self, client: IpAddr) -> bool {
-        let previous = lock(&self.last_refused).replace(client);
-        self.refused.fetch_add(1, Relaxed);
-        previous.is_none()
+        let mut clients = lock(&self.refused_clients);
+        clients.retain(|other| *other != client);
+        if clients.len() == CLIENTS_MAX {
+            clients.remove(0);
+        }
+        clients.push(client);
+        self.refused.fetch_add(1, Relaxed) == 0
     }
 
     /// Number of refused connections, requests and datagrams.
@@ -47,15 +55,27 @@ impl Gate {
         self.refused.load(Relaxed)
     }
 
-    /// Address of the client that was refused last.
-    pub fn last_refused(&self) -> Option<IpAddr> {
-        *lock(&self.last_refused)
+    /// Addresses of the clients that were refused last, the latest last.
+    pub fn refused_clients(&self) -> Vec<IpAddr> {
+        lock(&self.refused_clients).clone()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn gate_remembers_the_latest_clients_once_each() {
+        let gate = Gate::default();
+        let client = |last| IpAddr::from([10, 0, 0, last]);
+        assert!(gate.record_refusal(client(1)));
+        for last in (1..=9).chain([5, 5]) {
+            assert!(!gate.record_refusal(client(last)));
+        }
+        assert_eq!(gate.refused_clients(), [2, 3, 4, 6, 7, 8, 9, 5].map(client));
+        assert_eq!(gate.refused(), 12);
+    }
 
     #[test]
     fn gate_is_private_while_private_endpoints_come_and_go() {

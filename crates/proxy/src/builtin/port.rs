@@ -242,6 +242,8 @@ impl ServedPort {
             requests: is_http.then(|| view.endpoint.requests.status()),
         });
         let counts = &self.counts;
+        let mut refused_earlier = self.gate.refused_clients();
+        let last_refused = refused_earlier.pop();
         PortStatus {
             service: self.service(),
             mode,
@@ -251,7 +253,8 @@ impl ServedPort {
             connections_total: counts.total.load(Relaxed),
             connections_unserved: counts.unserved.load(Relaxed),
             refused_total: self.gate.refused(),
-            last_refused: self.gate.last_refused(),
+            last_refused,
+            refused_earlier,
             connect_failures: counts.connect_failures.load(Relaxed),
             to_endpoints_bytes: counts.to_endpoints_bytes.load(Relaxed),
             to_clients_bytes: counts.to_clients_bytes.load(Relaxed),

@@ -188,6 +188,9 @@ pub struct PortStatus {
     pub refused_total: u64,
     /// Address of the client that was refused last.
     pub last_refused: Option<IpAddr>,
+    /// Addresses of some other clients that were refused before, the latest last.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub refused_earlier: Vec<IpAddr>,
     /// Failed attempts to connect to an endpoint; one connection may try several endpoints.
     pub connect_failures: u64,
     /// Bytes from clients to endpoints.

@@ -2,7 +2,10 @@
 
 use std::net::SocketAddr;
 
-use api::schema::{GuestPort, GuestStatus, Local, Overview, PortState};
+use api::{
+    explain::refused_clients,
+    schema::{GuestPort, GuestStatus, Local, Overview, PortState, Proxy, Routes},
+};
 use cluster::status::ReachabilityState;
 use host::text::counted;
 use keys::trust::to_seconds;
@@ -11,6 +14,9 @@ use problem::{Finding, Problem, Severity};
 
 use super::{join_line::NEW_LINE, taken_ports};
 use crate::client::{Exit, address::Place, api::Agent, settings::Settings};
+
+/// Maximum number of ports with a warning about refused clients.
+const REFUSING_PORTS_MAX: usize = 8;
 
 /// Documents of a running agent; all are empty if it rejects the requests.
 #[derive(Debug, Default)]
@@ -52,6 +58,7 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
             }),
         );
     }
+    problems.extend(refusals(agent).await);
     if is_here {
         taken_ports::name_owners(agent, &mut problems).await;
         problems.extend((overview.status.encrypted == Some(false)).then(plain_text));
@@ -81,6 +88,21 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
             settings,
         }),
     )
+}
+
+/// Returns the warnings about the clients that private services have refused. They are not in the register, as a refusal may
+/// be just what the operator wants.
+async fn refusals(agent: &Agent) -> Vec<Problem> {
+    // A host without the built-in proxy has no such document.
+    let proxy: Proxy = agent.read("/api/v2/proxy").await.unwrap_or_default();
+    let mut ports = proxy.ports.iter().chain(&proxy.udp_ports);
+    if ports.all(|port| port.last_refused.is_none()) {
+        return Vec::new();
+    }
+    let all: Routes = agent.read("/api/v2/routes").await.unwrap_or_default();
+    let routes = all.routes.iter().chain(&all.udp_routes);
+    let warnings = routes.filter_map(|route| refused_clients(route, &proxy));
+    warnings.take(REFUSING_PORTS_MAX).collect()
 }
 
 /// Returns the findings of `sidecar connect`: its member, its problems, and its ports.
