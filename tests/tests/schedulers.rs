@@ -161,6 +161,39 @@ fn script_replaces_containers_or_keeps_the_old_ones() {
     site.await_instances(2);
 }
 
+#[test]
+fn script_of_an_earlier_release_succeeds_beside_a_job() {
+    let site = Site::start();
+    let script = include_str!("schedulers/deploy-0.3.0.sh");
+    site.run(script, 0);
+    let run = |name, label| {
+        let labels = format!("--label ServiceName={SERVICE} --label {label}");
+        site.engine
+            .cli(&format!("run --detach --name {name} {labels} {IMAGE}"))
+    };
+    let job = run("job", "com.docker.compose.oneoff=True");
+    assert_parts(
+        site.run("sidecar drain job --wait", 0),
+        "is a job of docker compose run",
+    );
+    // The playbook of that release calls the API, and older programs its first paths.
+    for (path, expected) in [
+        ("v2/instances/ID/drain?wait=30s", r#""unconfirmed":[]"#),
+        ("services/ID/drain", "Message"),
+    ] {
+        let path = path.replace("ID", &job[..12]);
+        let post = format!("curl -sf -X POST 'http://127.0.0.1:7777/api/{path}'");
+        assert_parts(site.run(&post, 0), expected);
+    }
+    let before = site.engine.containers(false);
+    site.run(script, 0);
+    let after = site.engine.containers(false);
+    assert!(after.len() == 1 && !before.contains(&after[0]), "{after:?}");
+
+    run("hidden", "SidecarDiscover=false");
+    assert_parts(site.run("sidecar drain hidden", 1), "is not announced");
+}
+
 /// Returns the shell commands below the keys `run` or `script` of a pipeline, in order.
 fn pipeline_steps(text: &str) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();

@@ -309,6 +309,7 @@ fn unannounced_containers_are_explained() {
         name: name.to_owned(),
         id: id.to_owned(),
         service: "cron-jobs".to_owned(),
+        is_one_off: false,
         absence: cause.map(|cause| {
             let what = format!("container {name} ({id}) is not announced");
             let absence = Problem::failed("docker", what).because(cause);

@@ -2,6 +2,9 @@
 //!
 //! The old paths answer as Go Sidecar does. The paths under `/api/v2` return more, and can wait until the cluster has
 //! applied the command.
+//!
+//! A job of `docker compose run` is no instance, but has the labels by which deploy scripts find the containers to drain. It gets
+//! no traffic, so a command for it succeeds.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -9,12 +12,13 @@ use axum::{
     http::{StatusCode, request::Parts},
     response::Response,
 };
-use catalog::Snapshot;
+use catalog::{Snapshot, Status};
 use tokio::sync::oneshot;
 
 use super::{
     Api,
     query::{Query, invalid},
+    request_handler::RequestHandler,
     response::{JSON, Outcome, body, go_string, reject},
 };
 use crate::{
@@ -60,7 +64,12 @@ pub(super) struct DrainCommand {
 }
 
 /// Executes a permitted command and returns the answer.
-pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts) -> Outcome {
+pub(super) async fn handle_drain(
+    handler: &RequestHandler,
+    command: DrainCommand,
+    head: &Parts,
+) -> Outcome {
+    let api = &handler.api;
     let (mut id, api_version) = (command.id, command.api_version);
     if api_version == ApiVersion::V2 && id.len() == FULL_ID_CHARS {
         id = short_id(&id).to_owned();
@@ -96,6 +105,16 @@ pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts)
         applied_rx,
     } = outcome
     else {
+        if let Some(job) = handler.one_off(&id).await {
+            let hostname = api.views_rx.borrow().catalog.hostname.to_string();
+            let document = one_off_document(id, job.service, hostname, wait.is_some());
+            return Ok(match api_version {
+                ApiVersion::Legacy => {
+                    legacy_response(&document.id, &document.name, Status::Unknown)
+                }
+                ApiVersion::V2 => body(StatusCode::ACCEPTED, JSON, schema::encode(&document)),
+            });
+        }
         let message = match api_version {
             ApiVersion::Legacy => format!("Not Found - Service ID \"{id}\" not found"),
             ApiVersion::V2 => explain_not_found(&api.views_rx.borrow().catalog, &id),
@@ -105,7 +124,7 @@ pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts)
     // The drain is in force, whether it is saved or not.
     await_saved(api, kept).await;
     if api_version == ApiVersion::Legacy {
-        return Ok(legacy_response(&id, &done));
+        return Ok(legacy_response(&id, &done.name, done.status));
     }
     // The sender is dropped if the agent stops meanwhile.
     let applied = tokio::time::timeout(wait.unwrap_or_default() + WAIT_SLACK, async {
@@ -124,8 +143,8 @@ pub(super) async fn await_saved(api: &Api, revision: u64) -> bool {
     matches!(written, Ok(Ok(written)) if written.is_saved)
 }
 
-fn legacy_response(id: &str, done: &Commanded) -> Response {
-    let (name, status) = (&done.name, done.status.to_string().to_uppercase());
+fn legacy_response(id: &str, name: &str, status: Status) -> Response {
+    let status = status.to_string().to_uppercase();
     let message = format!("Service \"{name}\" instance \"{id}\" set to {status}");
     let document = format!("{{\n  \"Message\": {}\n}}", go_string(&message));
     body(StatusCode::ACCEPTED, JSON, document)
@@ -144,7 +163,22 @@ fn document(id: String, done: &Commanded, applied: Option<Applied>) -> String {
             not_asked: applied.not_asked,
         }),
         host_drained: done.is_host_drained,
+        one_off: false,
     })
+}
+
+/// No host routes to a job, so none has to confirm the command.
+fn one_off_document(id: String, name: String, hostname: String, waits: bool) -> schema::Commanded {
+    schema::Commanded {
+        id,
+        name,
+        hostname,
+        status: Status::Unknown.to_string(),
+        until: None,
+        applied: waits.then(schema::Applied::default),
+        host_drained: false,
+        one_off: true,
+    }
 }
 
 /// Explains that the instance is not on this host, and names the hosts that have it.

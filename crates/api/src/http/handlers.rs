@@ -81,7 +81,7 @@ impl RequestHandler {
                 let query = head.uri.query().unwrap_or_default();
                 self.stream(JSON, || Watcher::new(query, &self.document_cache))?
             }
-            ApiEndpoint::Drain(command) => commands::handle_drain(&self.api, command, head).await?,
+            ApiEndpoint::Drain(command) => commands::handle_drain(self, command, head).await?,
             ApiEndpoint::ForgetHost(name) => forget::handle(&self.api, name, head).await?,
             ApiEndpoint::ChooseHome(name) => homes::choose(&self.api, name, head).await?,
             ApiEndpoint::ForgetHome(name) => homes::forget(&self.api, name, head).await?,

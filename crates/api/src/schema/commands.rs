@@ -23,6 +23,9 @@ pub struct Commanded {
     /// Whether its whole host is drained, which keeps it out of traffic; missing if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_drained: bool,
+    /// Whether it is a job of `docker compose run`, which gets no traffic, so that the command had nothing to do; missing if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_off: bool,
 }
 
 /// Outcome of a drain or undrain of a whole host.

@@ -25,6 +25,8 @@ pub struct ContainerDiagnosis {
     pub id: String,
     /// The name of its service.
     pub service: String,
+    /// Whether it is a job of `docker compose run`.
+    pub is_one_off: bool,
     /// Reason why it is not announced; `None` for one that should be announced.
     pub absence: Option<Problem>,
 }
@@ -53,6 +55,7 @@ pub async fn diagnose_containers(
             .label(project::STAND_IN)
             .unwrap_or_else(|| naming.name(container))
             .to_owned(),
+        is_one_off: compose::is_one_off(container),
         absence: absence(container),
     });
     Ok(diagnoses.collect())

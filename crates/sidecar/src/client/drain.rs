@@ -104,31 +104,47 @@ impl Options {
         let overview: Overview = agent.read("/api/v2/overview").await?;
         let subject = Subject::of(&agent, word).await;
         let all: Instances = agent.read("/api/v2/instances").await?;
-        let instance = select(subject.selector(), &overview.hostname, &all.instances);
-        let instance = instance.map_err(|failure| with_container(failure, word, &subject))?;
         let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
-        if instance.hostname != overview.hostname {
-            let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
-            command.extend(timeout.map(|timeout| format!(" --timeout {timeout}")));
-            command.extend(wait.map(|wait| format!(" --wait={wait}")));
-            let (id, name, host) = (&instance.id, &instance.name, &instance.hostname);
-            let what = format!(
-                "{id} of {name} runs on {host}, not on {}",
-                overview.hostname
+        let send = async |id: &str| {
+            let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
+            let path = with_query(
+                &path,
+                [("timeout", timeout.clone()), ("wait", wait.clone())],
             );
-            return Err(elsewhere(&agent, host, &what, &command).await);
-        }
-        let id = percent_encoded(&instance.id);
-        let path = format!("/api/v2/instances/{id}/{action}");
-        let path = with_query(&path, [("timeout", timeout), ("wait", wait)]);
-        let response = agent.command(&path, self.wait.unwrap_or_default()).await?;
+            agent.command(&path, self.wait.unwrap_or_default()).await
+        };
+        let selected = select(subject.selector(), &overview.hostname, &all.instances);
+        let selected = selected.map_err(|failure| with_container(failure, word, &subject));
+        let (instance, response) = match (selected, subject.container_id()) {
+            (Ok(instance), _) if instance.hostname != overview.hostname => {
+                let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
+                command.extend(
+                    timeout
+                        .iter()
+                        .map(|timeout| format!(" --timeout {timeout}")),
+                );
+                command.extend(wait.iter().map(|wait| format!(" --wait={wait}")));
+                let (id, name, host) = (&instance.id, &instance.name, &instance.hostname);
+                let what = format!(
+                    "{id} of {name} runs on {host}, not on {}",
+                    overview.hostname
+                );
+                return Err(elsewhere(&agent, host, &what, &command).await);
+            }
+            (Ok(instance), _) => (Some(instance), send(&instance.id).await?),
+            // The agent accepts the command for a job of `docker compose run`.
+            (Err(failure), Some(id)) if failure.exit == Exit::No => {
+                (None, send(id).await.map_err(|_| failure)?)
+            }
+            (Err(failure), _) => return Err(failure),
+        };
         let commanded: Commanded = response.read()?;
         if self.json {
             output.json(&response.text)?;
         } else {
             output.lines(&self.lines(&commanded, output))?;
         }
-        if commanded.status == "Draining" {
+        if let Some(instance) = instance.filter(|_| commanded.status == "Draining") {
             tell_of_sessions(instance);
         }
         let is_confirmed = match commanded.applied {
@@ -146,6 +162,12 @@ impl Options {
     /// Returns the lines with the outcome and the hosts that have confirmed it.
     fn lines(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
         let (id, name, host) = (&commanded.id, &commanded.name, &commanded.hostname);
+        if commanded.one_off {
+            let outcome = format!(
+                "{id} of {name} on {host} is a job of docker compose run, and gets no traffic"
+            );
+            return vec![printable(&outcome)];
+        }
         let mut outcome = format!("{id} of {name} on {host} is {}", commanded.status);
         let until = commanded.until.map(to_millis);
         outcome.extend(until.map(|time| format!(" until {time}")));
@@ -338,6 +360,26 @@ mod tests {
                 format!("POST /api/v2/instances/aaaa1111/drain?timeout=10m0s{waits} HTTP/1.1\r\n");
             assert!(last.starts_with(&line), "{last}");
         }
+    }
+
+    #[tokio::test]
+    async fn container_that_is_no_instance_fails_unless_the_agent_knows_it_as_a_job() {
+        let job = r#"{"id":"eeee11112222","name":"web","hostname":"web-01","status":"Unknown","until":null,
+            "applied":{},"one_off":true}"#;
+        let script = script("{}").at("/api/v2/instances/eeee11112222/drain", 202, job);
+        let (agent, _heads_rx) = scripted::agent(script).await;
+        let mut output = Output::kept();
+        let outcome = drained(&agent, "eeee11112222", WAIT, &mut output).await;
+        assert_eq!(outcome, Ok(Exit::Ok));
+        assert!(output.text().contains("is a job of docker compose run"));
+        let failure = drained(&agent, "ffff11112222", WAIT, &mut output)
+            .await
+            .unwrap_err();
+        assert_eq!(failure.exit, Exit::No);
+        assert!(
+            failure.to_string().contains("no instance has the ID"),
+            "{failure}"
+        );
     }
 
     #[tokio::test]

@@ -72,6 +72,11 @@ impl<'a> Subject<'a> {
         }
     }
 
+    /// Returns the ID of the container that the word may mean, whether that is an instance or not.
+    pub(super) fn container_id(&self) -> Option<&str> {
+        Some(self.selector()).filter(|selector| is_id(selector))
+    }
+
     /// Like [`Self::selector`], but keeps the name of a container that is no instance.
     pub(super) fn announced_selector(&self) -> &str {
         match self.container() {

@@ -48,6 +48,12 @@ impl RequestHandler {
         })))
     }
 
+    /// Returns the job of `docker compose run` with this ID, if the engine lists one.
+    pub(in crate::http) async fn one_off(&self, id: &str) -> Option<ContainerDiagnosis> {
+        let mut containers = self.containers(LISTING_TIMEOUT).await.ok()?.into_iter();
+        containers.find(|container| container.is_one_off && container.id == id)
+    }
+
     /// Lists the containers of this host; none if the agent follows no engine.
     async fn containers(&self, within: Duration) -> Result<Vec<ContainerDiagnosis>, String> {
         let has_source = self.api.local.sources().contains_key("docker");
