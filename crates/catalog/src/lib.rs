@@ -22,6 +22,7 @@ mod host_digest;
 pub mod json;
 mod load;
 mod local_host;
+mod local_projects;
 mod locality;
 mod member_kind;
 mod port;
@@ -50,6 +51,7 @@ pub use homes::{HOMES_MAX, Home, HomeDecision, HomeError, HomeReason, Homes, Occ
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;
+pub use local_projects::{Coverage, LocalProjects, Uncovered};
 pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{MemberKind, Upkeep};
 pub use port::{Access, Port, Protocol, Standing};

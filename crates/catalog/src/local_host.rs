@@ -7,7 +7,8 @@ use std::{
 };
 
 use crate::{
-    Homes, Namespace, Port, PrivateContainer, Protocol, Residence, Service, TunnelKey, TunnelTrust,
+    Homes, LocalProjects, Namespace, Port, PrivateContainer, Protocol, Residence, Service, TunnelKey,
+    TunnelTrust,
 };
 
 /// The host of this process.
@@ -47,6 +48,8 @@ pub struct LocalHost {
     pub homes: Arc<Homes>,
     /// Whether the agent has just started, and has not asked the members for later homes yet.
     pub awaits_homes: bool,
+    /// Containers of its projects that may need an operator. Their services are not in `unshared_services`.
+    pub projects: LocalProjects,
 }
 
 impl LocalHost {

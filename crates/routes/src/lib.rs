@@ -36,6 +36,7 @@ mod ownership;
 mod placement;
 mod port_map;
 mod preferences;
+mod projects;
 mod report;
 mod router;
 mod tunnels;
@@ -51,6 +52,7 @@ pub use ownership::{CheckResult, Contender, Program, RESERVED_FOR, Tenure, Tenur
 pub use placement::{Listen, Placement};
 pub use port_map::PortMap;
 pub use report::only_backups;
+pub use projects::{is_counterpart, other_project};
 pub use router::Router;
 pub use tunnels::{Destination, GuestTarget, Onward, Target, Tunneled, Tunnels};
 pub use view::{RouteDeriver, View, routing_begins};

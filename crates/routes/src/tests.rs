@@ -4,6 +4,7 @@ mod direct_clients;
 mod named;
 mod near_instances;
 mod problems;
+mod projects;
 mod properties;
 mod tenures;
 mod this_host;

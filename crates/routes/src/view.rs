@@ -10,7 +10,7 @@ use catalog::{LocalHost, Snapshot};
 use problem::Reporter;
 use tokio::sync::watch;
 
-use super::{Exclusion, Router, Routes, homes::divided_callers, named::split_data, only_backups};
+use super::{Exclusion, Router, Routes, homes::divided_callers, named::split_data, only_backups, projects};
 
 /// State shared by all readers. Its version is that of the catalog.
 #[derive(Debug, Clone)]
@@ -65,7 +65,7 @@ pub struct RouteDeriver {
     number: u64,
     exclusions: Reporter,
     backups: Reporter,
-    split_data: Reporter,
+    projects: Reporter,
 }
 
 impl RouteDeriver {
@@ -79,7 +79,7 @@ impl RouteDeriver {
             routes: Arc::default(),
             exclusions: Reporter::default(),
             backups: Reporter::default(),
-            split_data: Reporter::default(),
+            projects: Reporter::default(),
             number: u64::try_from(start).unwrap_or_default(),
         }
     }
@@ -95,7 +95,8 @@ impl RouteDeriver {
         let newest = self.router.follow(snapshot);
         let mut problems = divided_callers(&newest.named, host);
         problems.extend(split_data(&newest.named, host, &snapshot.hostname));
-        self.split_data.set(problems);
+        problems.extend(projects::problems(&host.projects, &newest.named, snapshot));
+        self.projects.set(problems);
         let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.
         let is_unchanged = current.number > 0

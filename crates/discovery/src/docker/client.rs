@@ -293,7 +293,7 @@ impl DockerClient {
     /// Container events from now on, and since `since` as far as the engine remembers: nanoseconds since the epoch by
     /// its clock.
     pub(super) async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
-        const FILTER: &str = r#"{"type":["container","network","daemon"],"event":["reload","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
+        const FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
         self.events_of(FILTER, since).await
     }
 
@@ -360,6 +360,14 @@ impl DockerClient {
             .filter_map(Value::as_str)
             .map(str::to_owned)
             .collect())
+    }
+
+    /// The descriptions of the volumes with this label.
+    pub(super) async fn volumes(&self, label: &str) -> Result<Vec<Value>, EngineError> {
+        let filter = serde_json::json!({ "label": [label] }).to_string();
+        let path = format!("/volumes?filters={}", percent_encoded(&filter));
+        let listing: Value = self.json(&path, LISTING_BYTES_MAX).await?;
+        Ok(listing["Volumes"].as_array().cloned().unwrap_or_default())
     }
 
     /// All networks.

@@ -26,12 +26,16 @@ pub(super) fn is_one_off(container: &Container) -> bool {
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
+/// The name that the project of a container has in Compose.
+pub(super) fn name_in_compose(container: &Container) -> Option<&str> {
+    let is_of_compose = container.label(CONTAINER_NUMBER).is_some();
+    container.label(PROJECT).filter(|_| is_of_compose)
+}
+
 /// The project of a container; `None` if it belongs to none.
 pub(super) fn project(container: &Container) -> Option<&str> {
-    let is_of_compose = container.label(CONTAINER_NUMBER).is_some();
-    let of_compose = container.label(PROJECT).filter(|_| is_of_compose);
     let own = container.label(OWN_PROJECT).filter(|own| !own.is_empty());
-    own.or(of_compose)
+    own.or(name_in_compose(container))
 }
 
 /// `PROJECT/SERVICE` of a container of Compose.

@@ -15,6 +15,7 @@
 //! (`types`).
 
 mod bridges;
+pub mod choice;
 mod client;
 mod clients;
 mod compose;

@@ -1,6 +1,6 @@
 //! Containers that `sidecar compose` has labelled as part of a project on several hosts. Pure.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 use catalog::{Protocol, Traits};
 
@@ -19,6 +19,25 @@ pub const ACCEPTED_COPY: &str = "copy";
 pub const STAND_IN: &str = "SidecarStandIn";
 /// Maximum number of named ports of a container. Each takes a socket in every stand-in.
 pub const PORTS_MAX: usize = 128;
+
+/// Directories that every host has for itself, and in which no application keeps its data.
+const SYSTEM_DIRECTORIES: [&str; 9] = [
+    "/dev",
+    "/etc",
+    "/lib",
+    "/proc",
+    "/run",
+    "/sys",
+    "/var/lib/docker/containers",
+    "/var/log",
+    "/var/run",
+];
+
+/// Whether a path of the host belongs to its system, and so holds no data of a service.
+pub fn is_system_path(path: &Path) -> bool {
+    let mut directories = SYSTEM_DIRECTORIES.iter();
+    path.parent().is_none() || directories.any(|system| path.starts_with(system))
+}
 
 /// The name of its service; `None` for any other container.
 pub(super) fn name(container: &Container) -> Option<&str> {

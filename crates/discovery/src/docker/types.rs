@@ -11,6 +11,7 @@ mod network;
 #[cfg(test)]
 mod tests;
 
+pub use self::event::CHOICE_PREFIX;
 pub(super) use self::{
     container::{Container, Listing, PublishedPort, SERVICE_PORT, Unreadable, listing, short_id},
     event::{EngineEvent, EventAction, event},

@@ -4,6 +4,7 @@
 //! applied within a second.
 
 mod callers;
+mod choices;
 mod crash;
 mod instance;
 mod isolation;
@@ -20,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::{
     callers::ListingScope,
+    choices::ChoicesState,
     crash::set_crash,
     instance::has_docker_check,
     isolation::WayTests,
@@ -28,6 +30,7 @@ use self::{
 };
 use super::{
     DockerConfig,
+    choice::Projects,
     client::{DockerClient, EngineError},
     looks::Rechecks,
     signal::is_stop_signal,
@@ -81,6 +84,9 @@ pub(super) struct DockerWatcher {
     exits: Reporter,
     /// Problems of services with containers of several projects.
     projects: Reporter,
+    /// The containers of Compose, and the choices of `sidecar compose` for them.
+    spread: Projects,
+    choices: ChoicesState,
     /// Deadline of the inspections for corrections.
     describe_until: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
@@ -117,6 +123,8 @@ impl DockerWatcher {
             report: StatusReporter::new(SourceName::Docker, config.sources_tx.clone()),
             exits: Reporter::default(),
             projects: Reporter::default(),
+            spread: Projects::default(),
+            choices: ChoicesState::Due,
             describe_until: now,
             config,
             events_tx,
@@ -201,6 +209,7 @@ impl DockerWatcher {
         }
         self.is_expired = true;
         let instances = std::mem::take(&mut self.announced).len();
+        self.spread = Projects::default();
         self.report.expired(instances, "SIDECAR_DOCKER_HOLD");
         self.publish();
         // An empty listing also ends the instances of the previous agent, which the cluster holds.
@@ -324,6 +333,7 @@ impl DockerWatcher {
                     "a process of the container was killed: the container is out of memory"
                 );
             }
+            EventAction::Choice => self.schedule_resync(),
             EventAction::Reloaded => self.client.read_settings().await?,
             EventAction::Network(_) | EventAction::Created { .. } | EventAction::Other => {}
             EventAction::Unreadable(reason) => {
@@ -346,6 +356,7 @@ impl DockerWatcher {
         }
         let short = short_id(id);
         self.tracked.entry(id).ended(Instant::now());
+        self.spread.ended(id);
         if let Some(crash) = crash
             && let Some(instance) = self.announced.get_mut(short)
         {
@@ -445,6 +456,9 @@ impl DockerWatcher {
         self.note_callers(&containers, ListingScope::AllContainers)
             .await;
         self.track_listing(&containers, &stopped, &unreadable);
+        self.spread.listed(containers.iter().chain(&stopped));
+        self.choices = ChoicesState::Due;
+        self.read_choices().await;
         self.describe_until = self.latest_listing + DESCRIBE_WITHIN;
         self.networks.clear();
         let mut instances = Vec::new();
@@ -515,9 +529,15 @@ impl DockerWatcher {
         }
     }
 
+    /// [`Self::announce_one`] on the heap. Without optimisation, each call of a future takes its size of the caller's stack,
+    /// and many events call this one.
+    fn refresh(&mut self, id: &str) -> impl Future<Output = Result<(), SessionEnd>> {
+        Box::pin(self.announce_one(id))
+    }
+
     /// Announces one container as the engine describes it now, or schedules a listing if the engine
     /// does not.
-    async fn refresh(&mut self, id: &str) -> Result<(), SessionEnd> {
+    async fn announce_one(&mut self, id: &str) -> Result<(), SessionEnd> {
         let listing = match self.client.list_one(id).await {
             Ok(listing) => listing,
             Err(error) => {
@@ -537,6 +557,9 @@ impl DockerWatcher {
         }
         self.note_callers(&listing.containers, ListingScope::OneContainer)
             .await;
+        if let Some(container) = container {
+            self.note_compose_container(container).await;
+        }
         self.describe_until = Instant::now() + DESCRIBE_WITHIN;
         let instance = match container {
             Some(container) => self.map_container(container, &[]).await,

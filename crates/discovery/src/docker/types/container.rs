@@ -179,6 +179,13 @@ impl Container {
         mounts.any(|mount| mount["Type"] == "volume" && mount["RW"] == true)
     }
 
+    /// The paths of the host to which it may write.
+    pub(crate) fn writable_binds(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.mounts.as_array().into_iter().flatten();
+        let binds = mounts.filter(|mount| mount["Type"] == "bind" && mount["RW"] == true);
+        binds.filter_map(|mount| mount["Source"].as_str())
+    }
+
     /// Ports in the engine's order.
     pub(crate) fn ports(&self) -> &[PublishedPort] {
         self.ports.as_deref().unwrap_or_default()

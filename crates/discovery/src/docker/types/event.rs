@@ -8,6 +8,9 @@ use serde_json::Value;
 use super::SERVICE_PORT;
 use crate::docker::signal::parse_signal;
 
+/// Beginning of the name of a volume with a choice of `sidecar compose`.
+pub const CHOICE_PREFIX: &str = "sidecar-choice-";
+
 /// An event of the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EngineEvent {
@@ -61,6 +64,8 @@ pub(crate) enum EventAction {
     OutOfMemory(String),
     /// The engine has read its configuration again.
     Reloaded,
+    /// A volume with a choice of `sidecar compose` was created or removed.
+    Choice,
     /// No change of a running container.
     Other,
     /// The event could not be parsed; it may have had any meaning.
@@ -118,6 +123,11 @@ fn event_action(event: RawEvent) -> EventAction {
     let action = event.action.or(event.status).unwrap_or_default();
     let actor = event.actor.unwrap_or_default();
     let id = actor.id.clone().or(event.id).unwrap_or_default();
+    // Podman has the name of a volume only in the attributes.
+    let is_choice = actor
+        .attribute("name")
+        .unwrap_or(&id)
+        .starts_with(CHOICE_PREFIX);
     let names_container = !id.is_empty();
     let of_container = match (event.kind.as_deref(), action.as_str()) {
         (Some("network"), "connect" | "disconnect") => {
@@ -126,6 +136,7 @@ fn event_action(event: RawEvent) -> EventAction {
             return container.map_or(EventAction::Other, |id| EventAction::Network(id.to_owned()));
         }
         (Some("daemon"), "reload") => return EventAction::Reloaded,
+        (Some("volume"), _) if is_choice => return EventAction::Choice,
         (Some(kind), _) if kind != "container" => return EventAction::Other,
         (_, "create") => {
             let labels = actor.attributes.iter().flatten();

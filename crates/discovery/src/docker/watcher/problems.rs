@@ -165,15 +165,20 @@ impl DockerWatcher {
         let containers = instances
             .filter(|instance| instance.crash.is_none() && labels::is_named(instance))
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
-        self.projects.set(compose::shared_services(containers));
+        let mut problems = compose::shared_services(containers);
+        problems.extend(self.unread_choices());
+        self.projects.set(problems);
+        let projects = self.spread.facts();
         let instances = self.announced.values();
         let unshared = instances
             .filter(|instance| instance.crash.is_none() && !instance.service.traits.is_in_project())
             .filter_map(|instance| instance.compose_service.clone())
+            .filter(|service| !projects.uncovered.contains_key(service))
             .collect();
         self.config.host_tx.send_if_modified(|host| {
-            let is_changed = host.unshared_services != unshared;
+            let is_changed = host.unshared_services != unshared || host.projects != projects;
             host.unshared_services = unshared;
+            host.projects = projects;
             is_changed
         });
     }

@@ -1,0 +1,252 @@
+//! A host's choice of services for a Compose project, as `sidecar compose` stores it in the engine, and the containers that
+//! it does not cover. Pure.
+//!
+//! The choice is the label of an empty volume. That outlives the project's directory and its containers, needs no right
+//! beyond those of Compose, and changes no container. Labels cannot be changed, so each new choice has a new volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use catalog::{Coverage, LocalProjects, Uncovered};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub use super::types::CHOICE_PREFIX as VOLUME_PREFIX;
+use super::{compose, project, types::Container};
+use crate::parse_switch;
+
+/// Label of the volume, with a [`StoredChoice`] as JSON.
+pub const LABEL: &str = "SidecarComposeChoice";
+/// Version of the format. A new key that earlier programs may ignore keeps it.
+pub const VERSION: u32 = 1;
+/// Compose's label with the files of the `up` that has created a container, with commas between them.
+pub const FILES: &str = "com.docker.compose.project.config_files";
+
+/// The part of the label that all versions have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChoiceHead {
+    /// See [`VERSION`].
+    pub version: u32,
+    /// The name that the project has in Compose.
+    pub project: String,
+    /// Counts the choices for the project. An interrupted command leaves two volumes.
+    pub number: u64,
+}
+
+/// The label of one volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredChoice {
+    /// Its format and project.
+    pub head: ChoiceHead,
+    /// `None` for a later version.
+    pub body: Option<ChoiceBody>,
+}
+
+/// The rest of the label in this version.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChoiceBody {
+    /// Name of the project's first file, without its directory. Other files beside it have the same project name by default.
+    pub file: String,
+    /// Services that run on this host.
+    pub local: BTreeSet<String>,
+    /// Services that are meant for `docker compose run`.
+    pub tools: BTreeSet<String>,
+    /// All services, each with whether the Compose file shows data.
+    pub has_data: BTreeMap<String, bool>,
+    /// The decisions from which the command writes the override file again.
+    pub decisions: Value,
+}
+
+impl StoredChoice {
+    /// Returns the latest choice of each project, from the engine's descriptions of volumes.
+    pub fn latest<'a>(volumes: impl IntoIterator<Item = &'a Value>) -> BTreeMap<String, Self> {
+        let mut latest = BTreeMap::<String, Self>::new();
+        for choice in volumes.into_iter().filter_map(Self::of_volume) {
+            let known = latest.get(&choice.head.project);
+            if known.is_none_or(|known| known.head.number < choice.head.number) {
+                latest.insert(choice.head.project.clone(), choice);
+            }
+        }
+        latest
+    }
+
+    /// Returns `None` for any other volume.
+    pub fn of_volume(volume: &Value) -> Option<Self> {
+        let label: Value = serde_json::from_str(volume["Labels"][LABEL].as_str()?).ok()?;
+        let head = ChoiceHead::deserialize(&label).ok()?;
+        let body = match head.version {
+            ..=VERSION => Some(ChoiceBody::deserialize(&label["choice"]).ok()?),
+            _ => None,
+        };
+        Some(Self { head, body })
+    }
+
+    /// Returns the value of the label.
+    pub fn label(&self) -> String {
+        let mut label = serde_json::json!(self.head);
+        label["choice"] = serde_json::json!(self.body);
+        label.to_string()
+    }
+}
+
+/// The engine's choices, and the running containers of Compose.
+#[derive(Debug, Default)]
+pub(super) struct Projects {
+    pub(super) choices: BTreeMap<String, StoredChoice>,
+    /// By full ID.
+    containers: BTreeMap<String, Container>,
+    /// Projects that were seen with the labels of an override file. Version 0.4.0 stores no choice.
+    once_spread: BTreeSet<String>,
+}
+
+impl Projects {
+    /// Applies a complete listing, stopped containers included.
+    pub(super) fn listed<'a>(&mut self, containers: impl Iterator<Item = &'a Container> + Clone) {
+        let existing = BTreeSet::from_iter(containers.clone().filter_map(compose::name_in_compose));
+        self.once_spread.retain(|name| existing.contains(&**name));
+        self.containers.clear();
+        containers.for_each(|container| self.update(container));
+    }
+
+    pub(super) fn update(&mut self, container: &Container) {
+        let Some(name) = compose::name_in_compose(container) else {
+            return;
+        };
+        if has_override(container) {
+            self.once_spread.insert(name.to_owned());
+        }
+        if !container.is_stopped() && !compose::is_one_off(container) {
+            self.containers
+                .insert(container.id.clone(), container.clone());
+        }
+    }
+
+    pub(super) fn ended(&mut self, id: &str) {
+        self.containers.remove(id);
+    }
+
+    pub(super) fn has_containers(&self) -> bool {
+        !self.containers.is_empty()
+    }
+
+    /// Whether `sidecar compose` is known to be used on this host.
+    pub(super) fn has_spread_project(&self) -> bool {
+        !self.once_spread.is_empty()
+    }
+
+    pub(super) fn facts(&self) -> LocalProjects {
+        let mut by_project = BTreeMap::<&str, Vec<&Container>>::new();
+        for container in self.containers.values() {
+            let name = compose::name_in_compose(container).unwrap_or_default();
+            by_project.entry(name).or_default().push(container);
+        }
+        let mut facts = LocalProjects::default();
+        for (name, containers) in by_project {
+            let choice = self.choices.get(name);
+            if choice.is_none() && !self.once_spread.contains(name) {
+                continue;
+            }
+            let project = SpreadProject {
+                choice: choice.and_then(|choice| choice.body.as_ref()),
+                is_stored: choice.is_some(),
+                with_override: Vec::from_iter(
+                    containers.iter().copied().filter(|one| has_override(one)),
+                ),
+            };
+            for container in containers {
+                facts.uncovered.extend(project.uncovered(container));
+                facts.awaited.extend(project.awaited(container));
+            }
+        }
+        facts
+    }
+}
+
+struct SpreadProject<'a> {
+    choice: Option<&'a ChoiceBody>,
+    /// Whether the engine has a choice, perhaps of a later version.
+    is_stored: bool,
+    with_override: Vec<&'a Container>,
+}
+
+impl SpreadProject<'_> {
+    fn uncovered(&self, container: &Container) -> Option<(String, Uncovered)> {
+        let service = container.label(compose::SERVICE)?;
+        let in_file = self
+            .choice
+            .and_then(|choice| choice.has_data.get(service).copied());
+        let coverage = match self.choice {
+            _ if container.label(project::STAND_IN).is_some() => return None,
+            Some(choice) if has_override(container) && choice.tools.contains(service) => {
+                Coverage::Tool
+            }
+            _ if has_override(container) => return None,
+            Some(choice) if choice.local.contains(service) => Coverage::Chosen,
+            _ if in_file.is_some() => Coverage::LeftOut,
+            _ if self.is_of_another_file(container) => return None,
+            _ if self.is_stored || !self.with_override.is_empty() => Coverage::Unknown,
+            _ => Coverage::FormerChoice,
+        };
+        let has_mount = || {
+            container.has_writable_volume()
+                || in_file.unwrap_or_else(|| container.writable_binds().any(looks_like_data))
+        };
+        let labelled = container.label(project::DATA).and_then(parse_switch);
+        let uncovered = Uncovered {
+            container: container.display_name().to_owned(),
+            has_data: labelled.unwrap_or_else(has_mount),
+            coverage,
+        };
+        Some((compose::qualified_service(container)?, uncovered))
+    }
+
+    fn is_of_another_file(&self, container: &Container) -> bool {
+        let mut siblings = self.with_override.iter().copied();
+        let own = self.choice.map(|choice| &*choice.file);
+        let own = own.or_else(|| siblings.find_map(first_file));
+        own.zip(first_file(container))
+            .is_some_and(|(own, other)| own != other)
+    }
+
+    /// A stand-in with a check is `starting` until its service is routed for the first time. One without a check may be
+    /// meant to stay without a service, so it counts only for a service with data.
+    fn awaited(&self, container: &Container) -> Option<(String, BTreeSet<String>)> {
+        let name = container.label(project::STAND_IN)?;
+        let service = name.rsplit('/').next()?;
+        let has_data = self
+            .choice
+            .is_some_and(|choice| choice.has_data.get(service) == Some(&true));
+        if !container
+            .health()
+            .map_or(has_data, |result| result.is_none())
+        {
+            return None;
+        }
+        let stored = self.choice.iter().flat_map(|choice| choice.has_data.keys());
+        let labels = self.with_override.iter().flat_map(|sibling| {
+            [project::SERVICES, compose::SERVICE].map(|label| sibling.label(label))
+        });
+        let labelled = labels.flatten().flat_map(|names| names.split(','));
+        let services = stored.cloned().chain(labelled.map(str::to_owned));
+        Some((name.to_owned(), services.collect()))
+    }
+}
+
+/// Whether Compose has created it with an override file.
+fn has_override(container: &Container) -> bool {
+    project::name(container).is_some() || container.label(project::STAND_IN).is_some()
+}
+
+fn first_file(container: &Container) -> Option<&str> {
+    let path = container.label(FILES)?.split(',').next()?;
+    path.rsplit('/').next()
+}
+
+/// The command looks into a mounted path, which an agent may not be able to. Settings and sockets have an extension.
+fn looks_like_data(path: &str) -> bool {
+    let path = std::path::Path::new(path);
+    !project::is_system_path(path) && path.extension().is_none()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,132 @@
+use serde_json::json;
+
+use super::*;
+use crate::docker::fixtures::parse;
+
+fn container(service: &str, labels: &Value, mounts: &Value) -> Container {
+    let mut all = json!({
+        "com.docker.compose.project": "shop", compose::CONTAINER_NUMBER: "1", compose::SERVICE: service,
+        FILES: "/releases/2/compose.yaml",
+    });
+    for (label, value) in labels.as_object().unwrap() {
+        all[label] = value.clone();
+    }
+    let status = "Up 1 second (health: starting)";
+    parse(json!({ "Id": service, "Labels": all, "Mounts": mounts, "Status": status }))
+}
+
+fn plain(service: &str) -> Container {
+    container(service, &json!({}), &json!([]))
+}
+
+fn covered(service: &str) -> Container {
+    let labels = json!({ project::NAME: format!("shop/{service}"), project::SERVICES: "db,web" });
+    container(service, &labels, &json!([]))
+}
+
+fn volume(version: u32, number: u64) -> Value {
+    let choice = json!({
+        "file": "compose.yaml", "local": ["web"], "tools": ["backup"], "has_data": { "web": false, "db": true, "backup": false },
+    });
+    let label =
+        json!({ "version": version, "project": "shop", "number": number, "choice": choice });
+    json!({ "Labels": { LABEL: label.to_string() } })
+}
+
+fn uncovered(projects: &Projects) -> Vec<(Coverage, bool)> {
+    let all = projects.facts().uncovered.into_values();
+    all.map(|one| (one.coverage, one.has_data)).collect()
+}
+
+#[test]
+fn containers_are_judged_by_the_stored_choice() {
+    let bind = |path: &str| json!([{ "Type": "bind", "Source": path, "RW": true }]);
+    let named = json!([{ "Type": "volume", "RW": true }]);
+    let (none, unmounted) = (json!({}), json!([]));
+    for (container, expected) in [
+        (covered("web"), None),
+        (covered("db"), None),
+        (covered("backup"), Some((Coverage::Tool, false))),
+        (plain("db"), Some((Coverage::LeftOut, true))),
+        (
+            container("web", &none, &bind("/srv/scripts")),
+            Some((Coverage::Chosen, false)),
+        ),
+        (
+            container("new", &none, &named),
+            Some((Coverage::Unknown, true)),
+        ),
+        (
+            container("new", &none, &bind("/srv/rows")),
+            Some((Coverage::Unknown, true)),
+        ),
+        (
+            container("new", &none, &bind("/etc/localtime")),
+            Some((Coverage::Unknown, false)),
+        ),
+        (
+            container("new", &json!({ project::DATA: "false" }), &named),
+            Some((Coverage::Unknown, false)),
+        ),
+        (
+            container("grafana", &json!({ FILES: "/a/monitoring.yaml" }), &named),
+            None,
+        ),
+        (
+            container(
+                "db",
+                &json!({ "com.docker.compose.oneoff": "True" }),
+                &named,
+            ),
+            None,
+        ),
+        (
+            container("db", &json!({ project::STAND_IN: "shop/db" }), &unmounted),
+            None,
+        ),
+    ] {
+        let mut projects = Projects {
+            choices: StoredChoice::latest([&volume(1, 1)]),
+            ..Projects::default()
+        };
+        projects.update(&container);
+        assert_eq!(
+            uncovered(&projects),
+            Vec::from_iter(expected),
+            "{container:?}"
+        );
+    }
+}
+
+#[test]
+fn without_a_stored_choice_other_containers_show_a_spread_project() {
+    let mut projects = Projects::default();
+    projects.update(&plain("db"));
+    assert_eq!(uncovered(&projects), []);
+    projects.update(&covered("web"));
+    assert_eq!(uncovered(&projects), [(Coverage::Unknown, false)]);
+    projects.ended("web");
+    assert_eq!(uncovered(&projects), [(Coverage::FormerChoice, false)]);
+    projects.listed([].iter());
+    projects.update(&plain("db"));
+    assert_eq!(uncovered(&projects), []);
+}
+
+#[test]
+fn stand_in_that_was_never_routed_is_awaited() {
+    let stand_in = container("db", &json!({ project::STAND_IN: "shop/db" }), &json!([]));
+    let mut projects = Projects::default();
+    projects.listed([stand_in, covered("web")].iter());
+    assert!(projects.facts().awaited["shop/db"].iter().eq(["db", "web"]));
+}
+
+#[test]
+fn latest_choice_counts_and_a_later_version_is_not_parsed() {
+    let other = json!({ "Labels": { LABEL: "no JSON" } });
+    let latest = StoredChoice::latest([&volume(1, 10), &volume(1, 9), &other]);
+    let choice = &latest["shop"];
+    assert_eq!(choice.head.number, 10);
+    let written = json!({ "Labels": { LABEL: choice.label() } });
+    assert_eq!(StoredChoice::of_volume(&written).as_ref(), Some(choice));
+    assert_eq!(StoredChoice::of_volume(&volume(2, 1)).unwrap().body, None);
+}

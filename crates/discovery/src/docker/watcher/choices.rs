@@ -1,0 +1,68 @@
+//! Reads the choices of `sidecar compose` from the engine.
+
+use std::time::Duration;
+
+use problem::Problem;
+use tokio::time::Instant;
+
+use super::{
+    super::{
+        choice::{LABEL, StoredChoice},
+        client::within,
+        compose,
+        types::Container,
+    },
+    DockerWatcher,
+    tracked::EventOverride,
+};
+
+/// Time for which the volumes may delay the watcher. The engine asks each volume plugin for its list.
+const READ_WITHIN: Duration = Duration::from_secs(2);
+
+/// State of the watcher's copy of the choices.
+#[derive(Debug)]
+pub(super) enum ChoicesState {
+    Due,
+    Read,
+    /// The earlier copy stays until the next listing.
+    Failed(String),
+}
+
+impl DockerWatcher {
+    /// Notes the present state of a container. It need not be an instance: stand-ins are hidden.
+    pub(super) async fn note_compose_container(&mut self, container: &Container) {
+        let state = self.tracked.event_override(&container.id, Instant::now());
+        if compose::name_in_compose(container).is_none() || state == Some(EventOverride::Ended) {
+            return;
+        }
+        self.spread.update(container);
+        self.read_choices().await;
+        self.publish_projects();
+    }
+
+    /// Reads the choices if they are due, and Compose runs a container.
+    pub(super) async fn read_choices(&mut self) {
+        if !matches!(self.choices, ChoicesState::Due) || !self.spread.has_containers() {
+            return;
+        }
+        let request = Box::pin(self.client.volumes(LABEL));
+        self.choices = match within(READ_WITHIN, request).await {
+            Ok(volumes) => {
+                self.spread.choices = StoredChoice::latest(&volumes);
+                ChoicesState::Read
+            }
+            Err(error) => ChoicesState::Failed(error.to_string()),
+        };
+    }
+
+    pub(super) fn unread_choices(&self) -> Option<Problem> {
+        let ChoicesState::Failed(cause) = &self.choices else {
+            return None;
+        };
+        let what = "cannot read the choices of `sidecar compose`, so a container outside of them may go unnoticed";
+        let problem = Problem::warning("docker", what)
+            .because(cause)
+            .fix("let the agent list the engine's volumes: GET /volumes");
+        self.spread.has_spread_project().then_some(problem)
+    }
+}

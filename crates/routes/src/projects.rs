@@ -1,0 +1,135 @@
+//! Problems of the Compose projects of this host that only the cluster's records explain. Pure.
+
+use std::collections::BTreeSet;
+
+use catalog::{Coverage, LocalProjects, Snapshot, Uncovered};
+use host::text::some_of;
+use problem::{Problem, Severity};
+
+use super::NamedServices;
+
+/// Maximum number of hosts that a problem names.
+const HOSTS_MAX: usize = 4;
+const REPAIR: &str = "sidecar compose && docker compose up -d";
+
+pub(super) fn problems(
+    local: &LocalProjects,
+    named: &NamedServices,
+    snapshot: &Snapshot,
+) -> Vec<Problem> {
+    let uncovered = local.uncovered.iter().filter_map(|(name, container)| {
+        let hosts = named.get(name).into_iter();
+        let hosts = hosts.flat_map(|service| &service.data_hosts);
+        let others = hosts.filter(|host| host[..] != snapshot.hostname[..]);
+        uncovered(name, container, &Vec::from_iter(others))
+    });
+    let missing = local
+        .awaited
+        .iter()
+        .filter(|(name, _)| !named.contains_key(*name));
+    let misnamed = missing.filter_map(|(name, services)| {
+        // A service that was stopped has the right name.
+        if snapshot.listed().any(|record| record.name == *name) {
+            return None;
+        }
+        let mut records = snapshot.services().filter(|record| !record.is_tombstone());
+        let other = records.find(|record| {
+            is_counterpart(
+                name,
+                services,
+                &record.name,
+                record.traits.project_services(),
+            )
+        })?;
+        Some(other_project(name, &other.name, &other.hostname))
+    });
+    uncovered.chain(misnamed).collect()
+}
+
+/// `data_hosts` are the other hosts on which the service stores data.
+fn uncovered(name: &str, container: &Uncovered, data_hosts: &[&String]) -> Option<Problem> {
+    let started = format!(
+        "Compose has started {} without the settings of `sidecar compose`",
+        container.container
+    );
+    let outside = format!("{name} runs outside of this host's choice of services");
+    let (what, cause, remedy) = match container.coverage {
+        Coverage::Tool => return Some(running_tool(name, outside)),
+        Coverage::Chosen => (
+            format!("{name} runs here, but the cluster does not know it"),
+            format!("{started}, so other hosts do not reach it"),
+            "it keeps its volumes if you run, in the project's directory",
+        ),
+        _ if !data_hosts.is_empty() => (
+            format!("a second {name} runs on this host"),
+            format!(
+                "{started}, so its callers do not see the data on {}",
+                some_of(data_hosts, HOSTS_MAX)
+            ),
+            "export the data that its callers have written here, which the other copy lacks; its volume stays when you \
+             then run, in the project's directory",
+        ),
+        Coverage::FormerChoice => return None,
+        Coverage::LeftOut | Coverage::Unknown if container.has_data => (
+            outside,
+            format!("{started}, so each host may get data of its own"),
+            "its data stays here, so name it among this host's services or export the data first; in the project's directory",
+        ),
+        Coverage::LeftOut | Coverage::Unknown => (
+            outside,
+            format!("{started}, so it may run on every host"),
+            "in the project's directory",
+        ),
+    };
+    let (part, severity) = match container.has_data || !data_hosts.is_empty() {
+        true => ("data", Severity::Failed),
+        false => ("compose", Severity::Warning),
+    };
+    let problem = Problem {
+        severity,
+        ..Problem::failed(part, what)
+    };
+    Some(problem.about(name).because(cause).fix(remedy).run(REPAIR))
+}
+
+/// A tool has its labels, so the cluster knows its data. It may also be a backup that ends by itself.
+fn running_tool(name: &str, what: String) -> Problem {
+    Problem::warning("compose", what)
+        .about(name)
+        .because("its profile is switched on, which `sidecar compose` did not know")
+        .fix("name it among this host's services, or else run with the same profiles, in the project's directory")
+        .run(REPAIR)
+}
+
+/// Whether the service `other` may be the service `name`, in the same Compose file under another project's name.
+///
+/// Both are `PROJECT/SERVICE`. `services` are those of this project, and `announced` those that the other one announces.
+pub fn is_counterpart<'a>(
+    name: &str,
+    services: &BTreeSet<String>,
+    other: &str,
+    announced: impl Iterator<Item = &'a str>,
+) -> bool {
+    let mut announced = announced.peekable();
+    other != name
+        && other.rsplit('/').next() == name.rsplit('/').next()
+        && announced.peek().is_some()
+        && announced.all(|service| services.contains(service))
+}
+
+/// The warning for a service that no host runs, while `host` runs its [counterpart](is_counterpart). The two may also be
+/// staging and production, which only the operator knows.
+pub fn other_project(name: &str, other: &str, host: &str) -> Problem {
+    let [project, other_project] =
+        [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));
+    Problem::warning("compose", format!("no host runs {name}, but {host} runs {other}"))
+        .about(name)
+        .because(format!(
+            "the projects {project} and {other_project} have the same services, and Compose names a project after its directory"
+        ))
+        .fix(format!(
+            "if they are meant to be one, use the name of the one with the data on all hosts. For {other_project}, run \
+             `docker compose down && sidecar compose --off` here, put COMPOSE_PROJECT_NAME={other_project} into .env, and name \
+             this host's services again"
+        ))
+}

@@ -1,0 +1,79 @@
+//! Problems of the Compose projects of this host.
+
+use catalog::{Coverage, LocalProjects, Uncovered};
+use problem::{Problem, Severity};
+
+use super::*;
+
+fn database(name: &str, services: &str) -> Service {
+    let mut service = instance("there", "a", name, 1, &[]);
+    service.traits.set_project(services);
+    service.traits.set_data();
+    service
+}
+
+fn problems(local: &LocalProjects, services: &[Service]) -> Vec<Problem> {
+    crate::projects::problems(local, &routes(services).named, &snapshot(services))
+}
+
+#[test]
+fn uncovered_container_is_a_failure_if_it_has_data() {
+    use Coverage::*;
+    let (failure, warning) = (("data", Severity::Failed), ("compose", Severity::Warning));
+    for (coverage, has_data, is_elsewhere, expected) in [
+        (LeftOut, true, false, Some(failure)),
+        (LeftOut, false, true, Some(failure)),
+        (LeftOut, false, false, Some(warning)),
+        (Chosen, true, false, Some(failure)),
+        (Chosen, false, false, Some(warning)),
+        (Unknown, true, false, Some(failure)),
+        (Tool, true, false, Some(warning)),
+        (FormerChoice, true, true, Some(failure)),
+        (FormerChoice, true, false, None),
+    ] {
+        let container = Uncovered {
+            container: "shop-db-1".into(),
+            has_data,
+            coverage,
+        };
+        let local = LocalProjects {
+            uncovered: [("shop/db".into(), container)].into(),
+            ..LocalProjects::default()
+        };
+        let services = Vec::from_iter(is_elsewhere.then(|| database("shop/db", "db")));
+        let problem = problems(&local, &services).pop();
+        let kind = problem
+            .as_ref()
+            .map(|problem| (&*problem.part, problem.severity));
+        assert_eq!(kind, expected, "{local:?}");
+        let text = problem.map(|problem| problem.to_string());
+        let text = text.unwrap_or_default();
+        assert_eq!(text.contains("the data on there"), is_elsewhere, "{text}");
+    }
+}
+
+#[test]
+fn awaited_service_names_a_project_with_the_same_services() {
+    let local = LocalProjects {
+        awaited: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),
+        ..LocalProjects::default()
+    };
+    let found = problems(&local, &[database("blog/db", "db,site")]);
+    assert_eq!(
+        found[0].what,
+        "no host runs blog-main/db, but there runs blog/db"
+    );
+    assert!(found[0].remedy.contains("COMPOSE_PROJECT_NAME=blog "));
+    let own = Service {
+        id: "b".into(),
+        ..database("blog-main/db", "db,site")
+    };
+    for services in [
+        vec![database("shop/db", "db,web")],
+        vec![database("blog/site", "db,site")],
+        vec![database("blog/db", "")],
+        vec![database("blog/db", "db,site"), own],
+    ] {
+        assert_eq!(problems(&local, &services), []);
+    }
+}
