@@ -3,6 +3,7 @@
 pub(crate) mod example;
 mod files;
 mod guest;
+mod splits;
 
 use std::{
     net::{IpAddr, SocketAddr},

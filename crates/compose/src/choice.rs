@@ -24,6 +24,13 @@ pub struct Choice {
     pub stand_ins: BTreeMap<String, StandInChoice>,
     /// Services with data that the user wants here although another host runs them.
     pub copies: BTreeSet<String>,
+    /// Profiles that the user has given with `--profile`. Version 0.4.0 lacks the key.
+    pub profiles: Option<BTreeSet<String>>,
+    /// Services of active profiles that version 0.4.0 has run here without a name. They do so until they are named once.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept_tools: BTreeSet<String>,
+    /// Whether the last containers have shown that the user names the file in each command.
+    pub is_passed: bool,
     /// Objections that the user has overruled.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) overruled: BTreeSet<ObjectionId>,
@@ -50,6 +57,10 @@ impl Choice {
     pub fn of_file(text: &str) -> Option<Self> {
         let choice = text.lines().find_map(|line| line.strip_prefix(MARK))?;
         serde_json::from_str(choice).ok()
+    }
+
+    pub(crate) fn is_of_0_4_0(&self) -> bool {
+        !self.project.is_empty() && self.profiles.is_none()
     }
 
     /// Notes an objection on which the user has insisted.

@@ -9,7 +9,7 @@ use std::{
 
 use host::user_file;
 
-use crate::{Failure, choice::Choice};
+use crate::{Failure, choice::Choice, variables::Variables};
 
 /// Files that Compose reads by default: the first that exists of each list.
 const MAIN_NAMES: [&str; 4] = [
@@ -34,7 +34,7 @@ pub struct Files {
     /// Files of the project without those of this command. There is at least one.
     pub of_user: Vec<PathBuf>,
     pub selection: Selection,
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     /// The file with the project's variables, if it exists.
     variables: Option<PathBuf>,
 }
@@ -64,8 +64,8 @@ pub struct Draft<'a> {
 }
 
 impl Files {
-    pub fn find(flagged: &[PathBuf], env_files: &[PathBuf]) -> Result<Self, Failure> {
-        let (mut of_user, selection) = match compose_file_variable(env_files) {
+    pub fn find(flagged: &[PathBuf], variables: &Variables) -> Result<Self, Failure> {
+        let (mut of_user, selection) = match compose_file_variable(variables) {
             _ if !flagged.is_empty() => (flagged.to_vec(), Selection::Flags),
             Some(listed) => (listed.clone(), Selection::Variable(listed)),
             None => (
@@ -79,7 +79,8 @@ impl Files {
                 "no compose.yaml in this directory or above it; name the file with --file",
             ));
         };
-        let variables = env_files
+        let variables = variables
+            .env_files
             .last()
             .cloned()
             .unwrap_or_else(|| directory.join(".env"));
@@ -125,15 +126,30 @@ impl Files {
         }
     }
 
-    /// Whether Compose reads this file and those of the user without a flag.
-    pub fn include(&self, target: &OverrideFile) -> bool {
-        match &self.selection {
-            Selection::DefaultNames => self.has_only_main_file() && target.path.ends_with(OWN_NAME),
-            Selection::Flags => false,
-            Selection::Variable(listed) => listed
-                .iter()
-                .any(|path| path.file_name() == target.path.file_name()),
+    /// Whether `COMPOSE_FILE` names this file.
+    pub fn is_listed(&self, target: &OverrideFile) -> bool {
+        let is_target = |path: &PathBuf| path.file_name() == target.path.file_name();
+        matches!(&self.selection, Selection::Variable(listed) if listed.iter().any(is_target))
+    }
+
+    /// Whether the user has an override file that Compose finds by default. Compose reads only one such file.
+    pub fn has_default_override(&self) -> bool {
+        self.selection == Selection::DefaultNames && self.of_user.len() > 1
+    }
+
+    /// Whether Compose needs a flag to read this file, as far as its place shows.
+    pub fn needs_flag(&self, target: &OverrideFile) -> bool {
+        match self.selection {
+            Selection::DefaultNames => {
+                self.has_default_override() || !Self::is_default_name(&target.path)
+            }
+            Selection::Flags => true,
+            Selection::Variable(_) => !self.is_listed(target),
         }
+    }
+
+    pub(crate) fn is_default_name(path: &Path) -> bool {
+        path.ends_with(OWN_NAME)
     }
 
     fn has_only_main_file(&self) -> bool {
@@ -217,39 +233,9 @@ fn by_default_names() -> Option<Vec<PathBuf>> {
     })
 }
 
-fn compose_file_variable(env_files: &[PathBuf]) -> Option<Vec<PathBuf>> {
-    let default = [PathBuf::from(".env")];
-    let env_files = if env_files.is_empty() {
-        &default
-    } else {
-        env_files
-    };
-    let variable = |name: &str| {
-        let in_file = |path: &PathBuf| value_in(&user_file::read(path, FILE_BYTES_MAX).ok()?, name);
-        let value = env::var(name)
-            .ok()
-            .or_else(|| env_files.iter().rev().find_map(in_file));
-        value.filter(|value| !value.is_empty())
-    };
-    let separator = variable("COMPOSE_PATH_SEPARATOR");
-    let listed = variable("COMPOSE_FILE")?;
-    Some(
-        listed
-            .split(separator.as_deref().unwrap_or(":"))
-            .map(PathBuf::from)
-            .collect(),
-    )
-}
-
-/// Returns the last value of a variable in the text of an `.env` file.
-fn value_in(text: &str, name: &str) -> Option<String> {
-    text.lines().rev().find_map(|line| {
-        let line = line.trim_start().trim_start_matches("export ");
-        let value = line
-            .strip_prefix(name)?
-            .trim_start()
-            .strip_prefix(['=', ':'])?;
-        let value = value.split(" #").next()?.trim();
-        Some(value.trim_matches(['"', '\'']).to_owned())
-    })
+fn compose_file_variable(variables: &Variables) -> Option<Vec<PathBuf>> {
+    let separator = variables.get("COMPOSE_PATH_SEPARATOR");
+    let listed = variables.get("COMPOSE_FILE")?;
+    let paths = listed.split(separator.as_deref().unwrap_or(":"));
+    Some(paths.map(PathBuf::from).collect())
 }

@@ -1,12 +1,16 @@
 //! Compose projects that are spread over hosts: the override file with which Compose runs some services of a project on this
 //! host, and the stand-ins for the others.
 //!
-//! `files` and `programs` gather the facts. The decisions are pure: `plan` gives each service its role, `guards` refuses what
-//! would lose or split data, and `override_file` writes the result. Flags and output are in `sidecar/client/compose/`.
+//! `files`, `variables`, `programs` and `volumes` gather the facts, and `store` keeps the last choice in the engine. The
+//! decisions are pure: `plan` gives each service its role, `guards` refuses what would lose or split data, `override_file`
+//! writes the result, and `coverage` compares it with the services that Compose starts.
+//! Flags and output are in `sidecar/client/compose/`.
 
 #![cfg(target_os = "linux")]
 
 pub mod choice;
+mod contents;
+pub mod coverage;
 mod failure;
 pub mod files;
 pub mod guards;
@@ -18,7 +22,10 @@ pub mod plan;
 pub mod programs;
 pub mod project;
 pub mod stand_in;
+pub mod store;
 #[cfg(test)]
 mod tests;
+pub mod variables;
+pub mod volumes;
 
 pub use self::failure::Failure;

@@ -195,6 +195,7 @@ impl<'a> Plan<'a> {
                 .get(name)
                 .is_some_and(|stand_in| stand_in.is_active);
         services[name].profiles.is_empty()
+            || services[name].is_switched_on
             || was_active
             || self.elsewhere(name).next().is_some()
             || required.any(|required| required == name)

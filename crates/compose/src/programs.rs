@@ -1,6 +1,7 @@
 //! Calls of Compose and of `docker`. They find the engine as the user's own commands do.
 
 use std::{
+    collections::BTreeSet,
     ffi::OsStr,
     path::{Path, PathBuf},
     process::Stdio,
@@ -8,22 +9,26 @@ use std::{
 };
 
 use api::schema::StandInDirectory;
-use discovery::docker::project::STAND_IN;
+use discovery::docker::{
+    choice::FILES,
+    project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
+};
 use problem::{Problem, shell_word};
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
-use crate::{Failure, project::Project};
+use crate::{Failure, files::Files, project::Project, variables::Variables};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
 const VOLUME_ID_DIGITS: usize = 64;
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Compose, with the user's flags.
 #[derive(Debug)]
 pub struct Compose {
     words: Vec<String>,
+    env_files: Vec<PathBuf>,
 }
 
 /// A container of the project on this host, running or not.
@@ -34,6 +39,22 @@ pub struct LocalContainer {
     pub is_running: bool,
     /// ID of a writable volume without a name, such as one that only its image declares.
     pub anonymous_volume: Option<String>,
+    /// Whether it has the labels that an override file gives to a local service.
+    pub has_labels: bool,
+    /// The services that these labels announce.
+    pub announced: Vec<String>,
+    pub is_accepted_copy: bool,
+    /// Time of its creation, in RFC 3339.
+    pub created: String,
+    /// The files with which Compose has created it.
+    pub files: Vec<PathBuf>,
+}
+
+impl LocalContainer {
+    /// Whether Compose has created it without the settings of an override file.
+    pub fn is_uncovered(&self) -> bool {
+        !self.has_labels && !self.is_stand_in
+    }
 }
 
 impl Compose {
@@ -58,7 +79,8 @@ impl Compose {
                     .flat_map(|name| ["-p".to_owned(), (*name).to_owned()]),
             );
             words.extend(flags("--env-file", env_files));
-            return Ok(Self { words });
+            let env_files = env_files.to_vec();
+            return Ok(Self { words, env_files });
         }
         let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
         let problem = Problem::failed(
@@ -78,8 +100,61 @@ impl Compose {
         project.map_err(|cause| failure("Compose cannot read the project", &cause))
     }
 
+    /// Asks for the variables that Compose has for a project in this directory. It is given an empty project, since
+    /// `COMPOSE_FILE` may name an override file that does not exist yet.
+    pub async fn variables(&self, directory: &Path) -> Variables {
+        let mut words = self.with(&["-".into()]);
+        words.push(format!(
+            "--project-directory={}",
+            Path::new(".").join(directory).display()
+        ));
+        words.extend(["config", "--environment"].map(str::to_owned));
+        let empty = br#"{"name": "empty", "services": {}}"#;
+        Variables {
+            env_files: self.env_files.clone(),
+            of_compose: run(&words, empty).await.ok(),
+        }
+    }
+
+    /// Returns the services that `up` starts by itself, and those that it starts with these profiles.
+    pub async fn active(
+        &self,
+        project: &Project,
+        files: &Files,
+        profiles: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
+        let (mut profiles, mut active) = (profiles.clone(), BTreeSet::new());
+        if project
+            .services
+            .values()
+            .all(|service| service.profiles.is_empty())
+        {
+            return project.services.keys().cloned().collect();
+        }
+        let mut words = self.with(&files.of_user);
+        words.extend(["config", "--services"].map(str::to_owned));
+        if let Ok(listed) = run(&words, &[]).await {
+            active.extend(listed.lines().map(str::to_owned));
+        } else {
+            // A service requires one of an inactive profile, which only the override file makes valid.
+            let listed = self
+                .variables(&files.directory)
+                .await
+                .get("COMPOSE_PROFILES");
+            let listed = listed.unwrap_or_default();
+            profiles.extend(listed.split(',').map(|profile| profile.trim().to_owned()));
+        }
+        for (name, service) in &project.services {
+            let mut own = service.profiles.iter();
+            if profiles.contains("*") || own.any(|profile| profiles.contains(profile)) {
+                active.insert(name.clone());
+            }
+        }
+        active
+    }
+
     /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
-    pub async fn validate(&self, files: &[PathBuf]) -> Result<(), Failure> {
+    pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Failure> {
         let fail = |cause: &str| {
             failure(
                 "Compose rejects the override file, so nothing was changed",
@@ -94,7 +169,7 @@ impl Compose {
         match stand_ins.all(|stand_in| {
             stand_in.volumes.len() == 1 && stand_in.environment == stand_in.virtual_variables()
         }) {
-            true => Ok(()),
+            true => Ok(project),
             false => Err(fail(
                 "it merges the stand-ins with their services; install a newer version",
             )),
@@ -145,13 +220,21 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
             anonymous_volume: volumes
                 .map(|mount| text(&mount["Name"]).to_owned())
                 .find(|name| name.len() == VOLUME_ID_DIGITS),
+            has_labels: labels[NAME].is_string(),
+            announced: text(&labels[SERVICES])
+                .split_terminator(',')
+                .map(str::to_owned)
+                .collect(),
+            is_accepted_copy: labels[DATA] == ACCEPTED_COPY,
+            created: text(&container["Created"]).to_owned(),
+            files: text(&labels[FILES]).split(',').map(PathBuf::from).collect(),
         }
     });
     Ok(containers.collect())
 }
 
 /// Returns the names of the engine's volumes, one in each line.
-pub async fn volumes() -> Result<String, Failure> {
+pub(crate) async fn volumes() -> Result<String, Failure> {
     let listed = run(&["docker", "volume", "ls", "--quiet"], &[]).await;
     listed.map_err(|cause| failure("cannot list the volumes of this host", &cause))
 }

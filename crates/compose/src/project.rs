@@ -9,7 +9,7 @@ use std::{
 
 use catalog::Protocol;
 use discovery::{
-    docker::project::{DATA, PORTS_MAX},
+    docker::project::{DATA, PORTS_MAX, is_system_path},
     parse_switch,
 };
 use host::compact::set_of;
@@ -17,18 +17,7 @@ use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// Directories that every host has for itself, and in which no application keeps its data.
-const SYSTEM_DIRECTORIES: [&str; 9] = [
-    "/dev",
-    "/etc",
-    "/lib",
-    "/proc",
-    "/run",
-    "/sys",
-    "/var/lib/docker/containers",
-    "/var/log",
-    "/var/run",
-];
+use crate::contents::path_has_data;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -53,6 +42,9 @@ pub struct ComposeService {
     pub networks: Map<String, Value>,
     pub depends_on: Map<String, Value>,
     pub profiles: Vec<String>,
+    /// Whether `up` starts it although it is in a profile.
+    #[serde(skip)]
+    pub is_switched_on: bool,
     pub links: Vec<String>,
     pub network_mode: String,
     pid: String,
@@ -219,7 +211,16 @@ impl Project {
         things
     }
 
-    /// Notes the mounts in which this host may have data already. `volumes` are the names of all that its engine has.
+    /// The engine's names of the volumes in which a service may store data.
+    pub(crate) fn data_volumes(&self, name: &str) -> impl Iterator<Item = &str> {
+        let service = self.services.get(name).into_iter();
+        let mounts = service.flat_map(|service| &service.volumes);
+        mounts
+            .filter(|mount| mount.holds_data)
+            .filter_map(|mount| self.volumes[&mount.source]["name"].as_str())
+    }
+
+    /// Notes the mounts in which this host may have data already. `volumes` are the names of its engine's filled volumes.
     pub fn find_data(&mut self, volumes: &[&str]) {
         for mount in self
             .services
@@ -229,7 +230,7 @@ impl Project {
             mount.is_filled = mount.holds_data
                 && match self.volumes[&mount.source]["name"].as_str() {
                     Some(name) => volumes.contains(&name),
-                    None => has_content(Path::new(&mount.source)),
+                    None => path_has_data(Path::new(&mount.source)),
                 };
         }
     }
@@ -283,6 +284,12 @@ impl ComposeService {
     /// The owner's statement on whether it stores data.
     pub fn data_label(&self) -> Option<bool> {
         self.label(DATA).and_then(parse_switch)
+    }
+
+    /// Whether the Compose file shows that it stores data. Its image may declare a volume too.
+    pub(crate) fn shows_data(&self) -> bool {
+        self.data_label()
+            .unwrap_or_else(|| self.data_mount().is_some())
     }
 
     /// The first mount in which it may store data.
@@ -422,11 +429,7 @@ fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16
 
 /// Few users mark settings and sockets as read-only, so the path decides.
 fn may_hold_data(path: &Path) -> bool {
-    if path.parent().is_none()
-        || SYSTEM_DIRECTORIES
-            .iter()
-            .any(|system| path.starts_with(system))
-    {
+    if is_system_path(path) {
         return false;
     }
     match path.metadata() {
@@ -439,12 +442,6 @@ fn may_hold_data(path: &Path) -> bool {
         // The engine will create a directory.
         Err(_) => true,
     }
-}
-
-/// A directory that this user cannot read, such as that of a database, counts as filled.
-fn has_content(path: &Path) -> bool {
-    path.read_dir()
-        .map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
 }
 
 fn has_only_scripts(directory: &Path) -> bool {

@@ -1,8 +1,8 @@
 //! The decisions of the command. The black-box tests run it with Compose.
 
 mod homes;
+mod coverage;
 
-use std::collections::BTreeSet;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::schema::{Instance, ProjectPart};

@@ -28,7 +28,7 @@ fn files_of_the_user_and_of_other_projects_stay() {
     let own = "services: { web: { hostname: mine } }";
     shop.write("compose.override.yaml", own);
     let line = "COMPOSE_FILE=compose.yaml:compose.override.yaml:compose.sidecar.yaml";
-    assert_says(&shop.types("sidecar compose web"), &[line]);
+    assert_says(&refusal("sidecar compose web"), &[line]);
     shop.write(".env", line);
     assert_says(
         &shop.types("sidecar compose; docker compose config"),

@@ -5,7 +5,10 @@
 
 mod report;
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use api::{
     schema::{Instances, Overview, StandInDirectory},
@@ -14,14 +17,18 @@ use api::{
 use clap::Args;
 use compose::{
     choice::Choice,
-    files::{Files, OverrideFile, Selection},
+    coverage,
+    files::{Files, OverrideFile},
     guards, image,
     objection::Objection,
     override_file,
     plan::{ClusterFacts, Plan},
     programs::{self, Compose, LocalContainer},
     project::Project,
+    store::{self, Store},
+    volumes,
 };
+use host::text::some_of;
 use problem::Problem;
 
 use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, home, output::tell};
@@ -35,7 +42,7 @@ pub struct Options {
     /// Run only stand-ins, as for a reverse proxy of another project.
     #[arg(long, conflicts_with = "services")]
     none: bool,
-    /// Remove the override file, so that Compose runs all services here.
+    /// Remove the override file and the stored choice, so that Compose runs all services here.
     #[arg(long, conflicts_with_all = ["services", "none"])]
     off: bool,
     /// Go on although data may be split or left behind, as for a restore.
@@ -50,6 +57,9 @@ pub struct Options {
     /// File with variables, as for docker compose.
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Profile that you switch on, as for docker compose.
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -64,31 +74,61 @@ impl From<compose::Failure> for Failure {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    let files = Files::find(&options.file, &options.env_file)?;
     let compose = Compose::find(options.project_name.as_deref(), &options.env_file).await?;
+    let files = Files::find(&options.file, &compose.variables(Path::new(".")).await)?;
     let mut project = compose.read(&files.of_user).await?;
     let target = files.override_of(&project.name)?;
     if options.off {
-        return turn_off(&target, &files, &compose, output);
+        return turn_off(&project, &target, &files, &compose, output).await;
     }
-    let services = chosen(options, &project, target.previous.as_ref())?;
+    // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
+    let engine = tokio::try_join!(
+        programs::containers(&project.name),
+        Store::open(&project.name)
+    );
+    let previous = match &engine {
+        Ok((containers, store)) => store::last_choice(
+            target.previous.clone(),
+            store.choice()?,
+            &project,
+            containers,
+        ),
+        Err(_) => target.previous.clone(),
+    };
+    let previous = previous.as_ref();
+    let services = chosen(options, &project, previous)?;
     let agent = Agent::of(&options.connection)?;
     let (cluster, directory) = ask_agent(&agent).await?;
-    let (containers, volumes, directory) = tokio::try_join!(
-        programs::containers(&project.name),
-        programs::volumes(),
-        programs::host_path(&directory)
-    )?;
-    project.find_data(&Vec::from_iter(volumes.lines()));
+    let (mut containers, store) = engine?;
+    let directory = programs::host_path(&directory).await?;
+    warn(volumes::find_data(&mut project, &services, previous, &containers).await?)?;
+    let profiles = profiles(options, previous);
+    let active = compose.active(&project, &files, &profiles).await;
+    let kept_tools = coverage::switch_on(&mut project, &active, &services, previous, &containers);
 
-    let mut plan = Plan::new(&project, services, target.previous.as_ref(), &cluster);
+    let mut plan = Plan::new(&project, services, previous, &cluster);
+    plan.choice.profiles = Some(profiles);
+    plan.choice.kept_tools = kept_tools;
+    plan.choice
+        .kept_tools
+        .retain(|name| plan.tools.contains(name.as_str()));
+    let is_passed = coverage::is_passed(&target.path, &files, &plan.previous, &containers);
+    plan.choice.is_passed = is_passed && files.needs_flag(&target);
+    let strays = containers.extract_if(.., |container| coverage::is_stray(&plan, container));
+    warn(strays.map(|stray| coverage::stray_warning(&plan, &stray)))?;
+    warn(coverage::other_projects(&plan))?;
     weigh_objections(&mut plan, &containers, options.force)?;
     let draft = target.draft(&override_file::render(&plan, &directory), &files)?;
     let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
-    tokio::try_join!(compose.validate(&with_draft), image::provide())?;
+    let (meant, ()) = tokio::try_join!(compose.validate(&with_draft), image::provide())?;
     // Before the file: with the service in it, a repetition would no longer move the home.
     let decisions = move_homes(&agent, &plan).await?;
     draft.put_in_place()?;
+    warn_if_failed(store.save(&plan, &files.of_user[0]).await)?;
+    // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
+    let seen = compose.read(&options.file).await.ok();
+    let seen = seen.as_ref().unwrap_or(&project);
+    let is_read = coverage::is_read(seen, &meant);
 
     output.table(&report::table(&plan))?;
     output.lines(&report::notes(&plan))?;
@@ -99,18 +139,39 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &target,
         &files,
         &compose,
+        is_read,
     ))?;
-    // A `docker compose up` after `&&` would not read the file.
-    let is_unread = files.selection != Selection::Flags && !files.include(&target);
-    let mut remote = project
-        .services
-        .keys()
-        .filter(|name| !plan.local.contains(name.as_str()));
-    match remote.find(|name| is_unread && plan.data_host(name).is_some()) {
-        Some(name) => Err(Failure::no(format!(
-            "set COMPOSE_FILE first: without it, Compose would start a second {name} here"
-        ))),
-        None => Ok(Exit::Ok),
+    let unplanned = coverage::unplanned_data(&plan, seen);
+    if is_read || is_passed || unplanned.is_empty() {
+        return Ok(Exit::Ok);
+    }
+    Err(Failure::no(format!(
+        "set COMPOSE_FILE first, or add `-f {}` to the files of this command too: without that file, Compose would start {} \
+         here, with data that other hosts do not see",
+        target.path.display(),
+        some_of(unplanned, report::NAMED_MAX)
+    )))
+}
+
+fn warn(problems: impl IntoIterator<Item = Problem>) -> Result<(), Failure> {
+    let mut errors = Output::stderr();
+    for problem in problems {
+        errors.lines(&[finding::line(&problem.demoted().into(), &errors)])?;
+    }
+    Ok(())
+}
+
+/// For a step without which the override file is still right.
+fn warn_if_failed(outcome: Result<(), compose::Failure>) -> Result<(), Failure> {
+    warn(outcome.err().map(|failure| *Failure::from(failure).problem))
+}
+
+/// Returns the profiles that the user passes to Compose. A call without services repeats those of the last one.
+fn profiles(options: &Options, previous: Option<&Choice>) -> BTreeSet<String> {
+    let is_repeated = options.services.is_empty() && !options.none && options.profile.is_empty();
+    match previous.filter(|_| is_repeated) {
+        Some(previous) => previous.profiles.clone().unwrap_or_default(),
+        None => options.profile.iter().cloned().collect(),
     }
 }
 
@@ -216,14 +277,21 @@ async fn ask_agent(agent: &Agent) -> Result<(ClusterFacts, StandInDirectory), Fa
 }
 
 /// Needs no agent, which may be uninstalled already.
-fn turn_off(
+async fn turn_off(
+    project: &Project,
     target: &OverrideFile,
     files: &Files,
     compose: &Compose,
     output: &mut Output,
 ) -> Result<Exit, Failure> {
+    let store = Store::open(&project.name).await;
+    let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
+    warn_if_failed(async { store?.clear().await }.await)?;
     if target.previous.is_none() {
-        output.lines(["This project has no file of sidecar compose."])?;
+        output.lines([match was_stored {
+            true => "Removed this host's choice. The project has no file of sidecar compose.",
+            false => "This project has no file of sidecar compose.",
+        }])?;
         return Ok(Exit::Ok);
     }
     target.remove()?;

@@ -2,6 +2,7 @@
 
 use cluster::homes::older_agents_problem;
 use compose::{
+    coverage,
     files::{Files, OverrideFile, Selection},
     plan::Plan,
     programs::{Compose, LocalContainer},
@@ -12,7 +13,7 @@ use problem::shell_word;
 use crate::client::{table::Table, text::printable_message};
 
 /// Maximum number of hosts or services in a list.
-const NAMED_MAX: usize = 8;
+pub(super) const NAMED_MAX: usize = 8;
 
 /// Shows where each service runs.
 pub(super) fn table(plan: &Plan<'_>) -> Table {
@@ -58,6 +59,11 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
         ));
     }
     notes.extend(notes_on_homes(plan));
+    for name in &plan.choice.kept_tools {
+        notes.push(format!(
+            "{name} runs here without being named, as before the upgrade. Name it once; a later call can then leave it out."
+        ));
+    }
     let mut awaited = Vec::new();
     for (name, stand_in) in &plan.choice.stand_ins {
         let service = &plan.project.services[name];
@@ -78,7 +84,8 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
             notes.push(format!("A reverse proxy here will not find the port of {name}. Repeat this command once another host runs it."));
         }
     }
-    if !awaited.is_empty() {
+    // The warning about another project stands in its place, since this note invites a second database.
+    if !awaited.is_empty() && coverage::other_projects(plan).is_empty() {
         let awaited = some_of(awaited, NAMED_MAX);
         let unseen = if plan.cluster.is_guest {
             ", as far as this guest sees"
@@ -157,11 +164,15 @@ pub(super) fn next_steps(
     target: &OverrideFile,
     files: &Files,
     compose: &Compose,
+    is_read: bool,
 ) -> Vec<String> {
     let path = target.path.display();
     let mut lines = Vec::new();
     let mut flagged = Vec::new();
-    if files.include(target) {
+    if is_read && !files.has_default_override() {
+        if files.selection == Selection::Flags {
+            flagged.extend(files.of_user.iter().chain([&target.path]).cloned());
+        }
         lines.push(format!("Wrote {path}. Apply it:"));
     } else {
         flagged.extend(files.of_user.iter().chain([&target.path]).cloned());
@@ -211,7 +222,7 @@ pub(super) fn after_removal(
     compose: &Compose,
 ) -> Vec<String> {
     let mut lines = vec![format!("Removed {}.", target.path.display())];
-    if matches!(files.selection, Selection::Variable(_)) && files.include(target) {
+    if files.is_listed(target) {
         lines.push("Remove it from COMPOSE_FILE too.".to_owned());
     }
     let flagged = if files.selection == Selection::Flags {

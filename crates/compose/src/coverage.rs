@@ -1,0 +1,171 @@
+//! The difference between a host's choice and the services that Compose starts, or has started. Pure.
+
+use std::{collections::BTreeSet, path::Path};
+
+use discovery::docker::project::{NAME, STAND_IN};
+use problem::Problem;
+
+use crate::{
+    choice::Choice,
+    files::{Files, Selection},
+    plan::Plan,
+    programs::LocalContainer,
+    project::{ComposeService, Mount, Project},
+};
+
+/// Marks the services that run without being asked for, although they are in a profile. They need a name like all others.
+///
+/// `active` are the services that Compose starts. Returns those of them that stay [tools](Choice::kept_tools).
+pub fn switch_on(
+    project: &mut Project,
+    active: &BTreeSet<String>,
+    chosen: &BTreeSet<String>,
+    previous: Option<&Choice>,
+    containers: &[LocalContainer],
+) -> BTreeSet<String> {
+    let mut kept = BTreeSet::new();
+    for (name, service) in &mut project.services {
+        if service.profiles.is_empty() || chosen.contains(name) {
+            continue;
+        }
+        let mut own = containers.iter().filter(|own| own.service == *name);
+        let has_stray = own.clone().any(|own| own.is_running && own.is_uncovered());
+        let has_run = own.any(|own| own.has_labels);
+        let is_kept = previous.is_some_and(|previous| {
+            let was_tool = previous.is_of_0_4_0() && has_run && !previous.services.contains(name);
+            was_tool || previous.kept_tools.contains(name)
+        });
+        match active.contains(name) {
+            true if is_kept => drop(kept.insert(name.clone())),
+            is_active => service.is_switched_on = is_active || has_stray,
+        }
+    }
+    kept
+}
+
+/// Whether Compose has started a container against the last choice, while another host runs its service with the data.
+/// The stand-in takes its place again, and needs no `--force` for that.
+pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
+    let (name, previous) = (&container.service, &plan.previous);
+    let has_home = || {
+        let mut others = plan.elsewhere(name);
+        others.any(|other| !other.down && other.project.as_ref().is_some_and(|part| part.data))
+    };
+    container.is_uncovered()
+        && plan.project.services.contains_key(name)
+        && previous.project == plan.project.name
+        && !previous.services.contains(name)
+        && !plan.local.contains(name.as_str())
+        && has_home()
+}
+
+/// Says where the data of a [stray](is_stray) container stays.
+pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
+    let name = &container.service;
+    let anonymous = container.anonymous_volume.as_ref();
+    let anonymous = anonymous.map(|id| format!("the anonymous volume {id}"));
+    let mount = plan.project.services[name].data_mount().map(Mount::title);
+    let host = plan.data_host(name).unwrap_or_default();
+    let problem = Problem::warning("data", format!("a second {name} was started on this host"))
+        .because(format!("`up` leads its callers back to the data on {host}"));
+    problem.fix(match anonymous.or(mount) {
+        Some(place) => format!("the data that they have written here stays in {place}"),
+        None => "export the data in its container before that".to_owned(),
+    })
+}
+
+/// Whether Compose has read the override file. `seen` is the project as the user's `up` gets it, and `meant` the project
+/// with that file.
+pub fn is_read(seen: &Project, meant: &Project) -> bool {
+    fn role(service: &ComposeService) -> [Option<&str>; 2] {
+        [service.label(NAME), service.label(STAND_IN)]
+    }
+    meant.services.iter().all(|(name, service)| {
+        let other = seen.services.get(name);
+        other.is_some_and(|other| role(other) == role(service))
+    })
+}
+
+/// The services with data that `up` would start in `seen`, unknown to the cluster or beside those of another host.
+pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
+    let is_unplanned = |name: &str, service: &ComposeService| {
+        let planned = plan.project.services.get(name);
+        let is_started =
+            service.profiles.is_empty() || planned.is_some_and(|planned| planned.is_switched_on);
+        let is_elsewhere = planned.is_some() && plan.data_host(name).is_some();
+        // The cluster never knows the services of a guest.
+        let is_in_order =
+            plan.local.contains(name) && (plan.cluster.is_guest || service.label(NAME).is_some());
+        is_started
+            && !is_in_order
+            && service.label(STAND_IN).is_none()
+            && !seen.is_job(name)
+            && (service.shows_data() || (is_elsewhere && service.data_label() != Some(false)))
+    };
+    let services = seen.services.iter();
+    let unplanned = services.filter(|(name, service)| is_unplanned(name, service));
+    unplanned.map(|(name, _)| name.as_str()).collect()
+}
+
+/// Whether the user names the override file to Compose, as the last `up` that has created a container shows.
+pub fn is_passed(
+    target: &Path,
+    files: &Files,
+    previous: &Choice,
+    containers: &[LocalContainer],
+) -> bool {
+    let Some(newest) = containers.iter().max_by_key(|container| &container.created) else {
+        // With `-f`, version 0.4.0 has always left this to the user.
+        return previous.is_passed
+            || (previous.is_of_0_4_0() && files.selection == Selection::Flags);
+    };
+    let was_read = |path: &Path| {
+        let mut read = newest.files.iter();
+        read.any(|read| read.file_name() == path.file_name())
+    };
+    // Compose may have found a default name by itself, before the user added a file.
+    was_read(target)
+        && (!Files::is_default_name(target) || files.of_user.iter().all(|path| was_read(path)))
+}
+
+/// Warnings for the services that no host runs, while a project with the same services does.
+pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
+    let project = plan.project;
+    let services = project.services.keys().cloned().collect();
+    let mut warnings = Vec::new();
+    let is_first_call = plan.previous.project.is_empty();
+    let is_alone = project
+        .services
+        .keys()
+        .all(|name| plan.elsewhere(name).next().is_none());
+    for (name, service) in &project.services {
+        // A service may be left out on purpose, as in staging. So later calls name only those that this host needs.
+        let is_wanted = match plan.choice.stand_ins.get(name) {
+            Some(stand_in) if stand_in.has_check || service.shows_data() => true,
+            _ if plan.local.contains(name.as_str()) && !service.shows_data() => false,
+            _ => is_first_call && is_alone,
+        };
+        if !is_wanted || plan.elsewhere(name).next().is_some() || plan.data_host(name).is_some() {
+            continue;
+        }
+        let qualified = project.qualified(name);
+        let mut instances = plan.cluster.instances.iter();
+        let other = instances.find(|other| {
+            let announced = other.project.iter().flat_map(|part| &part.services);
+            let announced = announced.map(String::as_str);
+            !other.is_removed()
+                && other.hostname != plan.cluster.hostname
+                && routes::is_counterpart(&qualified, &services, &other.name, announced)
+        });
+        let warning =
+            other.map(|other| routes::other_project(&qualified, &other.name, &other.hostname));
+        if let Some(warning) = warning
+            && !warnings
+                .iter()
+                .any(|known: &Problem| known.cause == warning.cause)
+        {
+            warnings.push(warning);
+        }
+    }
+    warnings
+}

@@ -1,0 +1,175 @@
+//! The copy of a host's choice in the engine, which outlives the project's directory. `discovery::docker::choice` has the
+//! format.
+
+use std::{collections::BTreeSet, path::Path};
+
+use discovery::docker::choice::{
+    ChoiceBody, ChoiceHead, LABEL, StoredChoice, VERSION, VOLUME_PREFIX,
+};
+use serde::Deserialize as _;
+use serde_json::{Value, json};
+
+use crate::{
+    Failure,
+    choice::Choice,
+    plan::Plan,
+    programs::{LocalContainer, failure, run},
+    project::Project,
+};
+
+/// The volumes with choices for one project.
+#[derive(Debug)]
+pub struct Store {
+    volumes: Vec<String>,
+    latest: Option<StoredChoice>,
+}
+
+impl Store {
+    pub async fn open(project: &str) -> Result<Self, Failure> {
+        let mut described = describe_volumes()
+            .await
+            .map_err(|cause| failure("cannot list the volumes of this host", &cause))?;
+        described.retain(|volume| {
+            StoredChoice::of_volume(volume).is_some_and(|choice| choice.head.project == project)
+        });
+        let names = described
+            .iter()
+            .filter_map(|volume| volume["Name"].as_str());
+        Ok(Self {
+            volumes: names.map(str::to_owned).collect(),
+            latest: StoredChoice::latest(&described).remove(project),
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.latest.is_none()
+    }
+
+    /// Returns the stored choice. One of a later version is an error, so that it is never replaced.
+    pub fn choice(&self) -> Result<Option<Choice>, Failure> {
+        let Some(StoredChoice { head, body }) = &self.latest else {
+            return Ok(None);
+        };
+        let unreadable = || {
+            let what = format!("cannot read this host's choice for {}", head.project);
+            let cause = format!(
+                "it has version {}, and this command reads version {VERSION}; use the newer command, or begin anew with --off",
+                head.version
+            );
+            failure(&what, &cause)
+        };
+        let body = body.as_ref().ok_or_else(unreadable)?;
+        let choice = Choice::deserialize(&body.decisions);
+        choice.map(Some).map_err(|_| unreadable())
+    }
+
+    /// Stores the choice of a plan. The new volume exists before the old ones go.
+    pub async fn save(self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Failure> {
+        let body = Some(body(plan, first_file));
+        let number = match &self.latest {
+            Some(latest) if latest.body == body => return Ok(()),
+            Some(latest) => latest.head.number.saturating_add(1),
+            None => 1,
+        };
+        let project = plan.project.name.clone();
+        let name = format!("{VOLUME_PREFIX}{project}.{number}");
+        let head = ChoiceHead {
+            version: VERSION,
+            project,
+            number,
+        };
+        let label = format!("--label={LABEL}={}", StoredChoice { head, body }.label());
+        run(&["docker", "volume", "create", &label, &name], &[])
+            .await
+            .map_err(|cause| failure("cannot store the choice in the engine", &cause))?;
+        self.clear().await
+    }
+
+    /// Removes the volumes that existed when it was opened.
+    pub async fn clear(self) -> Result<(), Failure> {
+        for volume in &self.volumes {
+            run(&["docker", "volume", "rm", volume], &[])
+                .await
+                .map_err(|cause| failure("cannot remove the earlier choice", &cause))?;
+        }
+        Ok(())
+    }
+}
+
+async fn describe_volumes() -> Result<Vec<Value>, String> {
+    let filter = format!("--filter=label={LABEL}");
+    let names = run(&["docker", "volume", "ls", "--quiet", &filter], &[]).await?;
+    if names.trim().is_empty() {
+        return Ok(Vec::new());
+    }
+    let words = Vec::from_iter(
+        ["docker", "volume", "inspect"]
+            .into_iter()
+            .chain(names.lines()),
+    );
+    serde_json::from_str(&run(&words, &[]).await?).map_err(|error| error.to_string())
+}
+
+fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
+    let owned = |name: &&str| (*name).to_owned();
+    let kept = &plan.choice.kept_tools;
+    let tools = plan.tools.iter().filter(|name| !kept.contains(**name));
+    let services = plan.project.services.iter();
+    let file = first_file.file_name().unwrap_or_default();
+    ChoiceBody {
+        file: file.to_string_lossy().into_owned(),
+        local: plan.local.iter().map(owned).chain(kept.clone()).collect(),
+        tools: tools.map(owned).collect(),
+        has_data: services
+            .map(|(name, service)| (name.clone(), service.shows_data()))
+            .collect(),
+        decisions: json!(plan.choice),
+    }
+}
+
+/// Returns the choice of the last call. Pure.
+///
+/// The engine has the latest one, while a file may be that of an earlier release directory, or copied from another host.
+/// Version 0.4.0 writes only the file. If that is gone, its containers may still show the choice.
+pub fn last_choice(
+    in_file: Option<Choice>,
+    stored: Option<Choice>,
+    project: &Project,
+    containers: &[LocalContainer],
+) -> Option<Choice> {
+    match (in_file, stored) {
+        (Some(in_file), _) if in_file.is_of_0_4_0() => Some(in_file),
+        (in_file, stored) => stored
+            .or(in_file)
+            .or_else(|| of_containers(project, containers)),
+    }
+}
+
+/// Containers show a choice only if all of them were created with its file.
+fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Choice> {
+    if containers.is_empty() || containers.iter().any(LocalContainer::is_uncovered) {
+        return None;
+    }
+    let mut choice = Choice {
+        project: project.name.clone(),
+        ..Choice::default()
+    };
+    for container in containers {
+        let name = &container.service;
+        let Some(service) = project.services.get(name) else {
+            let doubled = name.strip_suffix("-stand-in");
+            choice.doubled.extend(doubled.map(str::to_owned));
+            continue;
+        };
+        let is_tool = !service.profiles.is_empty() && !container.is_running;
+        if container.is_stand_in || is_tool || project.is_job(name) {
+            continue;
+        }
+        choice.services.insert(name.clone());
+        choice.announced = BTreeSet::from_iter(container.announced.iter().cloned());
+        if container.is_accepted_copy {
+            choice.copies.insert(name.clone());
+        }
+    }
+    Some(choice)
+}

@@ -1,0 +1,156 @@
+//! The difference between a host's choice and the services that Compose starts.
+
+use std::path::{Path, PathBuf};
+
+use super::*;
+use crate::{coverage::*, files::Files, store::last_choice, variables::Variables};
+
+fn running(service: &str, has_labels: bool) -> LocalContainer {
+    LocalContainer {
+        service: service.into(),
+        is_running: true,
+        has_labels,
+        ..LocalContainer::default()
+    }
+}
+
+/// A choice of this version, or of 0.4.0.
+fn choice(services: &str, is_current: bool) -> Choice {
+    Choice {
+        project: "shop".into(),
+        services: names(services),
+        profiles: is_current.then(BTreeSet::new),
+        ..Choice::default()
+    }
+}
+
+fn shop() -> Project {
+    project(json!({ "db": { "volumes": [{ "type": "volume", "source": "rows" }] }, "web": {} }))
+}
+
+#[test]
+fn service_of_an_active_profile_needs_a_name_unless_0_4_0_ran_it_here() {
+    let cluster = cluster(&[]);
+    let kept = Choice {
+        kept_tools: names("cron"),
+        ..choice("web", true)
+    };
+    for (active, previous, container, is_tool) in [
+        ("", None, None, true),
+        ("cron", None, None, false),
+        ("", None, Some(false), false),
+        ("cron", Some(choice("web", true)), Some(true), false),
+        ("cron", Some(choice("web", false)), None, false),
+        ("cron", Some(choice("web", false)), Some(true), true),
+        ("cron", Some(choice("web cron", false)), Some(true), false),
+        ("cron", Some(kept), None, true),
+    ] {
+        let mut project = project(json!({ "web": {}, "cron": { "profiles": ["full"] } }));
+        let containers = Vec::from_iter(container.map(|has_labels| running("cron", has_labels)));
+        let (active, chosen, previous) = (names(active), names("web"), previous.as_ref());
+        let kept = switch_on(&mut project, &active, &chosen, previous, &containers);
+        let plan = Plan::new(&project, chosen, previous, &cluster);
+        assert_eq!(plan.tools.contains("cron"), is_tool, "{previous:?}");
+        assert_eq!(kept.contains("cron"), is_tool && !active.is_empty());
+    }
+}
+
+#[test]
+fn container_is_a_stray_only_against_a_choice_and_beside_the_data() {
+    let (project, home) = (shop(), [database("Alive", &[])]);
+    for (previous, others, has_labels, expected) in [
+        (Some(choice("web", true)), &home[..], false, true),
+        (Some(choice("web", true)), &home[..], true, false),
+        (Some(choice("web", true)), &[][..], false, false),
+        (Some(choice("web db", true)), &home[..], false, false),
+        (None, &home[..], false, false),
+    ] {
+        let cluster = cluster(others);
+        let plan = Plan::new(&project, names("web"), previous.as_ref(), &cluster);
+        assert_eq!(is_stray(&plan, &running("db", has_labels)), expected);
+    }
+}
+
+#[test]
+fn unread_file_matters_for_each_database_that_would_start() {
+    let (plain, cluster) = (shop(), cluster(&[]));
+    let meant = project(json!({
+        "db": { "labels": { "SidecarStandIn": "shop/db" } }, "web": { "labels": { "SidecarCompose": "shop/web" } },
+    }));
+    assert!(is_read(&meant, &meant) && !is_read(&plain, &meant));
+    for chosen in ["web", "db"] {
+        let plan = Plan::new(&plain, names(chosen), None, &cluster);
+        assert_eq!(unplanned_data(&plan, &plain), ["db"]);
+        assert!(unplanned_data(&plan, &meant).is_empty());
+    }
+}
+
+#[test]
+fn newest_container_shows_whether_the_file_is_passed() {
+    let flagged = ["compose.yaml", "own.yaml"].map(PathBuf::from);
+    let files = Files::find(&flagged, &Variables::default()).unwrap();
+    let created = |time: &str, files: &str| LocalContainer {
+        created: time.into(),
+        files: files.split(',').map(PathBuf::from).collect(),
+        ..LocalContainer::default()
+    };
+    let shows = |target: &str, containers: &[LocalContainer]| {
+        is_passed(Path::new(target), &files, &choice("", true), containers)
+    };
+    let (own, with) = (
+        "compose.sidecar.yaml",
+        "/1/compose.yaml,/1/compose.sidecar.yaml",
+    );
+    assert!(shows(
+        own,
+        &[created("2", with), created("1", "compose.yaml")]
+    ));
+    assert!(!shows(
+        own,
+        &[created("1", with), created("2", "compose.yaml")]
+    ));
+    assert!(!shows(own, &[]));
+    let by_default = created("1", "compose.yaml,compose.override.yaml");
+    assert!(!shows("compose.override.yaml", &[by_default]));
+    assert!(is_passed(Path::new(own), &files, &choice("", false), &[]));
+}
+
+#[test]
+fn last_choice_is_that_of_the_engine_unless_0_4_0_made_it() {
+    let project = shop();
+    let services = |in_file, stored, containers: &[LocalContainer]| {
+        last_choice(in_file, stored, &project, containers).map(|choice| choice.services)
+    };
+    let stored = || Some(choice("web", true));
+    assert_eq!(services(None, stored(), &[]), Some(names("web")));
+    let (current, released) = (Some(choice("db", true)), Some(choice("db", false)));
+    assert_eq!(services(current, stored(), &[]), Some(names("web")));
+    assert_eq!(services(released, stored(), &[]), Some(names("db")));
+    let (web, db) = (running("web", true), running("db", false));
+    let containers = [web, db];
+    assert_eq!(services(None, None, &containers[..1]), Some(names("web")));
+    assert_eq!(services(None, None, &containers), None);
+}
+
+#[test]
+fn project_with_the_same_services_is_named_until_this_one_runs_elsewhere() {
+    let project = shop();
+    let other = |services| Instance {
+        name: "shop-main/db".into(),
+        ..database("Alive", services)
+    };
+    let warnings = |chosen, instances: &[Instance]| {
+        let cluster = cluster(instances);
+        let all = other_projects(&Plan::new(&project, names(chosen), None, &cluster));
+        String::from_iter(all.into_iter().map(|warning| warning.what))
+    };
+    for chosen in ["web", "db"] {
+        assert_eq!(
+            warnings(chosen, &[other(&["db", "web"])]),
+            "no host runs shop/db, but there runs shop-main/db"
+        );
+    }
+    assert_eq!(warnings("web", &[other(&["db", "wiki"])]), "");
+    let both = [other(&["db", "web"]), database("Alive", &[])];
+    assert_eq!(warnings("web", &both), "");
+}

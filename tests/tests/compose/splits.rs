@@ -1,0 +1,197 @@
+//! Compose starts other services than a host has chosen.
+
+use std::time::{Duration, Instant};
+
+use super::*;
+
+/// `more` has further services.
+fn shop(more: &str) -> String {
+    format!(
+        "x-box: &box {{ image: {IMAGE}, stop_signal: SIGKILL }}
+volumes: {{ rows: {{}}, more: {{}} }}
+services:
+  web: {{ <<: *box, depends_on: [db] }}
+  db: {{ <<: *box, volumes: ['rows:/data'] }}
+{more}"
+    )
+}
+
+fn engines(lab: &Lab) -> [Engine; 2] {
+    [
+        Engine::start_newest(lab, lab.host(0), "front"),
+        Engine::start(lab, lab.host(1), "back"),
+    ]
+}
+
+#[track_caller]
+fn doctor_fails_soon(project: &ProjectDirectory<'_>, text: &str) {
+    let start = Instant::now();
+    wait(text, || {
+        contains(
+            project.attempts("sidecar doctor").err().unwrap_or_default(),
+            text,
+        )
+    });
+    assert!(start.elapsed() < Duration::from_secs(10), "{text}");
+}
+
+#[track_caller]
+fn doctor_forgets(project: &ProjectDirectory<'_>, text: &str) {
+    wait("the problem ends", || {
+        let report = project.types("sidecar doctor || true");
+        if report.contains(text) {
+            Err(report)
+        } else {
+            Ok(())
+        }
+    });
+}
+
+#[test]
+fn lost_override_file_is_a_failure_that_a_bare_call_repairs() {
+    let lab = Lab::new(&["front", "back"]);
+    let engines = engines(&lab);
+    let mut agents = agents(&lab, &engines);
+    let [front, back] =
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    for (project, service) in [(&back, "db"), (&front, "web")] {
+        project.write("compose.yaml", &shop(""));
+        project.types(&format!(
+            "sidecar compose {service} && docker compose up -d --wait"
+        ));
+    }
+    let call = "docker exec shop-web-1 /bin/busybox wget -qO- http://db/";
+    let repair = "sidecar compose && docker compose up -d --wait";
+
+    front.types("docker compose down; rm compose.override.yaml");
+    replace(&mut agents[0], &sidecar());
+    front.types("docker compose up -d; docker exec shop-db-1 /bin/busybox touch /data/order");
+    doctor_fails_soon(&front, "a second shop/db runs on this host");
+    let local = crate::agent_fixtures::document(&agents[0], "/api/v2/local").unwrap();
+    let first = &local["problems"][0];
+    assert_eq!([&first["part"], &first["severity"]], ["data", "failed"]);
+    assert_says(&front.types(repair), &["stays in the volume rows"]);
+    assert_eq!(front.types(call), "back");
+    doctor_forgets(&front, "shop/");
+    front.types(&format!(
+        "docker run --rm -v shop_rows:/data {IMAGE} /bin/busybox ls /data/order"
+    ));
+
+    back.types("rm compose.override.yaml; docker compose up -d");
+    doctor_fails_soon(&back, "shop/db runs here, but the cluster does not know it");
+    back.types(repair);
+    doctor_forgets(&back, "does not know it");
+
+    front.write(
+        "compose.yaml",
+        &shop("  queue: { <<: *box, volumes: ['more:/data'] }"),
+    );
+    front.types("docker compose up -d");
+    doctor_fails_soon(&front, "shop/queue runs outside of this host's choice");
+    let refusal = front.attempts(repair).unwrap_err();
+    assert_says(&refusal, &["queue has data on this host"]);
+    front.types("sidecar compose --off; docker compose down --remove-orphans");
+    assert!(!front.types("docker volume ls").contains("sidecar-choice"));
+}
+
+#[test]
+fn unread_override_file_fails_until_containers_show_that_it_is_passed() {
+    let lab = Lab::new(&["one"]);
+    let engines = [Engine::start(&lab, lab.host(0), "one")];
+    let _agents = agents(&lab, &engines);
+    let project = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    project.write("compose.yaml", &shop(""));
+    project.write(
+        "compose.override.yml",
+        "services: { web: { hostname: mine } }",
+    );
+    let flags = "-f compose.yaml -f compose.override.yml";
+    for arguments in ["db", "web", &format!("{flags} web")] {
+        let refusal = project.attempts(&format!("sidecar compose {arguments}"));
+        assert_says(&refusal.unwrap_err(), &["Compose would start db"]);
+    }
+
+    project.write(
+        "settings",
+        "OURS=compose.sidecar.yaml\nCOMPOSE_FILE=compose.yaml:${OURS}\n",
+    );
+    let said = project.types("COMPOSE_ENV_FILES=settings sidecar compose web");
+    assert_says(&said, &["Apply it"]);
+
+    let compose = format!("docker compose {flags} -f compose.sidecar.yaml");
+    project.types(&format!(
+        "{compose} up -d; sidecar compose; {compose} down; sidecar compose"
+    ));
+    project.types("docker compose up -d web --no-deps");
+    project.attempts("sidecar compose").unwrap_err();
+}
+
+#[test]
+fn services_of_an_active_profile_run_only_where_they_are_named() {
+    let lab = Lab::new(&["one"]);
+    let engines = [Engine::start(&lab, lab.host(0), "one")];
+    let _agents = agents(&lab, &engines);
+    let project = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let more = "  cron: { <<: *box, profiles: [full] }\n  mail: { <<: *box, profiles: [extra] }";
+    project.write("compose.yaml", &shop(more));
+    project.write(".env", "COMPOSE_PROFILES=full");
+    let running = || {
+        let format = r#"'{{.Label "com.docker.compose.service"}}'"#;
+        project.types(&format!(
+            "docker ps -f label=SidecarCompose --format {format} | sort | xargs"
+        ))
+    };
+    project.types("sidecar compose web && docker compose up -d");
+    assert_eq!(running(), "web");
+
+    let up = "docker compose --profile extra up -d";
+    project.types(up);
+    wait("the tool is reported", || {
+        contains(
+            project.types("sidecar doctor || true"),
+            "shop/mail runs outside",
+        )
+    });
+    project.types(&format!(
+        "sidecar compose --profile extra; sidecar compose; {up}"
+    ));
+    assert_eq!(running(), "web");
+    project.types("sidecar compose web cron && docker compose up -d");
+    assert_eq!(running(), "cron web");
+}
+
+#[test]
+fn other_project_is_named_and_an_empty_volume_is_no_copy() {
+    let lab = Lab::new(&["front", "back"]);
+    let engines = engines(&lab);
+    let _agents = agents(&lab, &engines);
+    let front = ProjectDirectory::new(&lab, 0, &engines[0], "shop-main");
+    let back = ProjectDirectory::new(&lab, 1, &engines[1], "shop");
+    for project in [&front, &back] {
+        project.write("compose.yaml", &shop(""));
+    }
+    back.types("sidecar compose db && docker compose up -d");
+    let said = front.types("sidecar wait shop/db; sidecar compose web && docker compose up -d");
+    let warning = "no host runs shop-main/db, but back runs shop/db";
+    assert_says(&said, &[warning, "COMPOSE_PROJECT_NAME=shop "]);
+    assert!(!said.contains("No host runs db yet"), "{said}");
+    wait("doctor names it", || {
+        contains(front.types("sidecar doctor || true"), warning)
+    });
+    front.types("docker compose down && sidecar compose --off");
+    front.write(".env", "COMPOSE_PROJECT_NAME=shop");
+    front.types("sidecar compose web && docker compose up -d --wait");
+    doctor_forgets(&front, "shop-main");
+
+    back.types("docker compose stop db");
+    let in_volume = format!("docker run --rm -v shop_rows:/data {IMAGE} /bin/busybox");
+    front.types(&format!(
+        "sidecar wait shop/db --gone; {in_volume} mkdir /data/empty"
+    ));
+    let refusal = front.attempts("sidecar compose web db").unwrap_err();
+    assert_says(&refusal, &["db has its data on back"]);
+    let fill = "dd if=/dev/zero of=/data/empty/rows bs=1M count=20";
+    let said = front.types(&format!("{in_volume} {fill}; sidecar compose web db"));
+    assert!(!said.contains("cannot look"), "{said}");
+    assert_eq!(front.types("docker ps -aq -f volume=shop_rows"), "");
+}
