@@ -109,9 +109,13 @@ impl fmt::Display for Message {
 
 /// Opens the proxy's socket. It replaces that of an earlier proxy in one step.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
+    listen_as(directory, SOCKET_NAME)
+}
+
+pub(super) fn listen_as(directory: &Path, name: &str) -> io::Result<UnixListener> {
     std::fs::create_dir_all(directory)?;
-    let fresh = directory.join("new.sock");
-    // It exists only if a proxy was killed at this point.
+    let fresh = directory.join(name).with_extension("new");
+    // It exists only if a process was killed at this point.
     let _ = std::fs::remove_file(&fresh);
     let socket = packet_socket()?;
     socket.bind(&SockAddr::unix(&fresh)?)?;
@@ -119,8 +123,14 @@ pub fn listen(directory: &Path) -> io::Result<UnixListener> {
     // Root without capabilities has no right to the socket of another user. The proxy checks the user of each peer.
     rustix::fs::chmod(&fresh, rustix::fs::Mode::from_raw_mode(0o666))?;
     rustix::fs::chmod(directory, rustix::fs::Mode::from_raw_mode(0o755))?;
-    std::fs::rename(fresh, directory.join(SOCKET_NAME))?;
+    std::fs::rename(fresh, directory.join(name))?;
     UnixListener::from_std(OwnedFd::from(socket).into())
+}
+
+pub(super) fn connect_at(path: &Path) -> io::Result<UnixStream> {
+    let socket = packet_socket()?;
+    socket.connect(&SockAddr::unix(path)?)?;
+    UnixStream::from_std(OwnedFd::from(socket).into())
 }
 
 fn packet_socket() -> io::Result<Socket> {
@@ -134,9 +144,7 @@ pub struct StandInChannel(pub UnixStream);
 impl StandInChannel {
     /// Connects to the proxy whose socket is in this directory.
     pub fn connect(directory: &Path) -> io::Result<Self> {
-        let socket = packet_socket()?;
-        socket.connect(&SockAddr::unix(directory.join(SOCKET_NAME))?)?;
-        UnixStream::from_std(OwnedFd::from(socket).into()).map(Self)
+        connect_at(&directory.join(SOCKET_NAME)).map(Self)
     }
 
     pub async fn send(&self, message: &Message, socket: Option<BorrowedFd<'_>>) -> io::Result<()> {

@@ -1,0 +1,133 @@
+//! Messages between the lock container of a job and the agent of its host: one request and one reply on each connection.
+//!
+//! The socket is beside that of the [stand-ins](super::stand_in), and of the same kind. The image of the container outlives
+//! upgrades of the agent, so every later agent has to accept these messages.
+
+use std::{fmt, io, path::Path};
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{UnixListener, UnixStream},
+};
+
+use super::{stand_in, unix_socket::is_trusted};
+
+/// Name of the agent's socket in the directory that stand-ins mount.
+pub const SOCKET_NAME: &str = "locks.sock";
+/// Maximum length of a message: a request with the names of some hundred services.
+const MESSAGE_BYTES_MAX: usize = 32 << 10;
+
+/// Request for the lock of a job.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    /// A name such as `shop/migrate`.
+    pub job: String,
+    /// The services that it depends on.
+    pub dependencies: Vec<String>,
+}
+
+/// Reply of the agent, with a text for the user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reply {
+    /// The job may start.
+    Granted(String),
+    /// Another host has the lock.
+    Held(String),
+    /// The agent cannot tell whether another host has it.
+    Failed(String),
+}
+
+impl Request {
+    fn parse(text: &str) -> Option<Self> {
+        let mut words = text.strip_prefix("lock ")?.split(' ').map(str::to_owned);
+        Some(Self {
+            job: words.next()?,
+            dependencies: words.collect(),
+        })
+    }
+
+    /// Asks the agent whose socket is in this directory.
+    pub async fn send(&self, directory: &Path) -> io::Result<Reply> {
+        let mut agent = stand_in::connect_at(&directory.join(SOCKET_NAME))?;
+        agent.write_all(self.to_string().as_bytes()).await?;
+        receive(&mut agent, Reply::parse).await
+    }
+
+    /// Reads the request of a new connection.
+    pub async fn receive(container: &mut UnixStream) -> io::Result<Self> {
+        let request = receive(container, Self::parse).await?;
+        let user = container.peer_cred()?.uid();
+        if !is_trusted(user) {
+            let reason = format!("user {user} of the host is neither root nor the agent's user");
+            Reply::Failed(reason).send(container).await?;
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        Ok(request)
+    }
+}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "lock {}", self.job)?;
+        let mut dependencies = self.dependencies.iter();
+        dependencies.try_for_each(|service| write!(f, " {service}"))
+    }
+}
+
+impl Reply {
+    fn parse(text: &str) -> Option<Self> {
+        let (kind, text) = text.split_once(' ')?;
+        match kind {
+            "granted" => Some(Self::Granted(text.to_owned())),
+            "held" => Some(Self::Held(text.to_owned())),
+            "failed" => Some(Self::Failed(text.to_owned())),
+            _ => None,
+        }
+    }
+
+    pub async fn send(&self, container: &mut UnixStream) -> io::Result<()> {
+        container.write_all(self.to_string().as_bytes()).await
+    }
+}
+
+impl fmt::Display for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Granted(text) => write!(f, "granted {text}"),
+            Self::Held(text) => write!(f, "held {text}"),
+            Self::Failed(text) => write!(f, "failed {text}"),
+        }
+    }
+}
+
+/// Opens the agent's socket.
+pub fn listen(directory: &Path) -> io::Result<UnixListener> {
+    stand_in::listen_as(directory, SOCKET_NAME)
+}
+
+async fn receive<T>(peer: &mut UnixStream, parse: fn(&str) -> Option<T>) -> io::Result<T> {
+    let mut buffer = vec![0; MESSAGE_BYTES_MAX];
+    match peer.read(&mut buffer).await? {
+        0 => Err(io::Error::other("it has closed the connection")),
+        length => parse(&String::from_utf8_lossy(&buffer[..length]))
+            .ok_or_else(|| io::Error::other("its message is of another version")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_messages_are_read_and_written() {
+        for text in ["lock shop/migrate", "lock shop/migrate shop/db shop/redis"] {
+            let request = Request::parse(text).unwrap();
+            assert_eq!(request.job, "shop/migrate");
+            assert_eq!(request.to_string(), text);
+        }
+        for text in ["granted a b", "held a b", "failed a b"] {
+            assert_eq!(Reply::parse(text).unwrap().to_string(), text);
+        }
+        assert_eq!(Reply::parse("later a b"), None);
+    }
+}
