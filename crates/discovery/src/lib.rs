@@ -287,6 +287,8 @@ pub struct Settings {
     pub status_tx: watch::Sender<Sources>,
     /// Receives the ports that containers of this host publish, and the namespaces of isolated ones.
     pub host_tx: watch::Sender<LocalHost>,
+    /// Receives the jobs of Compose projects.
+    pub jobs_tx: watch::Sender<docker::jobs::Jobs>,
     /// Changes when files are to be read again at once.
     pub reload_rx: watch::Receiver<u64>,
 }

@@ -145,6 +145,11 @@ impl Supervisor {
         let (hostname, sources_tx) = (settings.hostname, settings.status_tx);
         match source {
             SourceName::Docker => {
+                let jobs = docker::jobs::follow(
+                    settings.docker.clone(),
+                    resolver.clone(),
+                    settings.jobs_tx,
+                );
                 let config = DockerConfig {
                     endpoint: settings.docker,
                     naming: settings.docker_naming,
@@ -156,7 +161,10 @@ impl Supervisor {
                     hostname,
                     advertise_ip,
                 };
-                docker::run(config, resolver, events_tx, stop).await;
+                tokio::select! {
+                    () = docker::run(config, resolver, events_tx, stop) => {}
+                    () = jobs => {}
+                }
             }
             SourceName::Kubernetes => {
                 let config = settings.kubernetes;

@@ -40,7 +40,7 @@ pub(crate) use services::health_config;
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster::{registry::WriterCommand, status::ClusterStatus};
-use discovery::Sources;
+use discovery::{Sources, docker::jobs::Jobs};
 use health::Checks;
 use host::{
     compact::boxed,
@@ -75,6 +75,8 @@ struct Agent {
     advertise_tx: watch::Sender<IpAddr>,
     /// Facts about this host on which its routes depend.
     host_tx: watch::Sender<LocalHost>,
+    /// Containers of the jobs of Compose projects.
+    jobs_tx: watch::Sender<Jobs>,
     /// Advertised address at the start; unspecified if there was none. A loopback address means that all hosts share
     /// one machine.
     chosen_address: IpAddr,
@@ -145,6 +147,7 @@ async fn run_member(
     let agent = Agent {
         advertise_tx: watch::channel(advertised.ip).0,
         host_tx: watch::Sender::new(address::local_host(&config, advertised.ip)),
+        jobs_tx: watch::Sender::default(),
         chosen_address: match advertised.rule {
             Rule::Nothing => Ipv4Addr::UNSPECIFIED.into(),
             _ => advertised.ip,

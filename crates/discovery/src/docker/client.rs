@@ -26,7 +26,7 @@ use super::{
     endpoint::{Encryption, EngineEndpoint},
     old_mount::is_old_mount,
     tls,
-    types::{self, EngineEvent, EventAction, Inspected, Listing, Network, short_id},
+    types::{self, Container, EngineEvent, EventAction, Inspected, Listing, Network, short_id},
 };
 use crate::lines::{Line, LineBuffer};
 use net::{
@@ -290,6 +290,13 @@ impl DockerClient {
         Ok(listing)
     }
 
+    /// All containers with this label, stopped ones included.
+    pub(super) async fn list_labelled(&self, label: &str) -> Result<Vec<Container>, EngineError> {
+        let filter = percent_encoded(&serde_json::json!({ "label": [label] }).to_string());
+        let path = format!("/containers/json?all=1&filters={filter}");
+        Ok(types::listing(&self.fetch(&path, LISTING_BYTES_MAX).await?)?.containers)
+    }
+
     /// Container events from now on, and since `since` as far as the engine remembers: nanoseconds since the epoch by
     /// its clock.
     pub(super) async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
@@ -301,6 +308,16 @@ impl DockerClient {
     pub(super) async fn creations(&self) -> Result<EventStream, EngineError> {
         const FILTER: &str = r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
         self.events_of(FILTER, None).await
+    }
+
+    /// Events of containers with this label that are created, start or end from now on.
+    pub(super) async fn events_of_labelled(&self, label: &str) -> Result<EventStream, EngineError> {
+        let actions = [
+            "create", "start", "die", "died", "stop", "destroy", "remove",
+        ];
+        let filter =
+            serde_json::json!({ "type": ["container"], "event": actions, "label": [label] });
+        self.events_of(&filter.to_string(), None).await
     }
 
     async fn events_of(

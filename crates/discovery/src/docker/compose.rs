@@ -11,6 +11,8 @@ pub(super) const OWN_PROJECT: &str = "SidecarProject";
 const PROJECT: &str = "com.docker.compose.project";
 /// Name of the service in the Compose file.
 pub(super) const SERVICE: &str = "com.docker.compose.service";
+/// Entries such as `migrate:service_completed_successfully:false`, with commas between them.
+const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 /// Only containers have this label. They also inherit the project from an image that Compose has built.
 pub(super) const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
 /// Maximum number of projects that a problem names, and the maximum length of a name in characters.
@@ -45,6 +47,15 @@ pub(super) fn qualified_service(container: &Container) -> Option<String> {
         project(container)?,
         container.label(SERVICE)?
     ))
+}
+
+/// `PROJECT/SERVICE` of the services for whose successful end a container waits.
+pub(super) fn awaited_jobs(container: &Container) -> impl Iterator<Item = String> {
+    let dependencies = container.label(DEPENDS_ON).unwrap_or_default().split(',');
+    dependencies.filter_map(|dependency| {
+        let (service, _) = dependency.split_once(":service_completed_successfully")?;
+        Some(format!("{}/{service}", project(container)?))
+    })
 }
 
 /// A warning for each service with containers of several projects, as when staging runs beside production from one file.

@@ -66,6 +66,7 @@ const LABELS: [&str; 19] = [
     compose::OWN_PROJECT,
     project::NAME,
     project::SERVICES,
+    project::JOB,
     project::DATA,
     balancing::STICKY,
     balancing::BACKUP,

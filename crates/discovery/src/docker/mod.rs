@@ -8,6 +8,7 @@
 //! (`looks`).
 //!
 //! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
+//! `jobs` follows the jobs of Compose projects, for their locks.
 //! `watcher::callers` and `control_groups` identify the containers that call services.
 //!
 //! Not here: the meaning of a container's labels (`labels`) and their correction (`correction`, `run_line`),
@@ -23,6 +24,7 @@ mod control_groups;
 mod correction;
 mod diagnose;
 mod endpoint;
+pub mod jobs;
 mod labels;
 mod looks;
 mod names;

@@ -64,6 +64,7 @@ impl Agent {
             has_gossip_key: self.config.gossip_security.keys != GossipKeys::None,
             status_tx: self.statuses.sources_tx.clone(),
             host_tx: self.host_tx.clone(),
+            jobs_tx: self.jobs_tx.clone(),
             reload_rx: self.reloads_tx.subscribe(),
         };
         let automatic = self.config.discovery == Discovery::Automatic;

@@ -1,0 +1,230 @@
+//! Containers of the jobs of Compose projects, for the locks of these jobs.
+//!
+//! A job may end before any listing shows it running, and `docker compose run --rm` removes its container. So its starts are
+//! counted from the engine's events.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{
+    client::{DockerClient, EngineError},
+    compose,
+    endpoint::EngineEndpoint,
+    labels,
+    project::{self, JOB, NAME},
+    types::{Container, EventAction},
+};
+use net::resolver::Resolver;
+
+/// Pause after the engine did not answer.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Interval of listings while a job runs, since an engine may still list it as running after the event of its end.
+const LISTING_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of jobs above which those that do not run are forgotten.
+const JOBS_MAX: usize = 1024;
+
+/// The jobs of this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Jobs {
+    /// Whether the agent follows the engine. Otherwise the jobs are as it last saw them.
+    pub is_current: bool,
+    /// By names such as `shop/migrate`.
+    pub by_name: BTreeMap<String, Job>,
+    /// The jobs that have a container.
+    pub existing: BTreeSet<String>,
+    /// Those of them that start without a lock container, since their override file is of version 0.4.0.
+    pub without_lock: BTreeSet<String>,
+}
+
+/// All containers of one job.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Job {
+    /// Whether one of them runs, is paused, or waits for a restart.
+    pub is_running: bool,
+    /// Number of their starts that this agent has seen.
+    pub starts: u64,
+    /// The services that it depends on.
+    pub dependencies: Vec<String>,
+}
+
+/// Containers by full ID.
+type Listed = BTreeMap<String, JobContainer>;
+
+struct JobContainer {
+    job: String,
+    is_running: bool,
+    has_lock_container: bool,
+    dependencies: Vec<String>,
+}
+
+/// Publishes the jobs, without end.
+pub(crate) async fn follow(
+    endpoint: EngineEndpoint,
+    resolver: Resolver,
+    jobs_tx: watch::Sender<Jobs>,
+) {
+    let mut client = DockerClient::new(endpoint, resolver);
+    loop {
+        let Err(error) = follow_events(&mut client, &jobs_tx).await;
+        tracing::debug!(%error, "cannot follow the containers of jobs");
+        jobs_tx.send_if_modified(|jobs| std::mem::take(&mut jobs.is_current));
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn follow_events(
+    client: &mut DockerClient,
+    jobs_tx: &watch::Sender<Jobs>,
+) -> Result<Infallible, EngineError> {
+    client.negotiate().await?;
+    let mut events = client.events_of_labelled(NAME).await?;
+    let (mut listed, mut action) = (Listed::new(), EventAction::Other);
+    loop {
+        let listing = client.list_labelled(NAME).await;
+        // An engine that stops ends its containers, and answers no listing after that.
+        if let (Err(_), EventAction::Ended(id) | EventAction::Failed { id, .. }) =
+            (&listing, &action)
+        {
+            listed.remove(id);
+            jobs_tx.send_modify(|jobs| jobs.update(&listed, None));
+        }
+        let current = job_containers(&listing?);
+        let earlier = std::mem::replace(&mut listed, current);
+        let started = match &action {
+            EventAction::Started(id) => listed.get(id).or_else(|| earlier.get(id)),
+            _ => None,
+        };
+        jobs_tx.send_modify(|jobs| jobs.update(&listed, started));
+        action = match listed.values().any(|container| container.is_running) {
+            true => match timeout(LISTING_INTERVAL, events.next()).await {
+                Ok(event) => event?.action,
+                Err(_) => EventAction::Other,
+            },
+            false => events.next().await?.action,
+        };
+    }
+}
+
+/// A job of version 0.4.0 has no label of its own. It is hidden, and Compose's labels show that another container awaits it.
+fn job_containers(containers: &[Container]) -> Listed {
+    let awaited = BTreeSet::from_iter(containers.iter().flat_map(compose::awaited_jobs));
+    let describe = |container: &Container| {
+        let (job, label) = (project::name(container)?, container.label(JOB));
+        let is_job = label.is_some() || (labels::is_hidden(container) && awaited.contains(job));
+        // No `up` replaces a container that `docker compose run` has left behind.
+        let is_left_behind = compose::is_one_off(container) && container.is_stopped();
+        let dependencies = label.unwrap_or_default().split_terminator(',');
+        let described = JobContainer {
+            job: job.to_owned(),
+            is_running: !container.is_stopped(),
+            has_lock_container: label.is_some() || is_left_behind,
+            dependencies: dependencies.map(str::to_owned).collect(),
+        };
+        is_job.then(|| (container.id.clone(), described))
+    };
+    containers.iter().filter_map(describe).collect()
+}
+
+impl Jobs {
+    /// Applies a listing and a start in one step: a job that has started and does not run has ended.
+    fn update(&mut self, listed: &Listed, started: Option<&JobContainer>) {
+        self.is_current = true;
+        let job = |container: &JobContainer| container.job.clone();
+        self.existing = listed.values().map(job).collect();
+        let without_lock = listed
+            .values()
+            .filter(|container| !container.has_lock_container);
+        self.without_lock = without_lock.map(job).collect();
+        if self.by_name.len() > JOBS_MAX {
+            self.by_name.retain(|_, job| job.is_running);
+        }
+        for job in self.by_name.values_mut() {
+            job.is_running = false;
+        }
+        for container in listed.values().filter(|container| container.is_running) {
+            let job = self.by_name.entry(container.job.clone()).or_default();
+            job.is_running = true;
+            job.dependencies.clone_from(&container.dependencies);
+        }
+        if let Some(container) = started {
+            let job = self.by_name.entry(container.job.clone()).or_default();
+            job.starts += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::docker::fixtures::parse;
+
+    fn listed(states: &[&str]) -> Listed {
+        let labels = json!({ NAME: "shop/migrate", JOB: "shop/db,shop/redis" });
+        let containers = states.iter().enumerate().map(|(id, state)| {
+            parse(json!({ "Id": id.to_string(), "State": state, "Labels": labels }))
+        });
+        job_containers(&Vec::from_iter(containers))
+    }
+
+    #[test]
+    fn job_runs_until_all_its_containers_have_ended() {
+        let mut jobs = Jobs::default();
+        for (states, is_running) in [
+            (&["exited", "running"][..], true),
+            (&["restarting"], true),
+            (&["paused"], true),
+            (&["exited", "created"], false),
+        ] {
+            jobs.update(&listed(states), None);
+            let job = &jobs.by_name["shop/migrate"];
+            assert_eq!(job.is_running, is_running, "{states:?}");
+            assert_eq!(job.dependencies, ["shop/db", "shop/redis"]);
+        }
+    }
+
+    #[test]
+    fn job_of_an_older_file_is_known_by_the_container_that_awaits_it() {
+        let container = |service: &str, depends_on: &str| {
+            let labels = json!({
+                NAME: format!("shop/{service}"),
+                "SidecarDiscover": "false",
+                "com.docker.compose.project": "shop",
+                "com.docker.compose.container-number": "1",
+                "com.docker.compose.depends_on": depends_on,
+            });
+            parse(json!({ "Id": service, "State": "running", "Labels": labels }))
+        };
+        let depends_on = "db:service_started:false,migrate:service_completed_successfully:false";
+        let containers = [
+            container("web", depends_on),
+            container("db", ""),
+            container("migrate", ""),
+        ];
+        let mut jobs = Jobs::default();
+        jobs.update(&job_containers(&containers), None);
+        assert!(jobs.existing.iter().eq(["shop/migrate"]));
+        assert_eq!(jobs.without_lock, jobs.existing);
+        assert!(jobs.by_name["shop/migrate"].is_running);
+
+        jobs.update(&listed(&["exited"]), None);
+        assert!(jobs.without_lock.is_empty());
+    }
+
+    #[test]
+    fn start_counts_although_no_listing_shows_the_job_running() {
+        let mut jobs = Jobs::default();
+        jobs.update(&Listed::new(), listed(&["created"]).get("0"));
+        let job = &jobs.by_name["shop/migrate"];
+        assert_eq!((job.starts, job.is_running), (1, false));
+    }
+}
