@@ -19,6 +19,7 @@ pub mod initial_sync;
 pub mod introductions;
 pub mod join;
 pub mod known_members;
+pub mod locks;
 pub mod metadata;
 pub mod paths;
 pub mod problems;

@@ -16,7 +16,7 @@ const GENERATION: u64 = 1;
 /// Marks the questions that a member answers, see [`super::query`]: from 1 those for history, keys and confirmations of
 /// routing, from 2 also those for traffic. From 3, the member also lets its claims of ServicePorts wait; a field for that
 /// would take room from the cluster's name. From 4, it answers questions for departed hosts. From 5, it serves detached hosts.
-/// From 6, it keeps the homes of data.
+/// From 6, it keeps the homes of data, and grants the locks of jobs.
 const QUERIES: &str = ",\"Queries\":6";
 /// Marks a member that tests on request whether it can connect to the requesting host; see
 /// [`super::reach`].
@@ -270,6 +270,11 @@ pub fn serves_detached_hosts(meta: &[u8]) -> bool {
 
 /// Whether a member with this metadata answers the questions of [`super::homes`], and routes by their result.
 pub fn keeps_homes(meta: &[u8]) -> bool {
+    has_queries(meta, 6)
+}
+
+/// Whether a member with this metadata answers the questions of [`super::locks`].
+pub fn grants_locks(meta: &[u8]) -> bool {
     has_queries(meta, 6)
 }
 

@@ -1,5 +1,5 @@
 //! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
-//! history, the traffic, departed hosts, homes, or the gossip keys. All answers are JSON.
+//! history, the traffic, departed hosts, homes, locks, or the gossip keys. All answers are JSON.
 //!
 //! Confirmations of routes are no such questions: their answer comes later, see [`super::route_ack`].
 
@@ -37,6 +37,8 @@ pub enum Topic {
     Departures,
     /// The homes of data. The question travels like one for the traffic.
     Homes,
+    /// Locks of jobs. The question travels like one for the traffic.
+    Locks,
     /// Gossip keys. Question and answer are always encrypted, see [`Handle::ask_secret`].
     Keys,
 }
@@ -49,6 +51,7 @@ impl Topic {
             Self::Traffic => metadata::counts_traffic(&member.meta),
             Self::Departures => metadata::lists_departures(&member.meta),
             Self::Homes => metadata::keeps_homes(&member.meta),
+            Self::Locks => metadata::grants_locks(&member.meta),
             Self::History | Self::Keys => metadata::supports_queries(&member.meta),
         }
     }
@@ -109,7 +112,7 @@ pub async fn ask_at<T: DeserializeOwned>(
             // Keys never travel in plain text, even while gossip does.
             Topic::Keys => return gossip.ask_secret(address, body).await,
             Topic::Reach => Message::Reach { address: body },
-            Topic::History | Topic::Traffic | Topic::Departures | Topic::Homes => {
+            Topic::History | Topic::Traffic | Topic::Departures | Topic::Homes | Topic::Locks => {
                 Message::Query { question: body }
             }
         };
@@ -146,7 +149,7 @@ pub type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Passes the questions of other agents to the answerer of their topic.
 #[derive(Default)]
-pub struct QueryResponder([OnceLock<Answerer>; 6]);
+pub struct QueryResponder([OnceLock<Answerer>; 7]);
 
 impl fmt::Debug for QueryResponder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -182,6 +185,7 @@ impl QueryResponder {
                     Topic::Traffic,
                     Topic::Departures,
                     Topic::Homes,
+                    Topic::Locks,
                 ]
                 .into_iter()
                 .find_map(|topic| self.answer(topic, &question))?,

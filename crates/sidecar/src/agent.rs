@@ -16,6 +16,7 @@ mod host_keys;
 mod host_name;
 #[cfg(target_os = "linux")]
 mod instance_lock;
+mod locks;
 mod route_acks;
 mod services;
 mod startup_log;
@@ -229,6 +230,8 @@ impl Agent {
         let directory = stored.directory.clone();
         let history = self
             .start_history(directory, &gossip, &changes, &members, &views_rx)
+            .await;
+        self.start_locks(stored.directory.clone(), &gossip, &views_rx)
             .await;
         self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
         // Subscribe before the writer makes the first change.

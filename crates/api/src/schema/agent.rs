@@ -91,6 +91,8 @@ pub struct StandInDirectory {
     pub path: String,
     /// ID of the agent's container; null if it runs in none.
     pub container: Option<String>,
+    /// Whether jobs can ask for their locks there. Guests and older agents have none.
+    pub locks: bool,
 }
 
 /// Status of each part of an agent.

@@ -34,7 +34,7 @@ use proxy::worker;
 const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Directory of the socket for stand-ins, below the state directory. Their containers have its path, so it must not change.
-const STAND_INS: &str = "stand-ins";
+pub(super) const STAND_INS: &str = "stand-ins";
 
 /// Adds the bind address of services to this host if possible. Returns the address that `plane` serves, and the reason
 /// if that is another one.
@@ -97,6 +97,7 @@ impl Agent {
         let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
             path: directory.display().to_string(),
             container: host::container::own_id(),
+            locks: true,
         });
         (
             planes,

@@ -92,6 +92,7 @@ impl LocalApi {
                 stand_ins: stand_in_directory.map(|directory| StandInDirectory {
                     path: directory.display().to_string(),
                     container: host::container::own_id(),
+                    locks: false,
                 }),
             },
             engine: None,

@@ -1,0 +1,112 @@
+//! Choice of the hosts that grant the lock of a job. Pure.
+//!
+//! The hosts with the data of the job's dependencies have to grant it: a job that cannot reach them cannot work either, so
+//! only one side of a partition runs it. But a project may have no data, and its data appears at the first deploy and may move.
+//! So the first members by name grant every lock too, and two hosts that differ about the data still ask a common one.
+
+use std::collections::BTreeMap;
+
+use routes::View;
+
+/// Number of members that grant every lock. One of them knows a lock after two others have joined or failed.
+const COMMON_GRANTORS: usize = 3;
+
+/// The hosts to ask for one lock, by name. All hosts ask in this order, so two of them never wait for each other.
+pub(super) type Grantors = BTreeMap<String, Role>;
+
+/// Whether each member grants and takes locks, by name.
+pub(super) type Members = BTreeMap<String, bool>;
+
+/// Reason for which a host is asked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Role {
+    /// It has the data of this service, and has to answer.
+    Home(String),
+    /// It has to answer, since no host grants the lock for its data.
+    Required,
+    /// It need not answer, but its refusal counts.
+    Optional,
+}
+
+/// `homes` are services with the hosts of their data. A host whose agent is too old is passed over.
+pub(super) fn choose<'a>(
+    homes: impl IntoIterator<Item = (&'a str, &'a str)>,
+    members: &Members,
+) -> Grantors {
+    let mut grantors = Grantors::new();
+    for (service, host) in homes {
+        if members.get(host) != Some(&false) {
+            grantors.insert(host.to_owned(), Role::Home(service.to_owned()));
+        }
+    }
+    let role = match grantors.is_empty() {
+        true => Role::Required,
+        false => Role::Optional,
+    };
+    let granting = members.iter().filter(|(_, grants)| **grants);
+    for (host, _) in granting.take(COMMON_GRANTORS) {
+        grantors.entry(host.clone()).or_insert_with(|| role.clone());
+    }
+    grantors
+}
+
+/// The host with the data of a service, even if it is dead.
+pub(super) fn home<'a>(view: &'a View, service: &str) -> Option<&'a str> {
+    let named = view.routes.named.get(service);
+    let live = named.and_then(|named| named.data_hosts.first());
+    let mut of_dead = view.catalog.listed().filter(|instance| {
+        instance.name == service && instance.traits.has_data() && view.catalog.is_down(instance)
+    });
+    live.or_else(|| Some(&of_dead.next()?.hostname))
+        .map(String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Members in capitals have old agents.
+    fn choose(homes: &[(&str, &str)], members: &str) -> Grantors {
+        let members = members.split(' ');
+        let members = members.map(|name| (name.to_owned(), name == name.to_lowercase()));
+        super::choose(homes.iter().copied(), &members.collect())
+    }
+
+    fn required(grantors: &Grantors) -> Vec<&str> {
+        let hosts = grantors.iter();
+        let required = hosts.filter(|(_, role)| **role != Role::Optional);
+        required.map(|(host, _)| host.as_str()).collect()
+    }
+
+    #[test]
+    fn every_host_with_data_has_to_answer_even_if_it_is_no_member() {
+        let grantors = choose(&[("db", "e"), ("files", "dead")], "a b c d e");
+        assert!(grantors.keys().eq(["a", "b", "c", "dead", "e"]));
+        assert_eq!(required(&grantors), ["dead", "e"]);
+    }
+
+    #[test]
+    fn without_data_the_first_members_have_to_answer() {
+        assert_eq!(required(&choose(&[], "OLD a b c d")), ["a", "b", "c"]);
+        assert_eq!(required(&choose(&[], "a")), ["a"]);
+    }
+
+    #[test]
+    fn old_agent_with_the_data_blocks_no_job() {
+        let grantors = choose(&[("db", "OLD")], "OLD a b");
+        assert_eq!(required(&grantors), ["a", "b"]);
+    }
+
+    #[test]
+    fn hosts_that_differ_about_data_and_members_ask_a_common_host() {
+        let first = choose(&[("db", "x")], "a b c d e x y");
+        for second in [
+            choose(&[], "a b c d e x y"),
+            choose(&[("db", "y")], "c d e x y"),
+            choose(&[], "0 1 a b c d e x y"),
+        ] {
+            let mut hosts = first.keys();
+            assert!(hosts.any(|host| second.contains_key(host)));
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Locks that let each job of a Compose project, such as a migration, run on one host at a time.
+//!
+//! Compose starts a job after its lock container has ended, and that container asks the agent of its host until it has the
+//! lock. The agent (`holder`) takes it from a few hosts (`grantors`), renews it while the engine shows that the job runs
+//! (`demand`), and releases it then. It stores nothing: the next agent finds the job's container. Each granting host
+//! (`grantor`) stores its `table`.
+//!
+//! A lock container starts when all other dependencies of its job are met. So a job that has its lock waits for no other,
+//! and chains of jobs cannot deadlock.
+//!
+//! Two timers remain, where nothing can be observed: for a job that Compose never starts, and for a holder whose machine is
+//! silent. The agent cannot stop a container, so a job that runs without its lock is a problem that it reports.
+
+mod demand;
+mod grantor;
+mod grantors;
+mod holder;
+mod problems;
+mod table;
+
+pub use self::{
+    grantor::Grantor,
+    holder::{Attempt, Holder, Outcome},
+};

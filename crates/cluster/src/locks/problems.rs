@@ -1,0 +1,89 @@
+//! The texts about locks, for `doctor` and the logs of lock containers. Pure.
+
+use std::collections::BTreeSet;
+
+use catalog::Snapshot;
+use host::text::some_of;
+use problem::{Problem, shell_word};
+
+use super::{grantor::FILE, grantors::Members};
+
+const PART: &str = "compose";
+/// Maximum number of hosts that a text names.
+const HOSTS_MAX: usize = 4;
+
+pub(super) fn cannot_get(job: &str, cause: String) -> Problem {
+    Problem::warning(PART, format!("job {job} cannot get its lock"))
+        .about(job)
+        .because(cause)
+        .fix("if this lasts, run `sidecar doctor` on that host")
+}
+
+pub(super) fn waits_for(
+    job: &str,
+    holder: &str,
+    grantor: &str,
+    catalog: &Snapshot,
+    members: &Members,
+) -> Problem {
+    const WITHOUT_AGENT: &str =
+        "that host has the lock, and keeps it without its agent while its machine answers";
+    let problem = Problem::warning(PART, format!("job {job} waits for {holder}")).about(job);
+    match catalog.departed.get(holder) {
+        Some(host) if host.is_dead() => problem
+            .because(WITHOUT_AGENT)
+            .fix("start its agent; if the job no longer runs there")
+            .run(format!("sidecar members --forget {}", shell_word(holder))),
+        Some(_) => problem
+            .because("that host has left the cluster with the lock")
+            .fix("wait until the lock ends"),
+        // No agent has seen its death, so there is no dead host to forget.
+        None if !members.contains_key(holder) => problem.because(WITHOUT_AGENT).fix(format!(
+            "start its agent; if that is gone for good, delete {} in the state directory of {grantor}, and restart the agent there",
+            FILE.name
+        )),
+        None => problem
+            .because("that host has the lock until the job ends there")
+            .fix("wait, or stop the job there"),
+    }
+}
+
+pub(super) fn runs_twice(job: &str, holder: &str) -> Problem {
+    Problem::failed(PART, format!("job {job} runs here while {holder} has its lock"))
+        .about(job)
+        .because("it has started without the lock, as by `docker start` or `--no-deps`, or this host was cut off")
+        .fix("stop it on one of the two hosts, and check its data")
+}
+
+/// Returns a warning if other hosts have services of the job's project, and this host or one of those takes no locks.
+pub(super) fn may_overlap(
+    job: &str,
+    is_without_lock: bool,
+    catalog: &Snapshot,
+    members: &Members,
+) -> Option<Problem> {
+    let prefix = job.split_inclusive('/').next()?;
+    let others = catalog.services().filter(|instance| {
+        instance.name.starts_with(prefix)
+            && !instance.is_tombstone()
+            && *instance.hostname != *catalog.hostname
+    });
+    let mut hosts = BTreeSet::from_iter(others.map(|instance| instance.hostname.clone()));
+    let problem =
+        Problem::warning(PART, format!("job {job} may run on two hosts at once")).about(job);
+    let problem = if is_without_lock {
+        problem
+            .because("the override file of this host is of an older version, so the job waits for no lock")
+            .fix("in the project's directory")
+            .run("sidecar compose && docker compose up -d")
+    } else {
+        hosts.retain(|host| members.get(host) == Some(&false));
+        problem
+            .because(format!(
+                "the agents of these hosts of its project neither take nor grant locks: {}",
+                some_of(&hosts, HOSTS_MAX)
+            ))
+            .fix("deploy one host after the other, or upgrade those agents and repeat `sidecar compose` there")
+    };
+    (!hosts.is_empty()).then_some(problem)
+}

@@ -1,0 +1,190 @@
+//! The locks that this host has granted. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use serde::{Deserialize, Serialize};
+
+/// Seconds without a renewal after which a lock ends.
+const SILENCE_MAX: u32 = 30;
+/// Seconds without a renewal after which the holder's machine is probed.
+const SILENCE_PROBED: u32 = 3;
+/// Maximum number of locks, and maximum length of the name of a job or a host.
+const LOCKS_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 512;
+
+/// Question of a host to a grantor. Its key distinguishes it from other questions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum LockQuestion {
+    /// Takes or renews the lock, for the host with this gossip address.
+    Lock {
+        job: String,
+        host: String,
+        address: SocketAddr,
+    },
+    /// Releases it, if the host has it.
+    Unlock { job: String, host: String },
+}
+
+/// Answer to either question.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LockAnswer {
+    /// The host that has the lock now.
+    pub(super) holder: Option<String>,
+}
+
+/// Its serialised form is stored.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Table {
+    /// By job.
+    locks: BTreeMap<String, Lock>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Lock {
+    holder: String,
+    /// Its gossip address. After a restart, gossip does not know a host whose agent is away.
+    address: SocketAddr,
+    /// Counted and not measured, so that no lock ends while this agent is away or suspended.
+    #[serde(skip)]
+    silent_seconds: u32,
+}
+
+impl Table {
+    /// Returns the answer; `None` for a question beyond the limits.
+    pub(super) fn answer(&mut self, question: &LockQuestion) -> Option<LockAnswer> {
+        let (LockQuestion::Lock { job, host, .. } | LockQuestion::Unlock { job, host }) = question;
+        let is_of_other = self.locks.get(job).is_some_and(|lock| lock.holder != *host);
+        match question {
+            _ if is_of_other => {}
+            LockQuestion::Lock { address, .. } => {
+                let has_room = self.locks.len() < LOCKS_MAX || self.locks.contains_key(job);
+                if !(has_room && is_name(job) && is_name(host)) {
+                    return None;
+                }
+                let lock = Lock {
+                    holder: host.clone(),
+                    address: *address,
+                    silent_seconds: 0,
+                };
+                self.locks.insert(job.clone(), lock);
+            }
+            LockQuestion::Unlock { .. } => drop(self.locks.remove(job)),
+        }
+        let holder = self.locks.get(job).map(|lock| lock.holder.clone());
+        Some(LockAnswer { holder })
+    }
+
+    /// Number of locks. No holder follows another in one step, so every change that has to be stored changes it.
+    pub(super) fn len(&self) -> usize {
+        self.locks.len()
+    }
+
+    /// The holders that have stopped renewing a lock, with their addresses.
+    pub(super) fn silent_holders(&self) -> BTreeMap<String, SocketAddr> {
+        let locks = self.locks.values();
+        let silent = locks.filter(|lock| lock.silent_seconds >= SILENCE_PROBED);
+        silent
+            .map(|lock| (lock.holder.clone(), lock.address))
+            .collect()
+    }
+
+    /// Lets a second pass. The hosts `without_agent` may still run their jobs. Returns the ended locks, as job and holder.
+    pub(super) fn tick(&mut self, without_agent: &BTreeSet<String>) -> Vec<(String, String)> {
+        let mut ended = Vec::new();
+        self.locks.retain(|job, lock| {
+            lock.silent_seconds = match without_agent.contains(&lock.holder) {
+                true => SILENCE_PROBED,
+                false => lock.silent_seconds + 1,
+            };
+            let has_ended = lock.silent_seconds > SILENCE_MAX;
+            if has_ended {
+                ended.push((job.clone(), lock.holder.clone()));
+            }
+            !has_ended
+        });
+        ended
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    text.len() <= NAME_BYTES_MAX && !text.contains(char::is_control)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lock(table: &mut Table, job: &str, host: &str) -> Option<String> {
+        let (job, host) = (job.to_owned(), host.to_owned());
+        let address = SocketAddr::from(([10, 0, 0, 1], 7946));
+        table
+            .answer(&LockQuestion::Lock { job, host, address })?
+            .holder
+    }
+
+    fn pass(table: &mut Table, seconds: u32, without_agent: &[&str]) -> usize {
+        let hosts = without_agent.iter().map(ToString::to_string).collect();
+        (0..seconds).map(|_| table.tick(&hosts).len()).sum()
+    }
+
+    #[test]
+    fn each_job_has_one_holder_which_alone_releases_it() {
+        let mut table = Table::default();
+        assert_eq!(lock(&mut table, "migrate", "a").unwrap(), "a");
+        assert_eq!(lock(&mut table, "seed", "b").unwrap(), "b");
+        for (releasing, holder) in [("b", "a"), ("a", "b")] {
+            let (job, host) = ("migrate".to_owned(), releasing.to_owned());
+            table.answer(&LockQuestion::Unlock { job, host });
+            assert_eq!(lock(&mut table, "migrate", "b").unwrap(), holder);
+        }
+    }
+
+    #[test]
+    fn lock_ends_without_renewals_of_its_holder() {
+        let mut table = Table::default();
+        for _ in 0..3 {
+            lock(&mut table, "migrate", "a");
+            assert_eq!(pass(&mut table, SILENCE_MAX, &[]), 0);
+        }
+        assert_eq!(lock(&mut table, "migrate", "b").unwrap(), "a");
+        assert_eq!(pass(&mut table, 1, &[]), 1);
+        assert_eq!(lock(&mut table, "migrate", "b").unwrap(), "b");
+    }
+
+    #[test]
+    fn host_without_its_agent_keeps_the_lock_and_has_time_to_renew_it() {
+        let mut table = Table::default();
+        lock(&mut table, "migrate", "a");
+        assert!(table.silent_holders().is_empty());
+        assert_eq!(pass(&mut table, 10 * SILENCE_MAX, &["a"]), 0);
+        assert!(table.silent_holders().contains_key("a"));
+        assert_eq!(pass(&mut table, SILENCE_MAX - SILENCE_PROBED, &[]), 0);
+        assert_eq!(pass(&mut table, 1, &[]), 1);
+    }
+
+    #[test]
+    fn stored_table_and_questions_keep_their_format() {
+        let stored = r#"{"locks":{"shop/migrate":{"holder":"a","address":"10.0.0.1:7946"}}}"#;
+        let mut table: Table = serde_json::from_str(stored).unwrap();
+        let question = r#"{"lock":{"job":"shop/migrate","host":"b","address":"10.0.0.2:7946"}}"#;
+        let answer = table.answer(&serde_json::from_str(question).unwrap());
+        assert_eq!(serde_json::to_string(&answer).unwrap(), r#"{"holder":"a"}"#);
+        assert_eq!(serde_json::to_string(&table).unwrap(), stored);
+    }
+
+    #[test]
+    fn table_is_bounded_and_still_renews() {
+        let mut table = Table::default();
+        assert_eq!(lock(&mut table, "job", "a\n"), None);
+        assert_eq!(lock(&mut table, &"j".repeat(NAME_BYTES_MAX + 1), "a"), None);
+        for job in 0..=LOCKS_MAX {
+            lock(&mut table, &job.to_string(), "a");
+        }
+        assert_eq!(table.len(), LOCKS_MAX);
+        assert_eq!(lock(&mut table, "0", "a").unwrap(), "a");
+    }
+}

@@ -1,0 +1,82 @@
+//! The socket at which the lock containers of jobs ask for their locks.
+
+use std::{
+    convert::Infallible,
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use cluster::locks::{Attempt, Outcome};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use net::linux::job_lock::{self, Reply, Request, SOCKET_NAME};
+use problem::{Problem, Reporter};
+use tokio::{
+    net::UnixStream,
+    sync::{mpsc, oneshot},
+    time::{interval, sleep, timeout},
+};
+
+/// Maximum number of open connections. Further containers wait in the socket.
+const CONNECTIONS_MAX: usize = 256;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which the socket is opened again after a failure, or after another program has removed it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Passes requests to the holder, without end.
+pub(super) async fn serve(directory: PathBuf, attempts_tx: mpsc::Sender<Attempt>) {
+    let mut reporter = Reporter::default();
+    loop {
+        let Err(error) = accept(&directory, &attempts_tx, &mut reporter).await;
+        let problem = Problem::warning("compose", "jobs cannot ask this agent for their locks")
+            .because(format!(
+                "{}: {error}",
+                directory.join(SOCKET_NAME).display()
+            ))
+            .fix("make the state directory writable, or set another in SIDECAR_STATE_DIR");
+        reporter.set([problem]);
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn accept(
+    directory: &Path,
+    attempts_tx: &mpsc::Sender<Attempt>,
+    reporter: &mut Reporter,
+) -> io::Result<Infallible> {
+    let mut listener = job_lock::listen(directory)?;
+    reporter.set([]);
+    let (mut connections, mut checks) = (FuturesUnordered::new(), interval(CHECK_INTERVAL));
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                connections.push(answer(accepted?.0, attempts_tx));
+            }
+            Some(_) = connections.next() => {}
+            _ = checks.tick() => if !directory.join(SOCKET_NAME).exists() {
+                listener = job_lock::listen(directory)?;
+            },
+        }
+    }
+}
+
+/// After a failure, the container asks again.
+async fn answer(mut container: UnixStream, attempts_tx: &mpsc::Sender<Attempt>) -> Option<()> {
+    let request = timeout(REQUEST_TIMEOUT, Request::receive(&mut container)).await;
+    let Request { job, dependencies } = request.ok()?.ok()?;
+    let (outcome_tx, outcome_rx) = oneshot::channel();
+    let granted = format!("job {job} has its lock");
+    let attempt = Attempt {
+        job,
+        dependencies,
+        outcome_tx,
+    };
+    attempts_tx.send(attempt).await.ok()?;
+    let reply = match outcome_rx.await.ok()? {
+        Outcome::Granted(None) => Reply::Granted(granted),
+        Outcome::Granted(Some(warning)) => Reply::Granted(warning.to_string()),
+        Outcome::Held(problem) => Reply::Held(problem.to_string()),
+        Outcome::Failed(problem) => Reply::Failed(problem.to_string()),
+    };
+    reply.send(&mut container).await.ok()
+}
