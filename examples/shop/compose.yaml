@@ -47,8 +47,7 @@ services:
 
   migrate:
     <<: *database-client
-    # The lock lets several hosts run it at once.
-    command: [psql, -c, "select pg_advisory_xact_lock(1); create table if not exists orders (origin text)"]
+    command: [psql, -c, "create table if not exists orders (origin text)"]
     depends_on:
       db: { condition: service_healthy }
 

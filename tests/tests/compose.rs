@@ -4,6 +4,7 @@ pub(crate) mod example;
 mod files;
 mod guest;
 mod splits;
+mod jobs;
 
 use std::{
     net::{IpAddr, SocketAddr},

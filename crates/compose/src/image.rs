@@ -6,31 +6,42 @@ use host::compact::set_of;
 
 use crate::{
     Failure,
+    plan::Plan,
     programs::{failure, run},
 };
 
 /// The tag is the version of the stand-in's messages and command line, so an upgrade recreates no container.
 pub(crate) const NAME: &str = "sidecar-stand-in:1";
+/// The first version with the program of lock containers. Stand-ins keep their image, or Compose would recreate them.
+pub(crate) const OF_LOCKS: &str = "sidecar-stand-in:2";
 /// Path of the program in it.
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Makes the image, unless the engine has it.
-pub async fn provide() -> Result<(), Failure> {
-    if run(&["docker", "image", "inspect", NAME], &[])
+/// Makes the images of a plan, unless the engine has them.
+pub async fn provide(plan: &Plan<'_>) -> Result<(), Failure> {
+    provide_as(NAME).await?;
+    if plan.local.iter().any(|name| plan.takes_lock(name)) {
+        provide_as(OF_LOCKS).await?;
+    }
+    Ok(())
+}
+
+async fn provide_as(name: &str) -> Result<(), Failure> {
+    if run(&["docker", "image", "inspect", name], &[])
         .await
         .is_ok()
     {
         return Ok(());
     }
-    let fail = |cause: String| failure(&format!("cannot make the image {NAME}"), &cause);
+    let fail = |cause: String| failure(&format!("cannot make the image {name}"), &cause);
     let archive = archive().map_err(|error| fail(error.to_string()))?;
     let import = [
         "docker",
         "import",
         "--change=ENV LD_LIBRARY_PATH=/lib",
         "-",
-        NAME,
+        name,
     ];
     run(&import, &archive).await.map(drop).map_err(fail)
 }

@@ -16,6 +16,7 @@ pub mod files;
 pub mod guards;
 mod homes;
 pub mod image;
+mod jobs;
 pub mod objection;
 pub mod override_file;
 pub mod plan;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::{
     choice::StandInChoice,
-    image,
+    image, jobs,
     plan::Plan,
     project::{Project, aliases},
     stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
@@ -26,14 +26,13 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     let base = |name| stand_in(plan.project, name, directory);
     for (name, service) in &plan.project.services {
         if plan.local.contains(name.as_str()) || plan.tools.contains(name.as_str()) {
-            text += &entry(name, "", &local(plan, name));
-            let mut required = plan
-                .local
-                .iter()
-                .flat_map(|local| plan.project.services[*local].requirements());
-            let is_wanted =
-                plan.choice.services.contains(name) || required.any(|required| required == name);
-            if is_wanted && !service.profiles.is_empty() {
+            let mut settings = local(plan, name);
+            if plan.takes_lock(name) {
+                let lock = jobs::add_lock(plan, name, &mut settings, base(name), cluster_name);
+                text += &entry(&plan.lock_of(name), "", &lock);
+            }
+            text += &entry(name, "", &settings);
+            if plan.is_wanted(name) && !service.profiles.is_empty() {
                 text += "    profiles: !reset []\n";
             }
         } else {
@@ -43,6 +42,9 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
                 None => absent(base(name)),
             };
             text += &entry(name, " !override", &settings);
+            if plan.cluster.has_locks && plan.project.is_job(name) {
+                text += &entry(&plan.lock_of(name), "", &absent(base(name)));
+            }
         }
         if plan.choice.doubled.contains(name) {
             let settings = match plan.has_caller(name) {

@@ -24,6 +24,8 @@ pub struct ClusterFacts {
     pub hostname: String,
     /// Whether this host is a guest.
     pub is_guest: bool,
+    /// Whether the agent takes the locks of jobs.
+    pub has_locks: bool,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
     /// `None` if the agent is of an earlier version.
@@ -118,11 +120,23 @@ impl<'a> Plan<'a> {
 
     /// Name of the stand-in beside a doubled service.
     pub fn double_of(&self, name: &str) -> String {
-        let mut double = format!("{name}-stand-in");
-        while self.project.services.contains_key(&double) {
-            double.push_str("-2");
+        self.added_name(name, "stand-in")
+    }
+
+    /// Name of a service that the override file adds for another.
+    pub(crate) fn added_name(&self, name: &str, suffix: &str) -> String {
+        let mut added = format!("{name}-{suffix}");
+        while self.project.services.contains_key(&added) {
+            added.push_str("-2");
         }
-        double
+        added
+    }
+
+    /// Whether a local service starts without its profiles.
+    pub(crate) fn is_wanted(&self, name: &str) -> bool {
+        let local = self.local.iter();
+        let mut required = local.flat_map(|local| self.project.services[*local].requirements());
+        self.choice.services.contains(name) || required.any(|required| required == name)
     }
 
     /// Instances of a service on other hosts, including dead hosts and removed instances.

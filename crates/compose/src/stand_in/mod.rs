@@ -4,6 +4,7 @@
 //! `sidecar compose` writes this command line into files that outlast upgrades, so it is as stable as the messages.
 
 mod health;
+mod lock;
 mod sockets;
 
 use std::{
@@ -30,6 +31,8 @@ pub(crate) const COMMAND: &str = "stand-in";
 pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
 /// First argument in the place of a job that a guest skips.
 pub(crate) const JOB_COMMAND: &str = "stand-in-job";
+/// First argument of the container that waits for the lock of a job.
+pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
 /// Mount of the directory with the proxy's socket, relative to the working directory.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
 /// Pauses between attempts to connect to the proxy.
@@ -38,16 +41,14 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 /// Time for the proxy to close the connections of clients, before the network of the container ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a stand-in or its health check; `None` for any other command line.
+/// Runs a stand-in, its health check or a lock container; `None` for any other command line.
 pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {
         [command] if command == CHECK_COMMAND => health::check(),
-        [command, service, ports @ ..] if command == COMMAND => {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build();
-            runtime.and_then(|runtime| runtime.block_on(serve(service, ports)))
+        [command, service, ports @ ..] if command == COMMAND => block_on(serve(service, ports)),
+        [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
+            block_on(lock::wait(job, dependencies))
         }
         // `docker compose run` may add arguments.
         [command, job, ..] if command == JOB_COMMAND => {
@@ -65,6 +66,11 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
             ExitCode::FAILURE
         }
     })
+}
+
+fn block_on(program: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_all().build()?.block_on(program)
 }
 
 async fn serve(service: &str, ports: &[String]) -> io::Result<()> {

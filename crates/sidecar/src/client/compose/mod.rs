@@ -11,7 +11,7 @@ use std::{
 };
 
 use api::{
-    schema::{Instances, Overview, StandInDirectory},
+    schema::{Instances, Local, Overview, StandInDirectory},
     selection::similar,
 };
 use clap::Args;
@@ -29,6 +29,7 @@ use compose::{
     volumes,
 };
 use host::text::some_of;
+use discovery::SourceName;
 use problem::Problem;
 
 use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, home, output::tell};
@@ -120,7 +121,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     weigh_objections(&mut plan, &containers, options.force)?;
     let draft = target.draft(&override_file::render(&plan, &directory), &files)?;
     let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
-    let (meant, ()) = tokio::try_join!(compose.validate(&with_draft), image::provide())?;
+    let (meant, ()) = tokio::try_join!(compose.validate(&with_draft), image::provide(&plan))?;
     // Before the file: with the service in it, a repetition would no longer move the home.
     let decisions = move_homes(&agent, &plan).await?;
     draft.put_in_place()?;
@@ -266,7 +267,13 @@ async fn ask_agent(agent: &Agent) -> Result<(ClusterFacts, StandInDirectory), Fa
         return Err(Failure::of(Exit::No, problem));
     };
     let all: Instances = agent.read("/api/v2/instances").await?;
+    // The agent sees the end of a job only in Docker.
+    let has_locks = directory.locks && {
+        let local: Local = agent.read("/api/v2/local").await?;
+        local.sources.contains_key(SourceName::Docker.as_str())
+    };
     let cluster = ClusterFacts {
+        has_locks,
         hostname: overview.hostname,
         is_guest: overview.guest.is_some(),
         status: overview.status,

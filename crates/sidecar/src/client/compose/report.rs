@@ -128,8 +128,19 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
 fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
     let service = &plan.project.services[name];
     let mut notes = Vec::new();
-    if plan.project.is_job(name) {
-        notes.push(format!("{name} is a job that others wait for: it runs on each host that needs it, perhaps at the same time."));
+    if plan.takes_lock(name) {
+        notes.push(format!(
+            "{name} is a job: it runs on each host that needs it, on one at a time. If it waits or does not start, see `docker compose logs {}`.",
+            plan.lock_of(name)
+        ));
+    } else if plan.project.is_job(name) {
+        let reason = match plan.cluster.is_guest {
+            true => "a guest takes no locks",
+            false => "this agent is older than this command, or does not watch Docker",
+        };
+        notes.push(format!(
+            "{name} is a job, and may run on another host at the same time: {reason}."
+        ));
     }
     if let Some(label) = service.label("ServiceName") {
         notes.push(format!(

@@ -1,0 +1,160 @@
+//! The lock containers, by which a job runs on one host at a time. Pure.
+//!
+//! The image of a job is arbitrary, so the job itself gets only a label, by which the agent watches it. It waits for a
+//! container that ends when this host has the lock: see `cluster::locks`.
+
+use std::collections::BTreeSet;
+
+use discovery::docker::project::JOB;
+use serde_json::{Value, json};
+
+use crate::{image, plan::Plan, project::Project, stand_in::LOCK_COMMAND};
+
+impl Plan<'_> {
+    /// Whether a service is a job that runs here, and takes its lock first.
+    pub fn takes_lock(&self, name: &str) -> bool {
+        self.cluster.has_locks && self.local.contains(name) && self.project.is_job(name)
+    }
+
+    /// Name of the service that waits for the lock of a job.
+    pub fn lock_of(&self, job: &str) -> String {
+        self.added_name(job, "lock")
+    }
+}
+
+/// Makes a job wait for its lock container, and returns the settings of that.
+///
+/// `job` has the additions to the job, and `container` the settings that all stand-ins have.
+pub(crate) fn add_lock(
+    plan: &Plan<'_>,
+    name: &str,
+    job: &mut Value,
+    mut container: Value,
+    cluster_name: fn(&Project, &str) -> String,
+) -> Value {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    let dependencies = dependencies(project, name).into_iter();
+    let dependencies = Vec::from_iter(dependencies.map(|name| cluster_name(project, name)));
+    let mut entrypoint = vec![
+        image::PROGRAM.to_owned(),
+        LOCK_COMMAND.to_owned(),
+        cluster_name(project, name),
+    ];
+    entrypoint.extend_from_slice(&dependencies);
+    container["image"] = json!(image::OF_LOCKS);
+    container["entrypoint"] = json!(entrypoint);
+    container["network_mode"] = json!("none");
+    container["restart"] = json!("no");
+    // It waits for all that the job waits for, so that the job starts as soon as this host has the lock.
+    let mut depends_on = service.depends_on.clone();
+    depends_on.extend(job["depends_on"].as_object().cloned().unwrap_or_default());
+    container["depends_on"] = depends_on.into();
+    if !plan.is_wanted(name) {
+        container["profiles"] = json!(service.profiles);
+    }
+
+    job["labels"][JOB] = json!(dependencies.join(","));
+    // Without `restart`, `docker compose restart` would not wait.
+    job["depends_on"][plan.lock_of(name)] =
+        json!({ "condition": "service_completed_successfully", "restart": true });
+    container
+}
+
+/// The services without which a job does not start, directly or through others. Their data decides on the hosts that have to
+/// grant its lock. Other data does not: a job may prepare a new host for a database whose old host is dead.
+fn dependencies<'a>(project: &'a Project, job: &'a str) -> BTreeSet<&'a str> {
+    let (mut all, mut open) = (BTreeSet::new(), vec![job]);
+    while let Some(name) = open.pop() {
+        let required = project.services[name].requirements();
+        let known = required.filter(|name| project.services.contains_key(*name));
+        open.extend(known.filter(|name| all.insert(*name)));
+    }
+    all.retain(|name| !project.is_job(name));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{override_file::render, plan::ClusterFacts};
+
+    fn project() -> Project {
+        let done = json!({ "condition": "service_completed_successfully" });
+        let healthy = json!({ "condition": "service_healthy" });
+        let mut services = json!({
+            "web": { "depends_on": { "seed": done } },
+            "seed": { "depends_on": { "migrate": done }, "profiles": ["setup"] },
+            "migrate": { "depends_on": { "db": healthy } },
+            "migrate-lock": {},
+            "db": { "depends_on": { "chown": done } },
+            "chown": {},
+            "admin": { "depends_on": { "demo": { "condition": done["condition"], "required": false } } },
+            "demo": { "profiles": ["demo"] },
+        });
+        for service in services.as_object_mut().unwrap().values_mut() {
+            service["networks"] = json!({ "default": null });
+        }
+        Project::parse(&json!({ "name": "shop", "services": services }).to_string()).unwrap()
+    }
+
+    fn file(has_locks: bool) -> String {
+        let cluster = ClusterFacts {
+            has_locks,
+            ..ClusterFacts::default()
+        };
+        let chosen = ["web", "admin"].map(str::to_owned).into();
+        let text = render(&Plan::new(&project(), chosen, None, &cluster), "/state");
+        text.replace("${COMPOSE_PROJECT_NAME}", "shop")
+    }
+
+    fn entry(file: &str, service: &str) -> String {
+        let head = format!("  {service:?}:");
+        let lines = file.lines().skip_while(|line| !line.starts_with(&head));
+        let settings = lines.skip(1).take_while(|line| line.starts_with("    "));
+        settings.collect()
+    }
+
+    #[test]
+    fn lock_container_waits_for_all_that_its_job_waits_for() {
+        let file = file(true);
+        let lock = entry(&file, "seed-lock");
+        assert!(
+            lock.contains(r#""stand-in-lock","shop/seed","shop/db"]"#),
+            "{lock}"
+        );
+        assert!(
+            lock.contains(r#""migrate":{"condition":"service_completed"#),
+            "{lock}"
+        );
+        assert!(
+            lock.contains(r#""db":{"condition":"service_started"}"#),
+            "{lock}"
+        );
+        assert!(entry(&file, "seed").contains(r#""seed-lock":{"#));
+        assert!(entry(&file, "migrate").contains(r#""migrate-lock-2":{"#));
+        assert!(entry(&file, "migrate-lock-2").contains(r#""db":{"condition":"service_healthy"}"#));
+    }
+
+    #[test]
+    fn lock_container_starts_only_with_its_job() {
+        let file = file(true);
+        assert!(!entry(&file, "seed-lock").contains("profiles"));
+        assert!(entry(&file, "demo-lock").contains(r#"profiles: ["demo"]"#));
+        assert!(entry(&file, "chown-lock").contains(r#""replicas":0"#));
+    }
+
+    #[test]
+    fn job_that_prepares_a_database_does_not_depend_on_its_host() {
+        assert!(dependencies(&project(), "chown").is_empty());
+    }
+
+    #[test]
+    fn locks_change_no_service_but_jobs() {
+        let (with, without) = (file(true), file(false));
+        for service in ["web", "admin", "db", "web-stand-in", "migrate-lock"] {
+            assert_ne!(entry(&with, service), "");
+            assert_eq!(entry(&with, service), entry(&without, service));
+        }
+        assert!(!without.contains(LOCK_COMMAND) && !without.contains(JOB));
+    }
+}

@@ -1,0 +1,74 @@
+//! The program of a lock container: `sidecar stand-in-lock JOB DEPENDENCY…`. It succeeds when this host has the lock of the
+//! job, which Compose then starts. The agent keeps the lock from then on.
+
+use std::{io, path::Path, time::Duration};
+
+use net::linux::job_lock::{Reply, Request};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{PROXY_DIRECTORY, print};
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Time for which agents may be away, as in a restart. The wait for another host's job has no limit.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Time for the agent, which asks several hosts.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) async fn wait(job: &str, dependencies: &[String]) -> io::Result<()> {
+    let request = Request {
+        job: job.to_owned(),
+        dependencies: dependencies.to_vec(),
+    };
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    tokio::select! {
+        outcome = repeat(&request) => return outcome,
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    Err(io::Error::other(format!(
+        "stopped without the lock of job {job}"
+    )))
+}
+
+async fn repeat(request: &Request) -> io::Result<()> {
+    let (mut last_line, mut patience_end) = (String::new(), Instant::now() + PATIENCE);
+    loop {
+        let line = match ask(request).await {
+            Reply::Granted(line) => {
+                print(&format!("sidecar: {line}"));
+                return Ok(());
+            }
+            Reply::Held(line) => {
+                patience_end = Instant::now() + PATIENCE;
+                line
+            }
+            Reply::Failed(line) if Instant::now() < patience_end => line,
+            Reply::Failed(line) => {
+                return Err(io::Error::other(format!(
+                    "giving up after {PATIENCE:?}, so the job does not run: {line}"
+                )));
+            }
+        };
+        if line != last_line {
+            print(&format!("sidecar: {line}"));
+            last_line = line;
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn ask(request: &Request) -> Reply {
+    let reply = timeout(REPLY_TIMEOUT, request.send(Path::new(PROXY_DIRECTORY))).await;
+    let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    reply.unwrap_or_else(|error| {
+        Reply::Failed(format!(
+            "job {} cannot get its lock: the agent of this host does not answer: {error}; start it, or after a \
+             downgrade repeat `sidecar compose`",
+            request.job
+        ))
+    })
+}
