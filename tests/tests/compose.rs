@@ -3,8 +3,9 @@
 pub(crate) mod example;
 mod files;
 mod guest;
-mod splits;
+mod homes;
 mod jobs;
+mod splits;
 
 use std::{
     net::{IpAddr, SocketAddr},

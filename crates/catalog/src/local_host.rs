@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
-    Homes, LocalProjects, Namespace, Port, PrivateContainer, Protocol, Residence, Service, TunnelKey,
-    TunnelTrust,
+    Homes, LocalProjects, Namespace, Port, PrivateContainer, Protocol, Residence, Service,
+    TunnelKey, TunnelTrust,
 };
 
 /// The host of this process.

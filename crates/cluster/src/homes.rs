@@ -513,7 +513,7 @@ fn log_changes(before: &Homes, after: &Homes) {
 pub fn older_agents_problem(hosts: &[String]) -> Problem {
     let what = format!("agents before 0.5.0 run on {}", some_of(hosts, NAMED_MAX));
     Problem::warning(DATA_PART, what)
-        .because("they do not know the homes of data, and lead their callers to the oldest copy")
+        .because("they know no homes of data and no locks of jobs, and lead their callers to the oldest copy")
         .fix("upgrade them; until then, never let two copies of a database run")
 }
 

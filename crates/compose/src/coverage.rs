@@ -56,7 +56,7 @@ pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
         && previous.project == plan.project.name
         && !previous.services.contains(name)
         && !plan.local.contains(name.as_str())
-        && has_home()
+        && (plan.home_elsewhere(name).is_some() || has_home())
 }
 
 /// Says where the data of a [stray](is_stray) container stays.

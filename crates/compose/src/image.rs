@@ -27,7 +27,7 @@ pub async fn provide(plan: &Plan<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn provide_as(name: &str) -> Result<(), Failure> {
+pub(crate) async fn provide_as(name: &str) -> Result<(), Failure> {
     if run(&["docker", "image", "inspect", name], &[])
         .await
         .is_ok()

@@ -1,7 +1,7 @@
 //! The decisions of the command. The black-box tests run it with Compose.
 
-mod homes;
 mod coverage;
+mod homes;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,15 +7,10 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{LocalHost, Service, Status};
-use host::text::some_of;
-use problem::Problem;
+use catalog::{Service, Status};
 use serde::{Deserialize, Serialize};
 
 use super::{PortKey, Route};
-
-/// Maximum number of hosts that a problem names.
-const HOSTS_MAX: usize = 4;
 
 /// Services with an existing instance, by names such as `shop/db`.
 pub type NamedServices = BTreeMap<String, Arc<NamedService>>;
@@ -66,27 +61,4 @@ impl NamedService {
         let (_, route) = self.ports.iter().find(|(key, _)| *key == port)?;
         Some(route)
     }
-}
-
-/// Returns a problem for each service whose clients write to different volumes. `hostname` is that of `host`.
-pub(super) fn split_data(
-    services: &NamedServices,
-    host: &LocalHost,
-    hostname: &str,
-) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for (name, service) in services {
-        let hosts = &service.data_hosts;
-        if host.unshared_services.contains(name) && hosts.iter().any(|other| other != hostname) {
-            let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
-                .because(format!(
-                    "Compose has started it without the file of `sidecar compose`, so its callers do not see the data on {}",
-                    some_of(hosts, HOSTS_MAX)
-                ))
-                .fix("give an unrelated project another name; otherwise, in the project's directory")
-                .run("sidecar compose");
-            problems.push(problem.about(name));
-        }
-    }
-    problems
 }

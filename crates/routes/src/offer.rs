@@ -84,7 +84,8 @@ impl ServiceInstances {
 
     /// Whether there are instances, and all are backups.
     pub(super) fn has_only_backups(&self) -> bool {
-        self.records().next().is_some() && self.records().all(|instance| instance.traits.is_backup())
+        self.records().next().is_some()
+            && self.records().all(|instance| instance.traits.is_backup())
     }
 
     /// Returns the route of a port with these claims of the service.

@@ -2,27 +2,36 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{Coverage, LocalProjects, Snapshot, Uncovered};
+use catalog::{Coverage, LocalHost, Snapshot, Uncovered};
 use host::text::some_of;
 use problem::{Problem, Severity};
 
-use super::NamedServices;
+use super::{DATA_PART, NamedServices};
 
 /// Maximum number of hosts that a problem names.
 const HOSTS_MAX: usize = 4;
 const REPAIR: &str = "sidecar compose && docker compose up -d";
 
 pub(super) fn problems(
-    local: &LocalProjects,
+    host: &LocalHost,
     named: &NamedServices,
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
-    let uncovered = local.uncovered.iter().filter_map(|(name, container)| {
-        let hosts = named.get(name).into_iter();
-        let hosts = hosts.flat_map(|service| &service.data_hosts);
-        let others = hosts.filter(|host| host[..] != snapshot.hostname[..]);
-        uncovered(name, container, &Vec::from_iter(others))
-    });
+    let local = &host.projects;
+    // The home counts also while the service is stopped there.
+    let other_data_hosts = |name: &str| {
+        let running = named.get(name).into_iter();
+        let running = running.flat_map(|service| &service.data_hosts);
+        let mut hosts = BTreeSet::from_iter(running.map(String::as_str));
+        hosts.extend(host.homes.host_of(name));
+        hosts.remove(&*snapshot.hostname);
+        Vec::from_iter(hosts.into_iter().map(str::to_owned))
+    };
+    let uncovered = local.uncovered.iter();
+    let uncovered = uncovered
+        .filter_map(|(name, container)| self::uncovered(name, container, &other_data_hosts(name)));
+    let unshared = host.unshared_services.iter();
+    let unshared = unshared.filter_map(|name| namesake(name, &other_data_hosts(name)));
     let missing = local
         .awaited
         .iter()
@@ -43,11 +52,23 @@ pub(super) fn problems(
         })?;
         Some(other_project(name, &other.name, &other.hostname))
     });
-    uncovered.chain(misnamed).collect()
+    uncovered.chain(unshared).chain(misnamed).collect()
+}
+
+/// A service of a project that this host has never spread. It is only a warning, since the project may be an unrelated one.
+fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
+    let hosts = (!data_hosts.is_empty()).then(|| some_of(data_hosts, HOSTS_MAX))?;
+    let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
+        .because(format!(
+            "Compose has started it without the file of `sidecar compose`, so its callers do not see the data on {hosts}"
+        ))
+        .fix("give an unrelated project another name; otherwise, in the project's directory")
+        .run("sidecar compose");
+    Some(problem.about(name))
 }
 
 /// `data_hosts` are the other hosts on which the service stores data.
-fn uncovered(name: &str, container: &Uncovered, data_hosts: &[&String]) -> Option<Problem> {
+fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option<Problem> {
     let started = format!(
         "Compose has started {} without the settings of `sidecar compose`",
         container.container
@@ -82,7 +103,7 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[&String]) -> Optio
         ),
     };
     let (part, severity) = match container.has_data || !data_hosts.is_empty() {
-        true => ("data", Severity::Failed),
+        true => (DATA_PART, Severity::Failed),
         false => ("compose", Severity::Warning),
     };
     let problem = Problem {

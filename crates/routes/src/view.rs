@@ -10,7 +10,7 @@ use catalog::{LocalHost, Snapshot};
 use problem::Reporter;
 use tokio::sync::watch;
 
-use super::{Exclusion, Router, Routes, homes::divided_callers, named::split_data, only_backups, projects};
+use super::{Exclusion, Router, Routes, homes::divided_callers, only_backups, projects};
 
 /// State shared by all readers. Its version is that of the catalog.
 #[derive(Debug, Clone)]
@@ -94,8 +94,7 @@ impl RouteDeriver {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);
         let mut problems = divided_callers(&newest.named, host);
-        problems.extend(split_data(&newest.named, host, &snapshot.hostname));
-        problems.extend(projects::problems(&host.projects, &newest.named, snapshot));
+        problems.extend(projects::problems(host, &newest.named, snapshot));
         self.projects.set(problems);
         let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.

@@ -99,6 +99,14 @@ impl<'lab> Container<'lab> {
             "com.docker.compose.service": service,
             "com.docker.compose.container-number": "1",
         });
+        // The volume in which `sidecar compose` has stored that this host leaves the service out.
+        let choice = json!({ "version": 1, "project": project, "number": 1, "choice": { "has_data": { service: true } } });
+        store.description["HostConfig"]["Mounts"] = json!([{
+            "Type": "volume",
+            "Source": format!("sidecar-choice-{project}.1"),
+            "Target": "/choice",
+            "VolumeOptions": { "Labels": { "SidecarComposeChoice": choice.to_string() } },
+        }]);
         store
     }
 

@@ -28,6 +28,7 @@ use super::table::{LockAnswer, LockQuestion, Table};
 
 pub(super) const FILE: StateFile = StateFile {
     name: "locks.json",
+    version: 1,
     bytes_max: 4 << 20,
     kind: Kind::Current,
     loss: "this host knows the locks of running jobs only once their hosts renew them",
@@ -46,7 +47,7 @@ pub struct Grantor {
 impl Grantor {
     /// Loads the locks that the previous agent has granted. Blocks.
     pub fn load(directory: StateDirectory) -> Self {
-        let table = directory.load(FILE, |content| Ok(serde_json::from_slice(content)?));
+        let table = directory.load_json(FILE);
         Self {
             table: Arc::new(Mutex::new(table.unwrap_or_default())),
             directory,
@@ -71,9 +72,7 @@ impl Grantor {
         let earlier = table.len();
         let result = change(&mut table);
         if table.len() != earlier {
-            // Plain values can always be encoded.
-            let content = serde_json::to_vec(&*table).unwrap_or_default();
-            self.directory.save(FILE, content);
+            self.directory.save(FILE, FILE.encode(&*table));
             self.changed.notify_one();
         }
         result

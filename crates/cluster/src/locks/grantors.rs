@@ -50,15 +50,13 @@ pub(super) fn choose<'a>(
     grantors
 }
 
-/// The host with the data of a service, even if it is dead.
+/// The host with the data of a service, even if it is dead. A service that runs without data has none, whatever it once had.
 pub(super) fn home<'a>(view: &'a View, service: &str) -> Option<&'a str> {
-    let named = view.routes.named.get(service);
-    let live = named.and_then(|named| named.data_hosts.first());
-    let mut of_dead = view.catalog.listed().filter(|instance| {
-        instance.name == service && instance.traits.has_data() && view.catalog.is_down(instance)
-    });
-    live.or_else(|| Some(&of_dead.next()?.hostname))
-        .map(String::as_str)
+    let Some(named) = view.routes.named.get(service) else {
+        return view.host.homes.host_of(service);
+    };
+    let host = named.home.as_ref().or_else(|| named.data_hosts.first());
+    host.map(String::as_str)
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub(super) const NETWORK: &str = "SidecarNetwork";
 
 /// Labels with a meaning of their own, except for the label with the name and those of ports. `Backup` is missing,
 /// because labels of backup tools would look like its misspellings.
-const LABELS: [&str; 19] = [
+const LABELS: [&str; 20] = [
     CHECK_KIND,
     CHECK_ARGS,
     CHECK_INTERVAL,

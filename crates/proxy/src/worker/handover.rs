@@ -20,7 +20,6 @@ use std::{
 };
 
 use serde::Deserialize;
-use tokio::io::{Interest, unix::AsyncFd};
 
 use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
 use crate::builtin::Listeners;
@@ -174,10 +173,13 @@ pub(super) fn wait_until_home_moves(mut stream: &UnixStream) {
 }
 
 /// Completes when the previous worker has ended. It sends nothing after its sockets.
-pub(super) async fn previous_ends(stream: &UnixStream) {
-    if let Ok(stream) = AsyncFd::with_interest(stream.as_fd(), Interest::READABLE) {
-        drop(stream.readable().await);
-    }
+pub(super) async fn previous_ends(stream: &UnixStream) -> io::Result<()> {
+    let stream = stream.try_clone()?;
+    stream.set_nonblocking(true)?;
+    let mut stream = tokio::net::UnixStream::from_std(stream)?;
+    tokio::io::AsyncReadExt::read(&mut stream, &mut [0])
+        .await
+        .map(drop)
 }
 
 fn send_sockets(

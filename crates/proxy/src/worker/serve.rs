@@ -215,7 +215,7 @@ impl Worker {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
                 // This worker has been replaced, too, and learns it from the next one.
                 () = home_moved.cancelled() => {}
-                () = handover::previous_ends(&previous) => return,
+                _ = handover::previous_ends(&previous) => return,
             }
             handover::report_moved_home(&previous);
         }

@@ -13,7 +13,11 @@ fn database(name: &str, services: &str) -> Service {
 }
 
 fn problems(local: &LocalProjects, services: &[Service]) -> Vec<Problem> {
-    crate::projects::problems(local, &routes(services).named, &snapshot(services))
+    let host = LocalHost {
+        projects: local.clone(),
+        ..LocalHost::default()
+    };
+    crate::projects::problems(&host, &routes(services).named, &snapshot(services))
 }
 
 #[test]

@@ -34,9 +34,10 @@ impl<'a> Names<'a> {
     fn visit(&mut self, place: &str, node: &'a Value) {
         self.found.insert(place.to_owned());
         for (keyword, value) in node.as_object().into_iter().flatten() {
-            let listed = value
-                .as_array()
-                .map_or(std::slice::from_ref(value), Vec::as_slice);
+            let listed = match value {
+                Value::Array(values) => values.as_slice(),
+                single => std::slice::from_ref(single),
+            };
             match keyword.as_str() {
                 "$ref" => self.follow(place, value.as_str().unwrap()),
                 "properties" | "responses" | "content" => {

@@ -28,8 +28,8 @@ use compose::{
     store::{self, Store},
     volumes,
 };
-use host::text::some_of;
 use discovery::SourceName;
+use host::text::some_of;
 use problem::Problem;
 
 use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, home, output::tell};

@@ -1,0 +1,277 @@
+//! The home of a database through a move, a restore, a returning host and a partition.
+
+use std::{
+    io::{ErrorKind, Read as _, Write as _},
+    net::TcpStream,
+    time::Duration,
+};
+
+use blackbox::Release;
+
+use super::*;
+
+const NAMES: [&str; 3] = ["old", "new", "front"];
+const OLD: usize = 0;
+const NEW: usize = 1;
+const FRONT: usize = 2;
+
+/// The database answers with the content of its volume.
+fn shop() -> String {
+    format!(
+        "volumes: {{ rows: {{}} }}
+services:
+  web:
+    image: {IMAGE}
+    stop_signal: SIGKILL
+    depends_on: [db]
+  db:
+    image: {IMAGE}
+    command: [/bin/busybox, httpd, -f, -p, '80', -h, /data]
+    stop_signal: SIGKILL
+    labels: {{ HealthCheck: Tcp }}
+    volumes: ['rows:/data']
+"
+    )
+}
+
+fn store(project: &ProjectDirectory<'_>, rows: &str) {
+    project.types(&format!(
+        "docker exec shop-db-1 /bin/busybox sh -c 'echo {rows} > /data/index.html'"
+    ));
+}
+
+fn read(project: &ProjectDirectory<'_>) -> Check<String> {
+    project
+        .attempts("docker exec shop-web-1 /bin/busybox timeout 3 /bin/busybox wget -qO- http://db/")
+}
+
+fn wait_reads(project: &ProjectDirectory<'_>, rows: &str) {
+    wait(&format!("the database has {rows}"), || {
+        equals(read(project)?, rows)
+    });
+}
+
+fn wait_fails_with(project: &ProjectDirectory<'_>, text: &str) {
+    wait(text, || match project.attempts("sidecar doctor") {
+        Ok(output) => Err(output),
+        Err(output) => contains(output, text),
+    });
+}
+
+fn wait_home(project: &ProjectDirectory<'_>, host: &str) {
+    wait(&format!("the home is {host}"), || {
+        let home = project.attempts("sidecar home shop/db --json")?;
+        contains(home, &format!(r#""host":"{host}""#))
+    });
+}
+
+/// Opens a connection to the database through a stand-in, and leaves its request unfinished.
+fn open_connection(lab: &Lab, host: usize, engine: &Engine) -> TcpStream {
+    let networks = &engine.inspect("shop-db-1")["NetworkSettings"]["Networks"];
+    let ip = networks["shop_default"]["IPAddress"].as_str().unwrap();
+    let address = SocketAddr::new(ip.parse().unwrap(), 80);
+    let mut client = lab.host(host).connect(address).unwrap();
+    client.write_all(b"GET / HTTP/1.0\r\n").unwrap();
+    client
+}
+
+fn is_reset(mut client: &TcpStream, within: Duration) -> bool {
+    client.set_read_timeout(Some(within)).unwrap();
+    match client.read(&mut [0]).map_err(|error| error.kind()) {
+        Err(ErrorKind::ConnectionReset) => true,
+        Err(ErrorKind::WouldBlock) => false,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn outdated_database_gets_no_caller_after_a_restore() {
+    let lab = Lab::new(&NAMES);
+    let engines = [OLD, NEW, FRONT].map(|host| Engine::start(&lab, lab.host(host), NAMES[host]));
+    let mut agents = agents(&lab, &engines);
+    let projects =
+        [OLD, NEW, FRONT].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let [old, new, front] = &projects;
+    for (project, services) in [(old, "web db"), (new, "web"), (front, "web")] {
+        project.write("compose.yaml", &shop());
+        project.types(&format!(
+            "sidecar compose {services} && docker compose up -d"
+        ));
+    }
+    store(old, "first");
+    wait_reads(front, "first");
+    wait_home(front, "old");
+    assert_says(
+        &front.types("sidecar explain shop/db"),
+        &["its home is old since", "it first ran there"],
+    );
+
+    // The host is lost, with its database running.
+    lab.cable(OLD, false);
+    wait("the host is dead", || {
+        agents[NEW].expect_members(&["new", "front"])
+    });
+    assert_says(
+        &new.attempts("sidecar compose web db").unwrap_err(),
+        &["shop/db already runs on old", "restore a backup"],
+    );
+    assert_says(
+        &new.types("sidecar compose --force web db && docker compose up -d"),
+        &["The home of shop/db is new", "sidecar home shop/db old"],
+    );
+    store(new, "restored");
+    wait_reads(front, "restored");
+
+    // Alone, the old host serves its own copy, and says so.
+    stop(&mut agents[OLD], Signal::TERM);
+    start_again(&mut agents[OLD]);
+    wait_reads(old, "first");
+    wait("the old host warns", || {
+        contains(
+            old.types("sidecar doctor || true"),
+            "no other host has confirmed",
+        )
+    });
+
+    // All agents restart, and only the witness remembers the restore. The old host never serves its own copy again.
+    for agent in &mut agents {
+        stop(agent, Signal::TERM);
+    }
+    lab.cable(OLD, true);
+    start_again(&mut agents[FRONT]);
+    start_again(&mut agents[OLD]);
+    for project in [old, front] {
+        assert_ne!(read(project).as_deref(), Ok("first"));
+    }
+    start_again(&mut agents[NEW]);
+    for project in &projects {
+        wait_reads(project, "restored");
+        wait_fails_with(project, "a second copy of shop/db runs on old");
+    }
+    assert_says(
+        &old.attempts("sidecar compose").unwrap_err(),
+        &["the home of shop/db is new", "it was restored there"],
+    );
+    old.types("sidecar compose --force && docker compose up -d");
+    assert_eq!(read(old).as_deref(), Ok("restored"));
+
+    connections_end_when_the_home_moves(&lab, &engines, &mut agents, front);
+    partition_ends_with_one_home_and_a_report(&lab, &agents, &projects);
+
+    old.types("sidecar compose web && docker compose up -d");
+    assert_says(&old.types("docker volume ls"), &["shop_rows"]);
+    wait("the split is over", || {
+        let findings = front.types("sidecar doctor || true");
+        ensure(!findings.contains("shop/db"), findings)
+    });
+}
+
+/// Also those that a replaced proxy holds. Other changes of routes leave them alone.
+fn connections_end_when_the_home_moves(
+    lab: &Lab,
+    engines: &[Engine],
+    agents: &mut [Agent],
+    front: &ProjectDirectory<'_>,
+) {
+    let connect = |agent: &Agent| {
+        let count = || metric(agent, "sidecar_service_calls_total{service=\"shop/db\"");
+        let before = count().unwrap_or_default();
+        let client = open_connection(lab, FRONT, &engines[FRONT]);
+        wait("the proxy has it", || ensure(count()? > before, before));
+        client
+    };
+    let inherited = connect(&agents[FRONT]);
+    agents[FRONT].set("SIDECAR_PROXY_THREADS", "1");
+    replace(&mut agents[FRONT], &sidecar());
+    assert_eq!(workers(lab.host(FRONT)).len(), 2);
+    let current = connect(&agents[FRONT]);
+    engines[NEW].cli("restart shop-web-1");
+    for client in [&inherited, &current] {
+        assert!(!is_reset(client, Duration::from_secs(2)));
+    }
+    assert_says(
+        &front.types("sidecar home shop/db old"),
+        &["To go back to it: sidecar home shop/db new"],
+    );
+    for client in [&inherited, &current] {
+        assert!(is_reset(client, SETTLED));
+    }
+    wait_reads(front, "first");
+}
+
+fn partition_ends_with_one_home_and_a_report(
+    lab: &Lab,
+    agents: &[Agent],
+    projects: &[ProjectDirectory<'_>; 3],
+) {
+    let [old, new, front] = projects;
+    lab.partition(&[FRONT]);
+    wait("the hosts are apart", || {
+        agents[FRONT].expect_members(&["front"])?;
+        agents[OLD].expect_members(&["old", "new"])
+    });
+    front.types("sidecar home shop/db front");
+    old.types("sidecar home shop/db new");
+    lab.partition(&[]);
+    for project in projects {
+        wait_fails_with(project, "shop/db got different homes");
+        wait_home(project, "new");
+    }
+    new.types("sidecar home shop/db new");
+    wait_reads(front, "restored");
+}
+
+#[test]
+fn agent_of_a_release_is_named_and_reaches_no_outdated_copy() {
+    let lab = Lab::new(&NAMES);
+    let engines = [OLD, NEW, FRONT].map(|host| Engine::start(&lab, lab.host(host), NAMES[host]));
+    let mut agents = agents(&lab, &engines);
+    let [old, new, front] =
+        [OLD, NEW, FRONT].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    for (project, services) in [(&old, "db"), (&front, "web")] {
+        project.write("compose.yaml", &shop());
+        project.types(&format!(
+            "sidecar compose {services} && docker compose up -d"
+        ));
+    }
+    store(&old, "first");
+    let last_without_homes = Release::all()
+        .find(|release| release.version == "0.4.0")
+        .unwrap();
+    replace(&mut agents[FRONT], &last_without_homes.program());
+    wait_reads(&front, "first");
+    wait("doctor names the agent", || {
+        contains(
+            new.types("sidecar doctor || true"),
+            "agents before 0.5.0 run on front",
+        )
+    });
+
+    // A move as the manual describes it.
+    old.types("docker compose stop db");
+    new.write("compose.yaml", &shop());
+    new.types(&format!(
+        "docker run --rm -v shop_rows:/data {IMAGE} /bin/busybox sh -c 'echo moved > /data/index.html'"
+    ));
+    wait("the database has stopped", || {
+        contains(new.attempts("sidecar home")?, "stopped")
+    });
+    assert_says(
+        &new.types("sidecar compose db && docker compose up -d"),
+        &[
+            "The home of shop/db is new",
+            "agents before 0.5.0 run on front",
+        ],
+    );
+    assert_says(&new.types("sidecar home"), &["it was moved there"]);
+    wait_reads(&front, "moved");
+
+    // The released agent prefers the older container, whose own host refuses it.
+    old.types("docker compose start db");
+    wait_fails_with(&new, "a second copy of shop/db runs on old");
+    wait("the released agent has changed its route", || {
+        let rows = read(&front);
+        assert_ne!(rows.as_deref(), Ok("first"));
+        ensure(rows.is_err(), rows)
+    });
+}
