@@ -151,8 +151,8 @@ async fn respond(mut stream: UnixStream, state: &EngineState) {
     if path.starts_with("/v1.41/events?filters=%7B") {
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
         stream.write_all(head.as_bytes()).await.unwrap();
-        if path.contains("create") {
-            // No test creates containers: the stream is open and silent.
+        if !path.contains("daemon") {
+            // Only the watcher asks for these events. No test creates containers, so another stream is open and silent.
             tokio::spawn(async move { stream.read_u8().await });
         } else {
             state.streams_tx.send(stream).await.unwrap();
