@@ -115,8 +115,8 @@ fn unread_override_file_fails_until_containers_show_that_it_is_passed() {
         "settings",
         "OURS=compose.sidecar.yaml\nCOMPOSE_FILE=compose.yaml:${OURS}\n",
     );
-    let said = project.types("COMPOSE_ENV_FILES=settings sidecar compose web");
-    assert_says(&said, &["Apply it"]);
+    let output = project.types("COMPOSE_ENV_FILES=settings sidecar compose web");
+    assert_says(&output, &["Apply it"]);
 
     let compose = format!("docker compose {flags} -f compose.sidecar.yaml");
     project.types(&format!(
@@ -171,10 +171,10 @@ fn other_project_is_named_and_an_empty_volume_is_no_copy() {
         project.write("compose.yaml", &shop(""));
     }
     back.types("sidecar compose db && docker compose up -d");
-    let said = front.types("sidecar wait shop/db; sidecar compose web && docker compose up -d");
+    let output = front.types("sidecar wait shop/db; sidecar compose web && docker compose up -d");
     let warning = "no host runs shop-main/db, but back runs shop/db";
-    assert_says(&said, &[warning, "COMPOSE_PROJECT_NAME=shop "]);
-    assert!(!said.contains("No host runs db yet"), "{said}");
+    assert_says(&output, &[warning, "COMPOSE_PROJECT_NAME=shop "]);
+    assert!(!output.contains("No host runs db yet"), "{output}");
     wait("doctor names it", || {
         contains(front.types("sidecar doctor || true"), warning)
     });
@@ -191,7 +191,7 @@ fn other_project_is_named_and_an_empty_volume_is_no_copy() {
     let refusal = front.attempts("sidecar compose web db").unwrap_err();
     assert_says(&refusal, &["db has its data on back"]);
     let fill = "dd if=/dev/zero of=/data/empty/rows bs=1M count=20";
-    let said = front.types(&format!("{in_volume} {fill}; sidecar compose web db"));
-    assert!(!said.contains("cannot look"), "{said}");
+    let output = front.types(&format!("{in_volume} {fill}; sidecar compose web db"));
+    assert!(!output.contains("cannot look"), "{output}");
     assert_eq!(front.types("docker ps -aq -f volume=shop_rows"), "");
 }

@@ -37,7 +37,7 @@ pub(super) fn name_in_compose(container: &Container) -> Option<&str> {
 /// The project of a container; `None` if it belongs to none.
 pub(super) fn project(container: &Container) -> Option<&str> {
     let own = container.label(OWN_PROJECT).filter(|own| !own.is_empty());
-    own.or(name_in_compose(container))
+    own.or_else(|| name_in_compose(container))
 }
 
 /// `PROJECT/SERVICE` of a container of Compose.
