@@ -1,5 +1,6 @@
 //! One Compose file on several hosts.
 
+mod database;
 pub(crate) mod example;
 mod files;
 mod guest;

@@ -49,6 +49,31 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "sidecar compose web api worker && docker compose up -d",
         "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
     ),
+    (
+        "docs/data.md",
+        "docker compose stop db",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar compose web db && docker compose up -d",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar compose web && docker compose up -d",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar compose --force web db && docker compose up -d",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar home shop/db db-02",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
     ("README.md", "tests/run", "this is a part of it"),
     (
         "README.md",

@@ -331,11 +331,11 @@ impl HomeKeeper {
     async fn round(&self, rounds: &mut Rounds, rng: &mut Pcg64Mcg) {
         let before = self.homes();
         let partners = rounds.choose(self.partners(), rng);
-        let asked = partners.len();
-        let has_answer = self.compare(partners).await.len() < asked;
+        let partner_count = partners.len();
+        let has_answer = self.compare(partners).await.len() < partner_count;
         rounds.has_answer |= has_answer;
         // A member that is silent may know better.
-        let is_informed = has_answer || asked == 0;
+        let is_informed = has_answer || partner_count == 0;
         if is_informed {
             self.follow_rename();
             self.record_first_homes();

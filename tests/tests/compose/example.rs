@@ -175,7 +175,9 @@ pub(crate) fn postgres(lab: &Lab) -> Image {
         (require("busybox"), "bin/sh".to_owned()),
         (require("bash"), "bin/bash".to_owned()),
     ];
-    files.extend(["psql", "pg_isready"].map(|name| (programs.join(name), format!("bin/{name}"))));
+    files.extend(
+        ["psql", "pg_isready", "pg_dump"].map(|name| (programs.join(name), format!("bin/{name}"))),
+    );
     let server = [
         "postgres",
         "initdb",

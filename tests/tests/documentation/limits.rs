@@ -14,6 +14,7 @@ open invitations | keys/src/roster.rs INVITATIONS_MAX
 invited guests | keys/src/roster.rs GUESTS_MAX
 guests at one member | guest/src/member.rs CALLS_MAX
 expulsions | keys/src/roster.rs EXPULSIONS_MAX
+services with a [home](data.md) | catalog/src/homes.rs HOMES_MAX
 incoming gossip connections | memberlist/src/driver/streams/admission.rs INBOUND_MAX
 gossip connections from one address | memberlist/src/driver/streams/admission.rs INBOUND_PER_ADDRESS_MAX
 encrypted gossip message | memberlist/src/wire/limits.rs SEALED_STREAM_BYTES_MAX
