@@ -347,10 +347,7 @@ impl Tenures {
             self.reservations.remove(claim);
         }
         if tenure == Tenure::Holding {
-            // The port has passed on, and a further rename has only this service as its predecessor.
-            for former in &former_claims {
-                self.reservations.remove(former);
-            }
+            self.take_over_reservations(claim, &former_claims);
         }
         if tenure == Tenure::Waiting {
             let wait = wait.behind(survey.holder.map(|(_, holder)| holder), reservation);
@@ -524,6 +521,17 @@ impl Tenures {
                 false => other.service != claim.service,
             },
         )
+    }
+
+    /// Gives a renamed service the reservations of its former names. They go on to hold back the waiting claims of this host,
+    /// which may be decided before its record shows that it has the port.
+    fn take_over_reservations(&mut self, claim: &PortClaim, former_claims: &[PortClaim]) {
+        for former in former_claims {
+            if let Some(mut reservation) = self.reservations.remove(former) {
+                reservation.is_named_after_image = false;
+                self.reservations.insert(claim.clone(), reservation);
+            }
+        }
     }
 
     /// Whether the program of a contender has lately made this claim of another service.

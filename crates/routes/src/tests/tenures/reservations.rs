@@ -65,6 +65,29 @@ fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
 }
 
 #[test]
+fn waiting_rival_of_this_host_does_not_overtake_a_renamed_program() {
+    let former = instance("here", "old-1", "old", 1, &[(80, 8080)]);
+    let rival = instance("here", "wiki-1", "wiki", 2, &[(80, 8081)]);
+    let mut agent = Agent::new();
+    assert_eq!(
+        agent.decide_for(contender(&rival, Passed), &[&former]),
+        Waiting
+    );
+    agent
+        .tenures
+        .note_end(&former, Program::Static, agent.now());
+    agent.see(Status::Alive, ended(former));
+    let web = web();
+    let own = Contender {
+        program: Program::Static,
+        ..contender(&web, Passed)
+    };
+    assert_eq!(agent.decide_for(own, &[]), Holding);
+    // No record shows the new holder yet.
+    assert_eq!(agent.decide_for(contender(&rival, Passed), &[]), Waiting);
+}
+
+#[test]
 fn renamed_program_waits_for_the_reservation_of_a_third_service() {
     let former = instance("here", "old-1", "old", 1, &[(80, 8080)]);
     let mut agent = Agent::new();
