@@ -32,7 +32,7 @@ impl Exclusion {
             }
             ExclusionReason::OnLoopback(_) => {
                 command = "sidecar join-token";
-                "for a container, start all agents with the line of this command, so that a tunnel leads to it; or open the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT".to_owned()
+                "in a static file, give it another address; for a container, start all agents with the line of this command, so that a tunnel leads to it; or open the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT".to_owned()
             }
             ExclusionReason::NoKey => {
                 command = "sidecar join-token";

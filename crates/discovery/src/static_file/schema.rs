@@ -39,7 +39,7 @@ pub(super) struct RawService {
     pub(super) locality: Preference,
     sticky: Setting,
     backup: Setting,
-    plain_backup: Setting,
+    plain_backup: SharedSetting,
     on_unhealthy: Setting,
     pub(super) ports: Option<List<RawPort>>,
 }
@@ -323,6 +323,18 @@ scalar!(Setting, "a text, true or false",
     visit_bool(Bool: bool) => |value| Some(Setting(value.to_string())),
     visit_str(Str: &str) => |text| Some(Setting(text.to_owned()))
 );
+
+/// The same for a key that other tools use too, so any other value is none of ours.
+#[derive(Debug, Default)]
+struct SharedSetting(String);
+
+impl<'de> Deserialize<'de> for SharedSetting {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = serde_json::Value::deserialize(deserializer)?;
+        let setting = Setting::deserialize(value).unwrap_or_default();
+        Ok(Self(setting.0))
+    }
+}
 
 /// A share of the traffic; `None` when not given.
 #[derive(Debug, Default)]

@@ -171,6 +171,19 @@ fn weight_is_a_number_from_1_to_255() {
 }
 
 #[test]
+fn backup_of_another_tool_is_ignored() {
+    for (value, is_ours) in [
+        (json!(true), true),
+        (json!(1), false),
+        (json!({"at": 3}), false),
+    ] {
+        let ports = json!([{"Port": 80, "ServicePort": 9000}]);
+        let file = json!([{"Service": {"Name": "a", "Backup": value, "Ports": ports}}]);
+        assert_eq!(parsed(&file)[0].service.traits.is_backup(), is_ours);
+    }
+}
+
+#[test]
 fn ids_do_not_depend_on_other_entries() {
     let [a, b] = ["a", "b"].map(|name| json!({"Service": {"Name": name}}));
     let both = ids(&json!([a, b]));
