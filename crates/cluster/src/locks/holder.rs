@@ -38,6 +38,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const WAITING_TTL: Duration = Duration::from_secs(5);
 /// Interval at which jobs that do not run are compared with the cluster.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after its start in which an agent leaves the locks of the previous one alone: their jobs may be about to start.
+const INHERITED_FOR: Duration = Duration::from_secs(4);
 /// Maximum number of attempts in one round.
 const ATTEMPTS_MAX: usize = 256;
 
@@ -95,6 +97,7 @@ impl Holder {
     pub async fn run(mut self, mut attempts_rx: mpsc::Receiver<Attempt>) {
         let mut locks = BTreeMap::<String, JobLock>::new();
         let mut overlaps = Reporter::default();
+        let mut inherited_until = Some(Instant::now() + INHERITED_FOR);
         loop {
             let mut attempts = Vec::new();
             let has_jobs = !self.jobs_rx.borrow().existing.is_empty();
@@ -110,6 +113,13 @@ impl Holder {
                     lock.dependencies.clone_from(&job.dependencies);
                 }
             }
+            let is_informed = self.view().is_routing && self.jobs_rx.borrow().is_current;
+            if inherited_until
+                .take_if(|until| is_informed && *until <= Instant::now())
+                .is_some()
+            {
+                self.inherit(&mut locks);
+            }
             for attempt in attempts {
                 let lock = locks.entry(attempt.job).or_default();
                 lock.dependencies = attempt.dependencies;
@@ -119,6 +129,15 @@ impl Holder {
             locks.retain(|_, lock| !lock.asked.is_empty() || lock.waiting.is_some());
             let existing = self.jobs_rx.borrow().existing.clone();
             overlaps.set(existing.iter().filter_map(|job| self.may_overlap(job)));
+        }
+    }
+
+    /// Assumes that the previous agent has left a lock for each job, so that those of ended jobs are released.
+    fn inherit(&self, locks: &mut BTreeMap<String, JobLock>) {
+        let jobs = self.jobs_rx.borrow().by_name.clone();
+        for (name, job) in jobs {
+            let grantors = self.grantors(&job.dependencies).into_keys();
+            locks.entry(name).or_default().asked.extend(grantors);
         }
     }
 

@@ -149,10 +149,13 @@ impl Jobs {
         for job in self.by_name.values_mut() {
             job.is_running = false;
         }
-        for container in listed.values().filter(|container| container.is_running) {
+        for container in listed.values() {
             let job = self.by_name.entry(container.job.clone()).or_default();
-            job.is_running = true;
-            job.dependencies.clone_from(&container.dependencies);
+            // A container that runs has the current ones.
+            if !job.is_running {
+                job.dependencies.clone_from(&container.dependencies);
+            }
+            job.is_running |= container.is_running;
         }
         if let Some(container) = started {
             let job = self.by_name.entry(container.job.clone()).or_default();
