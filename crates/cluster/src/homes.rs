@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use catalog::{HomeError, HomeReason, Homes, LocalHost, Occasion};
 use host::{backoff::Backoff, lock, state_file::StateDirectory, text::some_of};
-use memberlist::{Handle, Member};
+use memberlist::{Handle, Lost, Member};
 use problem::{Problem, Reporter};
 use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
 use rand_pcg::Pcg64Mcg;
@@ -131,6 +131,14 @@ impl HomeKeeper {
             unconfirmed.insert(0, self.hostname());
         }
         Ok(unconfirmed)
+    }
+
+    /// Compares the table with the homes themselves. Returns those that are members and do not answer, as in the seconds
+    /// before a death is noticed.
+    pub async fn silent_homes(&self) -> Vec<String> {
+        let (homes, mut members) = (self.homes(), self.partners());
+        members.retain(|member| homes.hosts().any(|(_, host)| host == member.name));
+        self.compare(members).await
     }
 
     /// Names of the members that run an earlier version of this program, which does not know homes.
@@ -304,14 +312,15 @@ impl HomeKeeper {
                 self.round(&mut rounds, &mut rng).await;
                 compared = self.homes();
             }
+            members_rx.mark_unchanged();
             let view = views_rx.borrow().clone();
-            reporter.set(self.problems(&view, &rounds, &homeless));
+            let is_unconfirmed = self.is_unconfirmed(&view, &rounds).await;
+            reporter.set(self.problems(&view, is_unconfirmed, &homeless));
             let is_changed = |next: &Arc<View>| {
                 !Arc::ptr_eq(&next.host.homes, &view.host.homes)
                     || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
                     || !next.catalog.departed.ptr_eq(&view.catalog.departed)
             };
-            members_rx.mark_unchanged();
             rounds.meet(self.partners(), &mut rng);
             let (homes, earlier) = (self.homes(), homeless);
             homeless = homeless_services(&view, &homes);
@@ -389,24 +398,43 @@ impl HomeKeeper {
         }
     }
 
+    /// Whether other hosts could have moved a home without the knowledge of this one.
+    async fn is_unconfirmed(&self, view: &View, rounds: &Rounds) -> bool {
+        if self.homes().is_empty() {
+            return false;
+        }
+        if !self.partners().is_empty() {
+            return !rounds.has_answer;
+        }
+        let departed = &view.catalog.departed;
+        // The members of the previous agent are listed as dead only after a while.
+        let is_missing = |lost: &Lost| {
+            lost.failed.is_none()
+                && !departed.contains_key(&*lost.name)
+                && self.gossip.member(&lost.name).is_none()
+        };
+        departed.values().any(|host| host.is_dead())
+            || self.gossip.lost().await.iter().any(is_missing)
+    }
+
     fn problems(
         &self,
         view: &View,
-        rounds: &Rounds,
+        is_unconfirmed: bool,
         homeless: &[(String, String)],
     ) -> Vec<Problem> {
         let homes = self.homes();
         let mut problems = Vec::new();
         let older = self.older_agents();
-        if !older.is_empty() && homes.hosts().next().is_some() {
+        let has_data = homes.hosts().next().is_some() || !homeless.is_empty();
+        if has_data && !older.is_empty() {
             problems.push(older_agents_problem(&older));
         }
         let own = homes
             .hosts()
             .filter(|(_, host)| **host == *view.catalog.hostname);
         let own = Vec::from_iter(own.map(|(service, _)| service));
-        let has_dead_peer = view.catalog.departed.values().any(|host| host.is_dead());
-        if !own.is_empty() && !rounds.has_answer && (has_dead_peer || !rounds.known.is_empty()) {
+        if is_unconfirmed && !own.is_empty() {
             problems.push(unconfirmed_problem(&own));
         }
         if !homeless.is_empty() && homes.hosts().count() >= catalog::HOMES_MAX {
@@ -513,14 +541,14 @@ fn log_changes(before: &Homes, after: &Homes) {
 pub fn older_agents_problem(hosts: &[String]) -> Problem {
     let what = format!("agents before 0.5.0 run on {}", some_of(hosts, NAMED_MAX));
     Problem::warning(DATA_PART, what)
-        .because("they know no homes of data and no locks of jobs, and lead their callers to the oldest copy")
+        .because("they know no homes of data and no locks of jobs, so their callers may reach an outdated copy")
         .fix("upgrade them; until then, never let two copies of a database run")
 }
 
 fn unconfirmed_problem(services: &[&str]) -> Problem {
     let services = some_of(services, NAMED_MAX);
-    Problem::warning(DATA_PART, format!("no other host has confirmed that this one is still the home of {services}"))
-        .because("none has answered since the agent started, so callers on this host reach its own copy")
+    Problem::warning(DATA_PART, format!("no other host confirms that this one is still the home of {services}"))
+        .because("none answers, and callers on this host reach its own copy")
         .fix("if the data was restored elsewhere, stop this copy; otherwise restore the connection, or forget hosts that are gone")
         .run("sidecar members")
 }

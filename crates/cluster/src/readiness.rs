@@ -31,6 +31,8 @@ const EXCHANGE_TIME: Duration = Duration::from_millis(300);
 
 /// The pending part until the first join was tried.
 pub(crate) const JOIN: &str = "join";
+/// The pending part while other agents may restart together with this one.
+pub(crate) const PEERS: &str = "restarting peers";
 /// The pending part until the members were asked for later homes of data.
 const HOMES: &str = "homes of data";
 
@@ -40,13 +42,13 @@ pub(crate) fn awaited_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'st
     (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES)
 }
 
-/// Waits until the first join was tried. Returns `false` if the writer ends before.
+/// Waits until the first join was tried, and restarting peers have had their time. Returns `false` if the writer ends before.
 pub(crate) async fn join_ends(views_rx: &mut watch::Receiver<Arc<View>>) -> bool {
     let is_joined = |view: &Arc<View>| {
         !view
             .awaited
             .iter()
-            .any(|part| [View::START, JOIN].contains(part))
+            .any(|part| [View::START, JOIN, PEERS].contains(part))
     };
     views_rx.wait_for(is_joined).await.is_ok()
 }

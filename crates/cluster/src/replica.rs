@@ -251,7 +251,7 @@ impl Replica {
         });
         let sources = sources.chain((!self.joined).then_some(crate::readiness::JOIN));
         sources
-            .chain(self.awaits_peers.then_some("restarting peers"))
+            .chain(self.awaits_peers.then_some(crate::readiness::PEERS))
             .collect()
     }
 

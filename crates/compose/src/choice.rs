@@ -31,6 +31,12 @@ pub struct Choice {
     pub kept_tools: BTreeSet<String>,
     /// Whether the last containers have shown that the user names the file in each command.
     pub is_passed: bool,
+    /// Whether `COMPOSE_FILE` has ever named the file. Containers with the file then show nothing about the next command.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_listed: bool,
+    /// Named services that the Compose file lacks now, as after a rollback. They are chosen again when they return.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing: BTreeSet<String>,
     /// Objections that the user has overruled.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) overruled: BTreeSet<ObjectionId>,

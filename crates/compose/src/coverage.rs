@@ -7,7 +7,7 @@ use problem::Problem;
 
 use crate::{
     choice::Choice,
-    files::{Files, Selection},
+    files::{Files, OverrideFile, Selection},
     plan::Plan,
     programs::LocalContainer,
     project::{ComposeService, Mount, Project},
@@ -109,16 +109,21 @@ pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
 
 /// Whether the user names the override file to Compose, as the last `up` that has created a container shows.
 pub fn is_passed(
-    target: &Path,
+    target: &OverrideFile,
     files: &Files,
     previous: &Choice,
     containers: &[LocalContainer],
 ) -> bool {
+    if previous.was_listed {
+        return false;
+    }
     let Some(newest) = containers.iter().max_by_key(|container| &container.created) else {
-        // With `-f`, version 0.4.0 has always left this to the user.
-        return previous.is_passed
-            || (previous.is_of_0_4_0() && files.selection == Selection::Flags);
+        // Only this very file counts. With `-f`, version 0.4.0 has always left it to the user.
+        return target.previous.as_ref().is_some_and(|own| {
+            own.is_passed || (own.is_of_0_4_0() && files.selection == Selection::Flags)
+        });
     };
+    let target = &target.path;
     let was_read = |path: &Path| {
         let mut read = newest.files.iter();
         read.any(|read| read.file_name() == path.file_name())

@@ -8,6 +8,7 @@ use std::{
 };
 
 use host::user_file;
+use problem::Problem;
 
 use crate::{Failure, choice::Choice, variables::Variables};
 
@@ -146,6 +147,22 @@ impl Files {
             Selection::Flags => true,
             Selection::Variable(_) => !self.is_listed(target),
         }
+    }
+
+    /// Returns a warning if Compose finds the file of another project in place of this one, as after a change of the name.
+    pub fn displacement(&self, target: &OverrideFile) -> Option<Problem> {
+        if self.selection != Selection::DefaultNames || Self::is_default_name(&target.path) {
+            return None;
+        }
+        let other = choice_in(&self.directory.join(OWN_NAME))?.project;
+        let path = target.path.display();
+        let problem = Problem::warning(
+            "compose",
+            format!("Compose reads {OWN_NAME} by default, and not {path}"),
+        )
+        .because(format!("that file was written for the project {other}"))
+        .fix("if the project has got a new name, delete both files and repeat this command");
+        Some(problem)
     }
 
     pub(crate) fn is_default_name(path: &Path) -> bool {

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::schema::Home;
 use host::{compact::set_of, text::some_of};
 use problem::{Problem, shell_word};
 
 use crate::{
-    homes::is_working,
     objection::{Code, Objection},
     plan::Plan,
     programs::LocalContainer,
@@ -142,22 +142,23 @@ fn outdated_copy(plan: &Plan<'_>, name: &str) -> Option<Objection> {
             .because(format!("{why}, so the copy on this host gets no callers"))
             .fix(format!("name the services of this host without {name}, which keeps its volume; only if this host has the newer data"))
             .run(format!("sidecar home {} {}", shell_word(qualified), shell_word(own)))
-    } else if home.former_hosts.contains(own)
-        && !home.is_member
-        && !plan.previous.copies.contains(name)
-    {
-        // While the home is a member, the user can have copied the volume back.
+    } else if has_earlier_volume(plan, name, home) {
         problem
-            .because(format!(
-                "{why}, and the volume on this host may be from before that"
-            ))
-            .fix(format!(
-                "wait for {host}; or insist, and then restore the latest backup here"
-            ))
+            .because(format!("{why}, and the volume on this host may be from before that"))
+            .fix("insist if you have just copied it here; otherwise remove it, and then copy the data or restore a backup")
     } else {
         return None;
     };
     Some(Objection::new(Code::OutdatedCopy, [name, host], problem))
+}
+
+/// Whether this host was the home, and has a volume. Its files do not show whether they are the old ones.
+fn has_earlier_volume(plan: &Plan<'_>, name: &str, home: &Home) -> bool {
+    let mount = plan.project.services[name].data_mount();
+    home.former_hosts.contains(&plan.cluster.hostname)
+        && mount.is_some_and(|mount| mount.is_filled)
+        && !plan.previous.copies.contains(name)
+        && !plan.has_working_copy(name)
 }
 
 /// A service that would get a volume of its own here, while another host has its data.
@@ -177,7 +178,7 @@ fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Objection> {
     .because(format!(
         "it writes to {place}, and this host would have other data"
     ));
-    let problem = match others.iter().copied().any(is_working) {
+    let problem = match plan.has_working_copy(name) {
         true => problem.fix("to move it, stop it there and copy its data; if the data may differ, give it the label SidecarData=false"),
         false => problem.fix("it does not work there; if its data is lost, insist, which makes this host its home, and then restore a backup"),
     };
@@ -197,11 +198,33 @@ fn empty_copy(
     if is_at_home || is_copied || service.data_label() == Some(false) {
         return None;
     }
-    let host = plan.data_host(name)?;
+    let Some(host) = plan.data_host(name) else {
+        return emptied_home(plan, name);
+    };
     let problem = Problem::failed(PART, format!("{name} has its data on {host}"))
         .because("it would start empty here")
         .fix("copy its volume to this host; or insist, which makes this host its home, and then restore a backup");
     Some(Objection::new(Code::EmptyCopy, [name, host], problem))
+}
+
+/// A home that has lost its volume, as by a new installation, while other hosts still run the project.
+fn emptied_home(plan: &Plan<'_>, name: &str) -> Option<Objection> {
+    let (home, mount) = (plan.home(name)?, plan.project.services[name].data_mount()?);
+    let mut services = plan.project.services.keys();
+    services.find(|other| plan.elsewhere(other).next().is_some())?;
+    let problem = Problem::failed(
+        PART,
+        format!(
+            "this host is the home of {}, but has lost its data",
+            home.service
+        ),
+    )
+    .because(format!(
+        "{} is missing or empty, so it would start empty",
+        mount.title()
+    ))
+    .fix("copy the volume here; or insist, and then restore a backup");
+    Some(Objection::new(Code::EmptyCopy, [name, &home.host], problem))
 }
 
 /// A service with data here that would be taken from another host.

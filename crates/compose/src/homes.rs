@@ -47,14 +47,28 @@ impl<'a> Plan<'a> {
             && self.home_elsewhere(name).is_some()
     }
 
-    /// Notes the services that the user has forced beside a working copy. Their callers are balanced over both.
+    /// Whether another host runs a copy that has callers, or is about to get them.
+    pub(crate) fn has_working_copy(&self, name: &str) -> bool {
+        let silent = self
+            .cluster
+            .homes
+            .as_ref()
+            .map_or(&[][..], |homes| &homes.silent);
+        self.other_copies(name).into_iter().any(|copy| {
+            !copy.is_gone() && copy.status != "Unhealthy" && !silent.contains(&copy.hostname)
+        })
+    }
+
+    /// Notes the services that the user has forced beside a working copy. Their callers are balanced over both. Such a copy
+    /// stops being one when its host becomes the home, or a later move would leave it its callers.
     pub fn accept_copies(&mut self) {
-        let is_accepted = |name: &&&str| {
-            !self.has_outdated_copy(name) && self.other_copies(name).into_iter().any(is_working)
+        let is_copy = |name: &&str| match self.home(name) {
+            Some(home) if home.host == self.cluster.hostname => false,
+            _ if self.previous.copies.contains(*name) => true,
+            _ => !self.has_outdated_copy(name) && self.has_working_copy(name),
         };
-        let accepted = Vec::from_iter(self.local.iter().filter(is_accepted).copied());
-        let accepted = accepted.into_iter().map(str::to_owned);
-        self.choice.copies.extend(accepted);
+        let copies = self.local.iter().copied().filter(is_copy);
+        self.choice.copies = copies.map(str::to_owned).collect();
     }
 
     /// The services whose home becomes this host, each with the reason.
@@ -83,9 +97,4 @@ impl<'a> Plan<'a> {
             false => HomeReason::Restore,
         })
     }
-}
-
-/// Whether an instance has callers, or is about to get them.
-pub(crate) fn is_working(instance: &Instance) -> bool {
-    !instance.is_gone() && instance.status != "Unhealthy"
 }

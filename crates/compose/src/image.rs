@@ -12,17 +12,31 @@ use crate::{
 
 /// The tag is the version of the stand-in's messages and command line, so an upgrade recreates no container.
 pub(crate) const NAME: &str = "sidecar-stand-in:1";
-/// The first version with the program of lock containers. Stand-ins keep their image, or Compose would recreate them.
-pub(crate) const OF_LOCKS: &str = "sidecar-stand-in:2";
+/// The image of lock containers where 0.4.0 has made [`NAME`]. A new image of that name would make Compose recreate the
+/// stand-ins.
+pub const SECOND: &str = "sidecar-stand-in:2";
+/// Comment of an image that has the program of lock containers.
+const WITH_LOCKS: &str = "stand-ins and locks";
 /// Path of the program in it.
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
+/// Returns the image for the lock containers of a plan. That of the stand-ins is better: they run, so no prune removes it.
+pub async fn of_locks(plan: &Plan<'_>) -> &'static str {
+    if !plan.local.iter().any(|name| plan.takes_lock(name)) {
+        return NAME;
+    }
+    let inspect = ["docker", "image", "inspect", "--format={{.Comment}}", NAME];
+    match run(&inspect, &[]).await {
+        Ok(comment) if comment.trim() != WITH_LOCKS => SECOND,
+        Ok(_) | Err(_) => NAME,
+    }
+}
+
 /// Makes the images of a plan, unless the engine has them.
 pub async fn provide(plan: &Plan<'_>) -> Result<(), Failure> {
-    provide_as(NAME).await?;
-    if plan.local.iter().any(|name| plan.takes_lock(name)) {
-        provide_as(OF_LOCKS).await?;
+    for name in set_of([NAME, plan.lock_image]) {
+        provide_as(name).await?;
     }
     Ok(())
 }
@@ -39,6 +53,8 @@ pub(crate) async fn provide_as(name: &str) -> Result<(), Failure> {
     let import = [
         "docker",
         "import",
+        "--message",
+        WITH_LOCKS,
         "--change=ENV LD_LIBRARY_PATH=/lib",
         "-",
         name,

@@ -12,6 +12,7 @@ use api::schema::{AgentStatus, Homes, Instance};
 
 use crate::{
     choice::{Choice, StandInChoice},
+    image,
     project::Project,
 };
 
@@ -40,6 +41,8 @@ pub struct Plan<'a> {
     pub local: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.
     pub tools: BTreeSet<&'a str>,
+    /// See [`image::of_locks`].
+    pub lock_image: &'static str,
     pub choice: Choice,
     /// Empty at the first call.
     pub previous: Choice,
@@ -63,6 +66,7 @@ impl<'a> Plan<'a> {
                 false => with_jobs(project, chosen.collect()),
             },
             tools: BTreeSet::new(),
+            lock_image: image::NAME,
             choice: Choice {
                 project: project.name.clone(),
                 services,

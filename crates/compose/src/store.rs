@@ -137,12 +137,16 @@ pub fn last_choice(
     project: &Project,
     containers: &[LocalContainer],
 ) -> Option<Choice> {
-    match (in_file, stored) {
-        (Some(in_file), _) if in_file.is_of_0_4_0() => Some(in_file),
+    let mut choice = match (in_file, stored) {
+        (Some(in_file), _) if in_file.is_of_0_4_0() => in_file,
         (in_file, stored) => stored
             .or(in_file)
-            .or_else(|| of_containers(project, containers)),
-    }
+            .or_else(|| of_containers(project, containers))?,
+    };
+    let has_returned = |name: &String| project.services.contains_key(name);
+    let returned = choice.missing.extract_if(.., has_returned);
+    choice.services.extend(returned);
+    Some(choice)
 }
 
 /// Containers show a choice only if all of them were created with its file.

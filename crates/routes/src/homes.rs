@@ -49,12 +49,29 @@ pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec
                     "a copy was started with --force, and callers are balanced over the volumes of {}",
                     some_of(hosts, HOSTS_MAX)
                 ))
-                .fix("if the volumes may differ, give it the label SidecarData=false; otherwise leave it out on all hosts but one")
+                .fix(format!(
+                    "if the volumes may differ, give it the label SidecarData=false; otherwise run `{}` for the host \
+                     with the newer data, and leave the service out on the others",
+                    choice(name, "HOST")
+                ))
                 .run(format!("sidecar services {}", shell_word(name)));
             problems.push(problem.about(name));
+        } else if let (Some(copy), Some(home)) = (hosts.first(), host.homes.host_of(name))
+            && copy != home
+        {
+            problems.push(copy_without_home(name, copy, home));
         }
     }
     problems
+}
+
+/// A forced copy that serves alone. It looks like a restore until the home returns.
+fn copy_without_home(service: &str, copy: &str, home: &str) -> Problem {
+    Problem::warning(DATA_PART, format!("callers of {service} reach a copy on {copy}, but its home is {home}"))
+        .about(service)
+        .because(format!("the copy was started with --force, so they are balanced over both when it runs on {home} again"))
+        .fix("if the volumes may differ, give it the label SidecarData=false; if the copy has the newer data")
+        .run(choice(service, copy))
 }
 
 fn conflicts(homes: &Homes) -> Vec<Problem> {

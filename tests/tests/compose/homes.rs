@@ -108,12 +108,10 @@ fn outdated_database_gets_no_caller_after_a_restore() {
 
     // The host is lost, with its database running.
     lab.cable(OLD, false);
-    wait("the host is dead", || {
-        agents[NEW].expect_members(&["new", "front"])
-    });
+    // The restore does not wait until the others have noticed that.
     assert_says(
         &new.attempts("sidecar compose web db").unwrap_err(),
-        &["shop/db already runs on old", "restore a backup"],
+        &["shop/db already runs on old"],
     );
     assert_says(
         &new.types("sidecar compose --force web db && docker compose up -d"),
@@ -129,7 +127,7 @@ fn outdated_database_gets_no_caller_after_a_restore() {
     wait("the old host warns", || {
         contains(
             old.types("sidecar doctor || true"),
-            "no other host has confirmed",
+            "no other host confirms",
         )
     });
 

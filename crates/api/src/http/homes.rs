@@ -8,7 +8,7 @@ use host::text::some_of;
 use super::{
     Api,
     query::{Query, invalid},
-    response::{Outcome, json, reject},
+    response::{Outcome, json, no_cache, reject},
 };
 use crate::schema::{Home, HomeChange, Homes, encode};
 
@@ -38,7 +38,22 @@ pub(super) fn document(api: &Api) -> Homes {
     Homes {
         homes: homes.collect(),
         older_agents: keeper.map(HomeKeeper::older_agents).unwrap_or_default(),
+        silent: Vec::new(),
     }
+}
+
+/// The same as an answer, if desired after a question to each home.
+pub(super) async fn list(api: &Api, head: &Parts) -> Outcome {
+    let probes = Query::of(head, &["probe"])?.flag("probe")?;
+    let silent = match &api.homes {
+        Some(keeper) if probes => keeper.silent_homes().await,
+        _ => Vec::new(),
+    };
+    let homes = Homes {
+        silent,
+        ..document(api)
+    };
+    Ok(no_cache(json(encode(&homes))))
 }
 
 /// Makes a host the home of a service. A repetition succeeds, and reaches agents that were away.

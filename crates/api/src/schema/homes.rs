@@ -12,6 +12,8 @@ pub struct Homes {
     pub homes: Vec<Home>,
     /// Members with an agent before 0.5.0. They lead their callers to the oldest copy.
     pub older_agents: Vec<String>,
+    /// With `probe=true`: homes that are members, but have not answered just now.
+    pub silent: Vec<String>,
 }
 
 /// The host that has the data of a service, and gets all its callers.

@@ -1,9 +1,14 @@
 //! The difference between a host's choice and the services that Compose starts.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::*;
-use crate::{coverage::*, files::Files, store::last_choice, variables::Variables};
+use crate::{
+    coverage::*,
+    files::{Files, OverrideFile},
+    store::last_choice,
+    variables::Variables,
+};
 
 fn running(service: &str, has_labels: bool) -> LocalContainer {
     LocalContainer {
@@ -94,8 +99,12 @@ fn newest_container_shows_whether_the_file_is_passed() {
         files: files.split(',').map(PathBuf::from).collect(),
         ..LocalContainer::default()
     };
+    let file = |path: &str, previous| OverrideFile {
+        path: path.into(),
+        previous,
+    };
     let shows = |target: &str, containers: &[LocalContainer]| {
-        is_passed(Path::new(target), &files, &choice("", true), containers)
+        is_passed(&file(target, None), &files, &choice("", true), containers)
     };
     let (own, with) = (
         "compose.sidecar.yaml",
@@ -112,7 +121,24 @@ fn newest_container_shows_whether_the_file_is_passed() {
     assert!(!shows(own, &[]));
     let by_default = created("1", "compose.yaml,compose.override.yaml");
     assert!(!shows("compose.override.yaml", &[by_default]));
-    assert!(is_passed(Path::new(own), &files, &choice("", false), &[]));
+    let released = choice("", false);
+    assert!(is_passed(
+        &file(own, Some(released.clone())),
+        &files,
+        &released,
+        &[]
+    ));
+    // A new release directory, and a variable that is no longer set.
+    let [mut passed, mut listed] = [choice("", true), choice("", true)];
+    passed.is_passed = true;
+    listed.was_listed = true;
+    assert!(!is_passed(&file(own, None), &files, &passed, &[]));
+    assert!(!is_passed(
+        &file(own, None),
+        &files,
+        &listed,
+        &[created("1", with)]
+    ));
 }
 
 #[test]
@@ -153,4 +179,15 @@ fn project_with_the_same_services_is_named_until_this_one_runs_elsewhere() {
     assert_eq!(warnings("web", &[other(&["db", "wiki"])]), "");
     let both = [other(&["db", "web"]), database("Alive", &[])];
     assert_eq!(warnings("web", &both), "");
+}
+
+#[test]
+fn service_that_a_rollback_has_removed_is_chosen_again_when_it_returns() {
+    let mut stored = choice("db", true);
+    stored.missing = names("web worker");
+    let last = last_choice(None, Some(stored), &shop(), &[]).unwrap();
+    assert_eq!(
+        [last.services, last.missing],
+        [names("db web"), names("worker")]
+    );
 }

@@ -102,13 +102,35 @@ fn repeated_choice_of_a_former_home_never_gets_the_callers_back() {
 }
 
 #[test]
-fn old_volume_is_no_copy_of_a_home_that_is_away() {
-    let away = with_home("there", None, |home| {
-        home.is_member = false;
-        home.former_hosts.push("here".into());
+fn volume_of_a_former_home_is_no_evidence_of_a_copy() {
+    for (is_member, reason) in [(true, HomeReason::Move), (false, HomeReason::Restore)] {
+        let cluster = with_home("there", None, |home| {
+            home.is_member = is_member;
+            home.former_hosts.push("here".into());
+        });
+        let expected = (vec![Code::OutdatedCopy], Some(reason), false);
+        assert_eq!(outcome(&shop(true), ADDED, &cluster), expected);
+    }
+}
+
+#[test]
+fn force_restores_a_home_that_is_silent_and_not_dead_yet() {
+    let mut cluster = with_home("there", Some("Alive"), |_| {});
+    cluster.homes.as_mut().unwrap().silent.push("there".into());
+    let expected = (vec![Code::SecondCopy], Some(HomeReason::Restore), false);
+    assert_eq!(outcome(&shop(false), ADDED, &cluster), expected);
+}
+
+#[test]
+fn reinstalled_home_does_not_start_empty_while_its_project_runs() {
+    let mut cluster = with_home("here", None, |_| {});
+    let codes = |cluster: &ClusterFacts| outcome(&shop(false), ["", "db"], cluster).0;
+    assert_eq!(codes(&cluster), []);
+    cluster.instances.push(Instance {
+        name: "shop/web".into(),
+        ..database("Alive", &[])
     });
-    let expected = (vec![Code::OutdatedCopy], Some(HomeReason::Restore), false);
-    assert_eq!(outcome(&shop(true), ADDED, &away), expected);
+    assert_eq!(codes(&cluster), [Code::EmptyCopy]);
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let Some(mut known) = homes(&agent).await? else {
+    let Some(mut known) = homes(&agent, false).await? else {
         return Err(Failure::no(
             "the agent is older than 0.5.0, and knows no homes",
         ));
@@ -72,11 +72,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     })
 }
 
-/// Returns the homes that the agent knows; `None` if it is of an earlier version.
-pub(super) async fn homes(agent: &Agent) -> Result<Option<Homes>, Failure> {
-    match agent.read("/api/v2/homes").await {
+/// Returns the homes that the agent knows; `None` if it is of an earlier version. It `probes` whether they answer.
+pub(super) async fn homes(agent: &Agent, probes: bool) -> Result<Option<Homes>, Failure> {
+    let path = format!("/api/v2/homes?probe={probes}");
+    match agent.get_later(&path, PATIENCE).await {
         Err(failure) if failure.exit == Exit::No => Ok(None),
-        homes => homes.map(Some),
+        document => document?.read().map(Some),
     }
 }
 

@@ -147,7 +147,7 @@ impl RequestHandler {
                 let hosts = encode(&self.api.hosts.document().list);
                 Ok(json_with_etag(hosts, head))
             }
-            V2Endpoint::Homes => Ok(uncached_json(encode(&homes::document(&self.api)))),
+            V2Endpoint::Homes => homes::list(&self.api, head).await,
             V2Endpoint::Admissions => Ok(uncached_json(encode(&admissions::document(&self.api)))),
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.

@@ -65,6 +65,13 @@ pub struct Options {
     connection: Connection,
 }
 
+impl Options {
+    /// Whether the call repeats the last choice.
+    fn is_repetition(&self) -> bool {
+        self.services.is_empty() && !self.none
+    }
+}
+
 impl From<compose::Failure> for Failure {
     fn from(failure: compose::Failure) -> Self {
         match failure {
@@ -99,7 +106,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let previous = previous.as_ref();
     let services = chosen(options, &project, previous)?;
     let agent = Agent::of(&options.connection)?;
-    let (cluster, directory) = ask_agent(&agent).await?;
+    let (cluster, directory) = ask_agent(&agent, options.force).await?;
     let (mut containers, store) = engine?;
     let directory = programs::host_path(&directory).await?;
     warn(volumes::find_data(&mut project, &services, previous, &containers).await?)?;
@@ -113,8 +120,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     plan.choice
         .kept_tools
         .retain(|name| plan.tools.contains(name.as_str()));
-    let is_passed = coverage::is_passed(&target.path, &files, &plan.previous, &containers);
+    let is_passed = coverage::is_passed(&target, &files, &plan.previous, &containers);
     plan.choice.is_passed = is_passed && files.needs_flag(&target);
+    plan.choice.was_listed = plan.previous.was_listed || files.is_listed(&target);
+    if options.is_repetition() {
+        let earlier = &plan.previous.services | &plan.previous.missing;
+        plan.choice.missing = &earlier - &plan.choice.services;
+    }
+    plan.lock_image = image::of_locks(&plan).await;
     let strays = containers.extract_if(.., |container| coverage::is_stray(&plan, container));
     warn(strays.map(|stray| coverage::stray_warning(&plan, &stray)))?;
     warn(coverage::other_projects(&plan))?;
@@ -127,7 +140,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     draft.put_in_place()?;
     warn_if_failed(store.save(&plan, &files.of_user[0]).await)?;
     // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
+    let displacement = files.displacement(&target);
     let seen = compose.read(&options.file).await.ok();
+    let seen = seen.filter(|_| displacement.is_none());
+    warn(displacement)?;
     let seen = seen.as_ref().unwrap_or(&project);
     let is_read = coverage::is_read(seen, &meant);
 
@@ -169,7 +185,7 @@ fn warn_if_failed(outcome: Result<(), compose::Failure>) -> Result<(), Failure> 
 
 /// Returns the profiles that the user passes to Compose. A call without services repeats those of the last one.
 fn profiles(options: &Options, previous: Option<&Choice>) -> BTreeSet<String> {
-    let is_repeated = options.services.is_empty() && !options.none && options.profile.is_empty();
+    let is_repeated = options.is_repetition() && options.profile.is_empty();
     match previous.filter(|_| is_repeated) {
         Some(previous) => previous.profiles.clone().unwrap_or_default(),
         None => options.profile.iter().cloned().collect(),
@@ -223,7 +239,7 @@ fn chosen(
 ) -> Result<BTreeSet<String>, Failure> {
     let names = Vec::from_iter(project.services.keys().map(String::as_str));
     let expected = format!("project {} has {}", project.name, names.join(", "));
-    if options.services.is_empty() && !options.none {
+    if options.is_repetition() {
         let previous = previous.ok_or_else(|| {
             Failure::usage(format!("name the services to run on this host; {expected}"))
         })?;
@@ -251,7 +267,10 @@ fn chosen(
     options.services.iter().map(known).collect()
 }
 
-async fn ask_agent(agent: &Agent) -> Result<(ClusterFacts, StandInDirectory), Failure> {
+async fn ask_agent(
+    agent: &Agent,
+    is_forced: bool,
+) -> Result<(ClusterFacts, StandInDirectory), Failure> {
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let Some(directory) = overview.proxy.stand_ins else {
         let problem = match overview.guest {
@@ -278,7 +297,8 @@ async fn ask_agent(agent: &Agent) -> Result<(ClusterFacts, StandInDirectory), Fa
         is_guest: overview.guest.is_some(),
         status: overview.status,
         instances: all.instances,
-        homes: home::homes(agent).await?,
+        // The meaning of `--force` depends on whether the home still works.
+        homes: home::homes(agent, is_forced).await?,
     };
     Ok((cluster, directory))
 }

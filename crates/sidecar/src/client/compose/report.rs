@@ -4,6 +4,7 @@ use cluster::homes::older_agents_problem;
 use compose::{
     coverage,
     files::{Files, OverrideFile, Selection},
+    image,
     plan::Plan,
     programs::{Compose, LocalContainer},
 };
@@ -59,6 +60,12 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
         ));
     }
     notes.extend(notes_on_homes(plan));
+    if plan.lock_image == image::SECOND {
+        notes.push(format!(
+            "Jobs need the image {}, which `docker system prune -a` removes. Repeat this command after that.",
+            image::SECOND
+        ));
+    }
     for name in &plan.choice.kept_tools {
         notes.push(format!(
             "{name} runs here without being named, as before the upgrade. Name it once; a later call can then leave it out."
@@ -101,7 +108,15 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
     let (cluster, mut notes) = (plan.cluster, Vec::new());
     let names = plan.project.services.keys();
     for (name, home) in names.filter_map(|name| Some((name, plan.home(name)?))) {
-        if home.host == cluster.hostname && !plan.local.contains(name.as_str()) {
+        if home.host != cluster.hostname {
+            continue;
+        }
+        let mount = plan.project.services[name].data_mount();
+        if plan.local.contains(name.as_str()) {
+            notes.extend(mount.filter(|mount| !mount.is_filled).map(|mount| {
+                format!("Warning: this host is the home of {name}, but {} has no data. It starts empty.", mount.title())
+            }));
+        } else {
             notes.push(format!(
                 "The home of {name} is still this host, so its callers reach no instance. Add it to `sidecar compose` on its new host, or run: sidecar home {} HOST",
                 shell_word(&home.service)

@@ -87,7 +87,9 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("GET /api/v2/homes", "homes", &["documents"])
             .summary("The host that has the data of each service, since when and why")
-            .json(200, "The homes", types.subschema_for::<Homes>()),
+            .text("query", "probe", "`true` asks each home first, for up to 2 s.")
+            .json(200, "The homes", types.subschema_for::<Homes>())
+            .or(&["BadQuery"]),
         Operation::new("POST /api/v2/homes/{service}", "chooseHome", &["commands"])
             .summary("Lead all callers of a service with data to one host")
             .secured()
