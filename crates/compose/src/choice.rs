@@ -31,7 +31,7 @@ pub struct Choice {
     pub kept_tools: BTreeSet<String>,
     /// Whether the last containers have shown that the user names the file in each command.
     pub is_passed: bool,
-    /// Whether `COMPOSE_FILE` has ever named the file. Containers with the file then show nothing about the next command.
+    /// Whether `COMPOSE_FILE` has named the file for the present containers. They then show nothing about the next command.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
     /// Named services that the Compose file lacks now, as after a rollback. They are chosen again when they return.

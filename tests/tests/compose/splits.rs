@@ -111,18 +111,21 @@ fn unread_override_file_fails_until_containers_show_that_it_is_passed() {
         assert_says(&refusal.unwrap_err(), &["Compose would start db"]);
     }
 
+    let compose = format!("docker compose {flags} -f compose.sidecar.yaml");
+    project.types(&format!(
+        "{compose} up -d; sidecar compose; {compose} down; sidecar compose"
+    ));
+    project.types("docker compose up -d web --no-deps");
+    project.attempts("sidecar compose").unwrap_err();
+
     project.write(
         "settings",
         "OURS=compose.sidecar.yaml\nCOMPOSE_FILE=compose.yaml:${OURS}\n",
     );
     let output = project.types("COMPOSE_ENV_FILES=settings sidecar compose web");
     assert_says(&output, &["Apply it"]);
-
-    let compose = format!("docker compose {flags} -f compose.sidecar.yaml");
-    project.types(&format!(
-        "{compose} up -d; sidecar compose; {compose} down; sidecar compose"
-    ));
-    project.types("docker compose up -d web --no-deps");
+    // The variable is forgotten in the next call.
+    project.types("COMPOSE_ENV_FILES=settings docker compose up -d --force-recreate");
     project.attempts("sidecar compose").unwrap_err();
 }
 

@@ -122,7 +122,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .retain(|name| plan.tools.contains(name.as_str()));
     let is_passed = coverage::is_passed(&target, &files, &plan.previous, &containers);
     plan.choice.is_passed = is_passed && files.needs_flag(&target);
-    plan.choice.was_listed = plan.previous.was_listed || files.is_listed(&target);
+    plan.choice.was_listed =
+        files.is_listed(&target) || (plan.previous.was_listed && !containers.is_empty());
     if options.is_repetition() {
         let earlier = &plan.previous.services | &plan.previous.missing;
         plan.choice.missing = &earlier - &plan.choice.services;
@@ -140,12 +141,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     draft.put_in_place()?;
     warn_if_failed(store.save(&plan, &files.of_user[0]).await)?;
     // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
-    let displacement = files.displacement(&target);
     let seen = compose.read(&options.file).await.ok();
-    let seen = seen.filter(|_| displacement.is_none());
-    warn(displacement)?;
     let seen = seen.as_ref().unwrap_or(&project);
-    let is_read = coverage::is_read(seen, &meant);
+    let displacement = files.displacement(&target);
+    let is_read = displacement.is_none() && coverage::is_read(seen, &meant);
+    warn(displacement.clone())?;
 
     output.table(&report::table(&plan))?;
     output.lines(&report::notes(&plan))?;
@@ -158,6 +158,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &compose,
         is_read,
     ))?;
+    let mut services = project.services.keys();
+    if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
+        return Err(Failure::no(
+            "`up` would apply the choice of another project",
+        ));
+    }
     let unplanned = coverage::unplanned_data(&plan, seen);
     if is_read || is_passed || unplanned.is_empty() {
         return Ok(Exit::Ok);
