@@ -6,7 +6,6 @@ use host::compact::set_of;
 
 use crate::{
     Failure,
-    plan::Plan,
     programs::{failure, run},
 };
 
@@ -21,11 +20,8 @@ const WITH_LOCKS: &str = "stand-ins and locks";
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Returns the image for the lock containers of a plan. That of the stand-ins is better: they run, so no prune removes it.
-pub async fn of_locks(plan: &Plan<'_>) -> &'static str {
-    if !plan.local.iter().any(|name| plan.takes_lock(name)) {
-        return NAME;
-    }
+/// Returns the image for lock containers. That of the stand-ins is better: they run, so no prune removes it.
+pub async fn of_locks() -> &'static str {
     let inspect = ["docker", "image", "inspect", "--format={{.Comment}}", NAME];
     match run(&inspect, &[]).await {
         Ok(comment) if comment.trim() != WITH_LOCKS => SECOND,
@@ -33,9 +29,9 @@ pub async fn of_locks(plan: &Plan<'_>) -> &'static str {
     }
 }
 
-/// Makes the images of a plan, unless the engine has them.
-pub async fn provide(plan: &Plan<'_>) -> Result<(), Failure> {
-    for name in set_of([NAME, plan.lock_image]) {
+/// Makes the image of stand-ins and that of lock containers, unless the engine has them.
+pub async fn provide(lock_image: &str) -> Result<(), Failure> {
+    for name in set_of([NAME, lock_image]) {
         provide_as(name).await?;
     }
     Ok(())

@@ -128,14 +128,19 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         let earlier = &plan.previous.services | &plan.previous.missing;
         plan.choice.missing = &earlier - &plan.choice.services;
     }
-    plan.lock_image = image::of_locks(&plan).await;
+    if plan.local.iter().any(|name| plan.takes_lock(name)) {
+        plan.lock_image = image::of_locks().await;
+    }
     let strays = containers.extract_if(.., |container| coverage::is_stray(&plan, container));
     warn(strays.map(|stray| coverage::stray_warning(&plan, &stray)))?;
     warn(coverage::other_projects(&plan))?;
     weigh_objections(&mut plan, &containers, options.force)?;
     let draft = target.draft(&override_file::render(&plan, &directory), &files)?;
     let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
-    let (meant, ()) = tokio::try_join!(compose.validate(&with_draft), image::provide(&plan))?;
+    let (meant, ()) = tokio::try_join!(
+        compose.validate(&with_draft),
+        image::provide(plan.lock_image)
+    )?;
     // Before the file: with the service in it, a repetition would no longer move the home.
     let decisions = move_homes(&agent, &plan).await?;
     draft.put_in_place()?;
