@@ -33,8 +33,7 @@ Exit codes of the commands from members to services-file (others: 0 or 1):
   0  success; the answer is yes     1  the answer is no, or something failed
   2  the command line is invalid    3  cannot reach the agent
   4  the agent rejects the request  5  accepted, but not every host confirms
-  6  wait, --host: an instance is not healthy, not gone, or still in use
-  7  wait: not confirmed by every host";
+  6  unhealthy, not gone or in use  7  wait: not confirmed by every host";
 
 /// Error of a command: a problem, which is printed as one line, and the exit code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
