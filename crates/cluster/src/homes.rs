@@ -4,20 +4,22 @@
 //! [`LocalHost::homes`], and compares it with those of a few members: soon after its start, a change or a new member, and
 //! then less and less often. A cluster without homes sends nothing after the start.
 
+mod problems;
+mod rounds;
+
 use std::{
-    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
 use catalog::{HomeError, HomeReason, Homes, LocalHost, Occasion};
-use host::{backoff::Backoff, lock, state_file::StateDirectory, text::some_of};
+use host::{lock, state_file::StateDirectory};
 use memberlist::{Handle, Lost, Member};
 use problem::{Problem, Reporter};
-use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
+use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
-use routes::{DATA_PART, View};
+use routes::View;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -26,6 +28,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+pub use self::problems::older_agents_problem;
+use self::{
+    problems::{full_table_problem, unconfirmed_problem},
+    rounds::Rounds,
+};
 use crate::{
     homes_file::{FILE, Origin, StoredHomes},
     metadata::{self, Kind},
@@ -34,17 +41,8 @@ use crate::{
     registry::now,
 };
 
-/// Pauses between comparisons, from the last change on.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
-/// Longest pause of a detached host, which no member can tell of a change.
-const DETACHED_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Shorter than the wait of a starting agent, so that one silent member does not hide the answers of the others.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of members that an agent asks after its start or a change, and at other times.
-const URGENT_PARTNERS: usize = 8;
-const ROUTINE_PARTNERS: usize = 2;
-/// Maximum number of hosts or services that a problem names.
-const NAMED_MAX: usize = 8;
 
 /// The keys distinguish it from other questions.
 #[derive(Debug, Serialize, Deserialize)]
@@ -444,76 +442,6 @@ impl HomeKeeper {
     }
 }
 
-/// Times and partners of the comparisons.
-#[derive(Debug)]
-struct Rounds {
-    /// Time of the next one; `None` while there is nothing to compare.
-    due: Option<Instant>,
-    pauses: Backoff,
-    is_urgent: bool,
-    /// Names of the members that keep homes.
-    known: BTreeSet<String>,
-    /// Those of them that have appeared since the last round.
-    new: BTreeSet<String>,
-    /// Whether a member has answered since the start.
-    has_answer: bool,
-}
-
-impl Rounds {
-    fn new(now: Instant) -> Self {
-        Self {
-            due: Some(now),
-            pauses: PAUSES,
-            is_urgent: true,
-            known: BTreeSet::new(),
-            new: BTreeSet::new(),
-            has_answer: false,
-        }
-    }
-
-    fn hurry(&mut self) {
-        self.due = Some(Instant::now());
-        self.pauses.reset();
-        self.is_urgent = true;
-    }
-
-    fn pause(&mut self, is_detached: bool) {
-        let pause = match is_detached {
-            true => self.pauses.next_pause_up_to(DETACHED_PAUSE_MAX),
-            false => self.pauses.next_pause(),
-        };
-        self.due = Some(Instant::now() + pause);
-    }
-
-    /// Notes the current members. A new one may come from a partition. In a large cluster only a few agents ask it, but the
-    /// host that returns sees all as new.
-    fn meet(&mut self, partners: Vec<Member>, rng: &mut Pcg64Mcg) {
-        let current = BTreeSet::from_iter(partners.into_iter().map(|member| member.name));
-        let new = BTreeSet::from_iter(current.difference(&self.known).cloned());
-        if !new.is_empty() && rng.random_range(0..current.len()) < new.len() * URGENT_PARTNERS {
-            self.new.extend(new);
-            self.hurry();
-        }
-        self.new.retain(|name| current.contains(name));
-        self.known = current;
-    }
-
-    /// Returns the partners of this round: new members first, and otherwise any.
-    fn choose(&mut self, mut partners: Vec<Member>, rng: &mut Pcg64Mcg) -> Vec<Member> {
-        let new = std::mem::take(&mut self.new);
-        if self.known.is_empty() {
-            self.known = partners.iter().map(|member| member.name.clone()).collect();
-        }
-        partners.shuffle(rng);
-        partners.sort_by_key(|member| !new.contains(&member.name));
-        partners.truncate(match std::mem::take(&mut self.is_urgent) {
-            true => URGENT_PARTNERS,
-            false => ROUTINE_PARTNERS,
-        });
-        partners
-    }
-}
-
 /// Returns the services with data that have no recorded home, each with the host to which the routes lead.
 fn homeless_services(view: &View, homes: &Homes) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
@@ -535,28 +463,4 @@ fn log_changes(before: &Homes, after: &Homes) {
             None => info!("the home of {service} is forgotten"),
         }
     }
-}
-
-/// Returns the warning about agents that cannot follow a home.
-pub fn older_agents_problem(hosts: &[String]) -> Problem {
-    let what = format!("agents before 0.5.0 run on {}", some_of(hosts, NAMED_MAX));
-    Problem::warning(DATA_PART, what)
-        .because("they know no homes of data and no locks of jobs, so their callers may reach an outdated copy")
-        .fix("upgrade them; until then, never let two copies of a database run")
-}
-
-fn unconfirmed_problem(services: &[&str]) -> Problem {
-    let services = some_of(services, NAMED_MAX);
-    Problem::warning(DATA_PART, format!("no other host confirms that this one is still the home of {services}"))
-        .because("none answers, and callers on this host reach its own copy")
-        .fix("if the data was restored elsewhere, stop this copy; otherwise restore the connection, or forget hosts that are gone")
-        .run("sidecar members")
-}
-
-fn full_table_problem(homeless: &[(String, String)]) -> Problem {
-    let services = some_of(homeless.iter().map(|(service, _)| service), NAMED_MAX);
-    Problem::failed(DATA_PART, format!("no home is recorded for {services}"))
-        .because(HomeError::Full)
-        .fix("forget the homes of removed services with `sidecar home SERVICE --forget`")
-        .run("sidecar home")
 }
