@@ -327,7 +327,10 @@ fn hosts_that_were_away_learn_the_expulsion_of_their_seed() {
         eventually("the others meet", SETTLED * 2, || {
             agents[host].expect_members(&["driver", "stopped", "apart"])
         });
-        assert_eq!(stored_key(&lab, host), stored_key(&lab, 0));
+        // Gossip gets a new key before the disk does.
+        eventually("the key is stored", SETTLED, || {
+            equals(stored_key(&lab, host), stored_key(&lab, 0))
+        });
     }
     assert_ne!(stored_key(&lab, 1), stored_key(&lab, 0));
     await_problem(
