@@ -88,6 +88,15 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    fn is_of_store(self) -> bool {
+        use Fault::{CleanDirectory, RestoreStore, ReturnFormerHome};
+        matches!(
+            self,
+            Self::Change(Change::MoveStore)
+                | Self::Fault(RestoreStore | ReturnFormerHome | CleanDirectory)
+        )
+    }
+
     pub(super) fn name(self) -> String {
         match self {
             Self::Change(change) => format!("{change:?}"),
@@ -132,33 +141,49 @@ pub(super) struct Schedule {
     /// Data plane of each host at the start.
     pub(super) planes: [Plane; HOSTS.len()],
     random: Random,
+    /// The store's events have numbers of their own, so that a seed has the same other events as in earlier versions.
+    store_random: Random,
 }
 
 impl Schedule {
     pub(super) fn new(seed: u64) -> Self {
         let (mut planes, mut random) = (Plane::ALL, Random(seed));
         random.shuffle(&mut planes);
-        Self { planes, random }
+        Self {
+            planes,
+            random,
+            store_random: Random(!seed),
+        }
     }
 
     /// A round with every planned change, and one with every fault. So the shortest run has all kinds.
     pub(super) fn next_rounds(&mut self) -> [Round; 2] {
-        let mut changes = Vec::from_iter(Change::ALL.iter().copied().map(Kind::Change));
-        let planned = self.round(changes.clone());
+        let changes = Change::ALL.iter().copied().map(Kind::Change);
+        let (of_store, mut changes): (Vec<_>, Vec<_>) =
+            changes.partition(|kind| kind.is_of_store());
+        let planned = self.round(changes.clone(), of_store);
         self.random.shuffle(&mut changes);
         changes.truncate(CHANGES_AMONG_FAULTS);
         let faults = Fault::ALL.iter().copied().map(Kind::Fault);
-        [planned, self.round(faults.chain(changes).collect())]
+        let (of_store, others) = faults.chain(changes).partition(|kind| kind.is_of_store());
+        [planned, self.round(others, of_store)]
     }
 
-    fn round(&mut self, mut kinds: Vec<Kind>) -> Round {
+    fn round(&mut self, mut kinds: Vec<Kind>, of_store: Vec<Kind>) -> Round {
         self.random.shuffle(&mut kinds);
-        let events = kinds.into_iter().map(|kind| self.event(kind)).collect();
+        let events = kinds.into_iter();
+        let mut events = Vec::from_iter(events.map(|kind| Self::event(&mut self.random, kind)));
+        for kind in of_store {
+            let event = Event {
+                pause: Duration::ZERO,
+                ..Self::event(&mut self.store_random, kind)
+            };
+            events.insert(self.store_random.below(events.len()), event);
+        }
         Round { events }
     }
 
-    fn event(&mut self, kind: Kind) -> Event {
-        let random = &mut self.random;
+    fn event(random: &mut Random, kind: Kind) -> Event {
         let host = random.host_except(STEADY_HOST);
         Event {
             pause: random.millis(PAUSE_MS_MAX),
