@@ -1,4 +1,4 @@
-//! Verification of state exchange rows that contradict the local table.
+//! Verification of state exchange rows and of reported deaths that contradict the local table.
 //!
 //! In Go, a row that lists a live member as dead is an accusation that the receiver gossips, and a
 //! row that lists a dead member as alive makes the receiver gossip its own accusation. When two
@@ -12,6 +12,10 @@
 //! Probing detects a member that was wrongly accepted as alive, like any other failed member. This
 //! affects only a member that died while the sender of the table was cut off, and while many others
 //! return.
+//!
+//! A member that reaches few others declares them dead, and its suspicions may never have arrived
+//! here. So a member that this node has reached gets a probe interval to refute such a death. A
+//! real death is not delayed, since that time has passed during the suspicion.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -45,9 +49,11 @@ struct ConflictingRow {
 }
 
 /// An accusation that is accepted unless the accused member answers.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct PendingCheck {
     incarnation: u32,
+    /// The member that has declared the death; `None` for a row, which leads only to a suspicion.
+    declared_by: Option<String>,
     until: Instant,
 }
 
@@ -75,6 +81,10 @@ impl ConflictChecks {
         if self.rejoins.len() > REJOINS_MIN {
             self.rejoins.pop_front();
         }
+    }
+
+    fn has_room(&self) -> bool {
+        self.pending.len() < PENDING_CHECKS_MAX
     }
 
     fn is_mass_rejoin(&self, now: Instant) -> bool {
@@ -131,31 +141,70 @@ impl Node {
         for ConflictingRow { name, accused } in std::mem::take(&mut self.conflict_checks.sampled) {
             match accused {
                 None => self.repeat_accusation(now, &name),
-                Some(incarnation) => self.check_accusation(now, name, incarnation),
+                Some(_) if self.conflict_checks.pending.contains_key(&name) => {}
+                Some(incarnation) => {
+                    let check = PendingCheck {
+                        incarnation,
+                        declared_by: None,
+                        until: now + self.config.probe_interval,
+                    };
+                    self.start_check(name, check);
+                }
             }
         }
     }
 
-    fn check_accusation(&mut self, now: Instant, name: String, incarnation: u32) {
-        let pending = &mut self.conflict_checks.pending;
-        if pending.len() >= PENDING_CHECKS_MAX || pending.contains_key(&name) {
-            return;
-        }
-        let Some(entry) = self.table.find(&name) else {
-            return;
-        };
-        let until = now + self.config.probe_interval;
-        pending.insert(name.clone(), PendingCheck { incarnation, until });
-        let to = entry.addr();
-        let suspect = self.encode_suspect(&name, incarnation);
-        self.send(to, &[suspect], false);
-        self.counters.accused_asked += 1;
-        if !self.timers.is_armed(&Timer::ConflictChecks) {
-            self.timers.arm(Timer::ConflictChecks, until);
+    /// Handles a `dead` message of a peer.
+    pub(super) fn handle_reported_death(&mut self, now: Instant, dead: Accusation) {
+        let pending = self.conflict_checks.pending.get(&dead.node);
+        let is_pending = pending.is_some_and(|check| {
+            check.declared_by.is_some() && check.incarnation == dead.incarnation
+        });
+        match self.refutation_deadline(now, &dead) {
+            Some(_) if is_pending => {}
+            Some(until) if self.conflict_checks.has_room() => {
+                let check = PendingCheck {
+                    incarnation: dead.incarnation,
+                    declared_by: Some(dead.from),
+                    until,
+                };
+                self.start_check(dead.node, check);
+            }
+            _ => self.dead(now, dead, AccusationSource::Peer),
         }
     }
 
-    /// Suspects the accused members that have not answered in time.
+    /// Returns the time until which a member may refute its reported death; `None` if the report applies at once.
+    fn refutation_deadline(&self, now: Instant, dead: &Accusation) -> Option<Instant> {
+        let entry = self.table.find(&dead.node)?;
+        let is_leave = dead.from == dead.node;
+        let is_refutable = (entry.incarnation..u32::MAX).contains(&dead.incarnation);
+        if is_leave || !is_refutable || entry.last_answer.is_none() {
+            return None;
+        }
+        let accused_at = match entry.state {
+            NodeState::Alive => now,
+            NodeState::Suspect => entry.state_change,
+            NodeState::Dead | NodeState::Left => return None,
+        };
+        Some(accused_at + self.config.probe_interval).filter(|until| now < *until)
+    }
+
+    /// Sends a member its accusation.
+    fn start_check(&mut self, name: String, check: PendingCheck) {
+        let entry = self.table.find(&name);
+        let Some(entry) = entry.filter(|_| self.conflict_checks.has_room()) else {
+            return;
+        };
+        let to = entry.addr();
+        let suspect = self.encode_suspect(&name, check.incarnation);
+        self.send(to, &[suspect], false);
+        self.counters.accused_asked += 1;
+        self.timers.arm_by(Timer::ConflictChecks, check.until);
+        self.conflict_checks.pending.insert(name, check);
+    }
+
+    /// Applies the accusations of the members that have not answered in time.
     pub(super) fn expire_conflict_checks(&mut self, now: Instant) {
         let pending = std::mem::take(&mut self.conflict_checks.pending);
         let (unanswered, pending): (BTreeMap<_, _>, _) = pending
@@ -168,19 +217,23 @@ impl Node {
             .values()
             .map(|check| check.until)
             .min();
-        for (node, PendingCheck { incarnation, .. }) in unanswered {
+        for (node, check) in unanswered {
+            let incarnation = check.incarnation;
             let entry = self.table.find(&node);
             if entry.is_some_and(|entry| entry.incarnation > incarnation) {
                 self.counters.accused_answered += 1;
                 continue;
             }
-            let from = self.config.name.clone();
-            let suspect = Accusation {
+            let accusation = |from| Accusation {
                 incarnation,
                 node,
                 from,
             };
-            self.suspect(now, suspect, AccusationSource::Peer);
+            let source = AccusationSource::Peer;
+            match check.declared_by {
+                Some(accuser) => self.dead(now, accusation(accuser), source),
+                None => self.suspect(now, accusation(self.config.name.clone()), source),
+            }
         }
         if let Some(next) = next {
             self.timers.arm(Timer::ConflictChecks, next);

@@ -434,7 +434,7 @@ impl Node {
                 self.suspect(now, suspect.into_owned(), AccusationSource::Peer);
             }
             Message::Alive(alive) => self.alive(now, alive.into_owned()),
-            Message::Dead(dead) => self.dead(now, dead.into_owned(), AccusationSource::Peer),
+            Message::Dead(dead) => self.handle_reported_death(now, dead.into_owned()),
             Message::User(content) => self.deliver(now, from, content),
         }
     }

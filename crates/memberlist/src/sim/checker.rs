@@ -493,6 +493,10 @@ impl Checker {
             !is_live(seen.state) && local.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
+        // The end of a conflict check applies the death that a peer has declared, after the peer's suspicion.
+        let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
+        let is_own_verdict =
+            step == Step::Timeout && reported(node.counters()) == reported(&view.counters);
         let mut old = std::mem::take(&mut self.views[id].rows);
         let old_len = self.views[id].rows_len;
         let mut rows = BTreeMap::new();
@@ -524,7 +528,7 @@ impl Checker {
                 problem = problem
                     .or_else(|| self.check_row(node, row.name, before.as_ref(), &new, step))
                     .or_else(|| {
-                        let before = before.as_ref().filter(|_| step == Step::Timeout);
+                        let before = before.as_ref().filter(|_| is_own_verdict);
                         check_death(node, row.name, before, &new, local, silent_deaths)
                     });
                 let refuted = before.is_some_and(|seen| seen.state == NodeState::Suspect)

@@ -164,3 +164,32 @@ fn accuser_receives_the_refutation_first() {
         assert_eq!(sent[0], (address(accuser), vec![refutation]));
     }
 }
+
+#[test]
+fn reached_member_has_one_interval_to_refute_its_death() {
+    let accusation = Accusation {
+        incarnation: 5,
+        node: "n2".to_owned(),
+        from: "n3".to_owned(),
+    };
+    let death = Message::Dead(accusation.clone());
+    let [mut refuting, mut silent, mut suspected] = [4; 3].map(among);
+    for bench in [&mut refuting, &mut silent] {
+        bench.pass_answered(SECOND * 10, |_| true);
+        bench.receive(&death);
+        bench.receive(&death);
+        assert_eq!(direct_accusations(bench), [(address(2), 5)]);
+        assert_eq!(bench.state("n2"), Some((NodeState::Alive, 5)));
+    }
+    refuting.announce(alive(2, 6));
+    refuting.pass_answered(SECOND, |_| true);
+    assert_eq!(refuting.state("n2"), Some((NodeState::Alive, 6)));
+    silent.pass_answered(SECOND, |_| true);
+    assert_eq!(silent.state("n2"), Some((NodeState::Dead, 5)));
+
+    suspected.pass_answered(SECOND * 10, |_| true);
+    suspected.receive(&Message::Suspect(accusation));
+    suspected.pass_answered(SECOND, |_| true);
+    suspected.receive(&death);
+    assert_eq!(suspected.state("n2"), Some((NodeState::Dead, 5)));
+}
