@@ -114,7 +114,7 @@ pub struct Config {
     /// cluster. Zero turns them off. Default 20 s.
     pub push_pull_interval: Duration,
     /// Time between attempts to reach failed members and missing seeds again, ± 20 %. Zero turns
-    /// them off. Default 30 s.
+    /// them off. Default 10 s.
     pub rejoin_interval: Duration,
 
     /// Time between probe rounds; zero turns failure detection (and forgetting) off. Default 1 s.
@@ -229,7 +229,7 @@ impl Config {
             eager_bytes_per_interval: 64 * 1024,
             lazy_push: None,
             push_pull_interval: Duration::from_secs(20),
-            rejoin_interval: Duration::from_secs(30),
+            rejoin_interval: Duration::from_secs(10),
             probe_interval: Duration::from_secs(1),
             watch_neighbour: true,
             probe_timeout: Duration::from_millis(500),

@@ -245,8 +245,8 @@ fn seeds_are_tried_again_until_one_answers() {
     bench.pass(SECOND * 300);
     let attempts = bench.requests().len();
     assert!(
-        (8..=20).contains(&attempts),
-        "about every thirty seconds: {attempts}"
+        (25..=38).contains(&attempts),
+        "about every ten seconds: {attempts}"
     );
     bench.announce(alive(2, 1));
     bench.pass(SECOND * 300);
