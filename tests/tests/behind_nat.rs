@@ -142,7 +142,8 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
 fn two_laptops_behind_one_address_outlast_the_members_that_they_follow() {
     let lab = Lab::new(&["a", "b", "one", "two", "router"]);
     move_behind_nat(&lab, &[2, 3]);
-    let mut servers = [0, 1].map(|host| agent(&lab, host).services(&[]).start());
+    let services = [service("kept", 9400)];
+    let mut servers = [0, 1].map(|host| agent(&lab, host).services(&services).start());
     let laptops = [2, 3].map(|host| agent(&lab, host).start());
     laptops.iter().for_each(await_detached);
     on_all("only servers are members", &servers, |server| {
@@ -296,6 +297,58 @@ fn host_with_services_is_a_member_although_its_tcp_port_is_closed() {
     wait("the problem is over", || {
         ensure(reports(&walled, DETACHED).is_err(), DETACHED)
     });
+}
+
+/// Rejects the packets to the gossip port that a host sends (`output`) or receives (`input`).
+fn close_gossip_port(lab: &Lab, host: usize, hook: &str) {
+    let rules = format!(
+        "table inet wall {{ chain rules {{ type filter hook {hook} priority 0; th dport {GOSSIP_PORT} reject; }}; }}"
+    );
+    lab.host(host).output(&["nft", &rules]);
+}
+
+#[test]
+fn hosts_use_each_other_although_their_seed_cannot_connect_out() {
+    let lab = Lab::new(&["seed", "server", "client"]);
+    let seed = agent(&lab, 0).start();
+    let _server = agent(&lab, 1).services(&[service("db", 9400)]).start();
+    wait("the seed has it", || {
+        expect_endpoints(&seed, "db", &["server"])
+    });
+    close_gossip_port(&lab, 0, "output");
+    let client = agent(&lab, 2).start();
+    let path = "seed cannot connect to client";
+    eventually("the client names the path", NOTICED, || {
+        reports(&client, path)?;
+        expect_endpoints(&client, "db", &["server"])
+    });
+    operate(&lab, 2, "doctor").prints(0, &[path]);
+    steadily("it keeps the service", Duration::from_secs(20), || {
+        client.expect_ready()?;
+        expect_endpoints(&client, "db", &["server"])
+    });
+    lab.host(0).output(&["nft", "delete table inet wall"]);
+    eventually("the problem is over", NOTICED, || {
+        ensure(reports(&client, path).is_err(), path)
+    });
+}
+
+#[test]
+fn detached_hosts_find_each_other_without_their_member() {
+    let lab = Lab::new(&["seed", "one", "two"]);
+    let mut seed = agent(&lab, 0).start();
+    let pair = [1, 2].map(|host| {
+        close_gossip_port(&lab, host, "input");
+        let walled = agent(&lab, host).services(&[]).start();
+        await_detached(&walled);
+        walled
+    });
+    seed.kill();
+    for host in [1, 2] {
+        lab.host(host).output(&["nft", "delete table inet wall"]);
+    }
+    replace_service(&lab, &pair[0], &pair[1], 9500, SETTLED);
+    on_all("they are ready", &pair, Agent::expect_ready);
 }
 
 #[test]

@@ -66,6 +66,11 @@ impl memberlist::Delegate for CatalogDelegate {
         self.responder.answer(Topic::Keys, theirs)
     }
 
+    fn is_answered_when_detached(&self, theirs: &Bytes) -> bool {
+        let message = anti_entropy::Message::decode(theirs);
+        matches!(message, Ok((_, anti_entropy::Message::Reach { .. })))
+    }
+
     fn hold(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
         self.feed.hold(theirs)
     }

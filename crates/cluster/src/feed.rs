@@ -98,18 +98,24 @@ impl Feed {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
         let base = base_of(&mut lock(&self.served), &catalog, position);
-        let changed = base.and_then(|base| changed_records(&base, &catalog));
-        let is_whole = changed.is_none();
-        // With the tombstones, since a follower in gossip keeps the records that a reply lacks.
-        let all = || Vec::from_iter(catalog.hosts.values().flat_map(|host| host.written()));
-        let records = changed.unwrap_or_else(all).into_iter();
-        let records = Vec::from_iter(records.map(|record| json::encode_service(record)));
-        let news = Message::News {
-            position: position_of(&catalog, position.members, gossip),
-            is_whole,
-            records: format!("[{}]", records.join(",")).into(),
-        };
+        let position = position_of(&catalog, position.members, gossip);
+        let news = news(base.as_deref(), &catalog, position);
         Some(news.encode(&MessageHeader::of(&catalog, now().wall)))
+    }
+}
+
+/// Returns the records of `catalog`, which is at `position`, for a follower that has `base`.
+pub fn news(base: Option<&Snapshot>, catalog: &Snapshot, position: Position) -> Message {
+    let changed = base.and_then(|base| changed_records(base, catalog));
+    let is_whole = changed.is_none();
+    // With the tombstones, since a follower in gossip keeps the records that a reply lacks.
+    let all = || Vec::from_iter(catalog.hosts.values().flat_map(|host| host.written()));
+    let records = changed.unwrap_or_else(all).into_iter();
+    let records = Vec::from_iter(records.map(|record| json::encode_service(record)));
+    Message::News {
+        position,
+        is_whole,
+        records: format!("[{}]", records.join(",")).into(),
     }
 }
 

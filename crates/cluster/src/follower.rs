@@ -8,6 +8,8 @@
 //!
 //! Each reply makes the catalog current for a limited time. Times are those since the boot, which include a suspend.
 
+pub mod choice;
+
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
@@ -18,7 +20,6 @@ use std::{
 use bytes::Bytes;
 use host::{backoff::Backoff, lock};
 use memberlist::{Handle, JoinError};
-use rand::seq::IndexedRandom as _;
 use routes::View;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -26,6 +27,7 @@ use tokio::{
 };
 use tracing::debug;
 
+use self::choice::{Candidates, Protocol, SourceChoice};
 use crate::{
     anti_entropy::{Message, MessageHeader, Position, TableComparison},
     attachment::Attachment,
@@ -67,6 +69,8 @@ pub struct Follower {
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Relation of this host to its cluster.
     pub attachment_rx: watch::Receiver<Attachment>,
+    /// Members that cannot connect to this host.
+    pub unreaching_rx: watch::Receiver<Vec<SocketAddr>>,
     /// Receives the fetched records.
     pub commands_tx: mpsc::Sender<WriterCommand>,
     /// Source of newer gossip keys. No member can bring them to this host.
@@ -80,17 +84,6 @@ impl fmt::Debug for Follower {
         f.write_str("Follower")
     }
 }
-
-/// The kinds of members, the best one first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Protocol {
-    Feed,
-    Roots,
-    WholeState,
-}
-
-/// A host that may be followed.
-type Candidate = (SocketAddr, Protocol);
 
 /// The followed member.
 #[derive(Debug)]
@@ -109,10 +102,10 @@ impl Follower {
     /// Follows the cluster whenever this host fails its tests, until it is dropped.
     pub async fn run(self) {
         let mut attachment_rx = self.attachment_rx.clone();
+        let current_until = Mutex::default();
         loop {
             let is_reached = *attachment_rx.borrow_and_update() == Attachment::Member;
-            self.set_current(is_reached);
-            let current_until = Mutex::default();
+            self.publish(*lock(&current_until));
             tokio::select! {
                 changed = attachment_rx.changed() => if changed.is_err() { return },
                 () = self.follow(&current_until), if !is_reached => {}
@@ -134,7 +127,9 @@ impl Follower {
         }
     }
 
-    fn set_current(&self, is_current: bool) {
+    /// Publishes whether the catalog is current, if the replies so far are valid `until` this time.
+    fn publish(&self, until: Duration) {
+        let is_current = self.attachment_rx.borrow().receives_gossip() || boot_time() < until;
         self.is_current_tx
             .send_if_modified(|was| std::mem::replace(was, is_current) != is_current);
     }
@@ -142,94 +137,40 @@ impl Follower {
     async fn expire(&self, current_until: &Mutex<Duration>) {
         loop {
             sleep(CLOCK_INTERVAL).await;
-            if boot_time() >= *lock(current_until) {
-                self.set_current(false);
-            }
+            self.publish(*lock(current_until));
         }
     }
 
     async fn follow(&self, current_until: &Mutex<Duration>) {
-        let (mut retries, mut failures, mut last, mut witness) = (RETRIES, 0, None, None);
+        let (mut choice, mut retries) = (SourceChoice::default(), RETRIES);
         let mut repair_from = Duration::ZERO;
         loop {
-            // A witness is not doubted in turn: the halves of a split cluster would alternate.
-            let (chosen, mut known) = match witness.take() {
-                Some(witness) => (Some(witness), Vec::new()),
-                None => (self.choose(last, failures).await, self.members()),
-            };
+            let seeds = self.gossip.seeds().await;
+            let chosen = choice.choose(self.candidates(), &seeds, &mut rand::rng());
             if let Some((address, protocol)) = chosen {
                 let mut source = Source::new(address, protocol, self.expected_root());
-                last = Some(address);
-                while witness.is_none() {
-                    if let Err(error) = self
-                        .step(&mut source, current_until, &mut repair_from)
-                        .await
-                    {
+                loop {
+                    let step = self.step(&mut source, current_until, &mut repair_from);
+                    if let Err(error) = step.await {
                         debug!(member = %address, %error, "cannot fetch changes");
                         if error.suggests_other_keys() {
                             self.fetch_keys(address).await;
                         }
                         break;
                     }
-                    (retries, failures) = (RETRIES, 0);
-                    if source.is_outdone_in(&self.suitable_members().await) {
+                    retries = RETRIES;
+                    if !choice.keeps((address, protocol), self.candidates(), &mut rand::rng()) {
                         break;
                     }
-                    witness = witness_of_loss(&mut known, self.members());
                 }
             }
-            failures += 1;
             sleep(retries.next_pause()).await;
         }
     }
 
-    /// Returns the other members with their protocols.
-    fn members(&self) -> Vec<Candidate> {
+    fn candidates(&self) -> Candidates {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        let members = self.gossip.members().into_iter();
-        let members = members.filter(|member| *member.name != *us);
-        let members = members.filter_map(|member| {
-            let protocol = match metadata::kind(&member.meta) {
-                _ if metadata::serves_detached_hosts(&member.meta) => Protocol::Feed,
-                metadata::Kind::Ours => Protocol::Roots,
-                metadata::Kind::Go => Protocol::WholeState,
-                metadata::Kind::Foreign => return None,
-            };
-            Some((member.addr, protocol))
-        });
-        members.collect()
-    }
-
-    /// Returns the members that are worth following. A host in gossip keeps to its seeds if one is a member: another member may
-    /// be behind the same NAT, and follow this host.
-    async fn suitable_members(&self) -> Vec<Candidate> {
-        let (mut members, seeds) = (self.members(), self.gossip.seeds().await);
-        let is_seed = |(address, _): &Candidate| seeds.contains(address);
-        if !self.is_detached() && members.iter().any(is_seed) {
-            members.retain(is_seed);
-        }
-        members
-    }
-
-    /// Chooses a random member of the best kind, other than the `last` one. After several `failures` in a row, all kinds and the
-    /// seeds are candidates: the table may be outdated.
-    async fn choose(&self, last: Option<SocketAddr>, failures: u32) -> Option<Candidate> {
-        let mut candidates = self.members();
-        if failures > 1 || candidates.is_empty() {
-            for address in self.gossip.seeds().await.into_iter().chain(last) {
-                if candidates.iter().all(|(known, _)| *known != address) {
-                    candidates.push((address, Protocol::WholeState));
-                }
-            }
-        } else {
-            candidates = self.suitable_members().await;
-            let best = candidates.iter().map(|(_, protocol)| *protocol).min();
-            candidates.retain(|(_, protocol)| Some(*protocol) == best);
-        }
-        if candidates.len() > 1 {
-            candidates.retain(|(address, _)| Some(*address) != last);
-        }
-        candidates.choose(&mut rand::rng()).copied()
+        Candidates::new(&us, &self.gossip.members(), &self.unreaching_rx.borrow())
     }
 
     /// Fetches and applies one reply, and pauses until the next request is due.
@@ -252,7 +193,7 @@ impl Follower {
             let answered = boot_time().min(asked_at + HOLD + REPLY_WITHIN);
             let until = answered + interval + REPLY_WITHIN + CHANGE_WITHIN;
             *lock(current_until) = until;
-            self.set_current(boot_time() < until);
+            self.publish(until);
         }
         let keys = Some(source.position.keys);
         if source.keys_fetched != keys && self.fetch_keys(source.address).await {
@@ -354,14 +295,6 @@ impl Source {
         }
     }
 
-    /// Whether one of the `members` suits better: it has a better protocol, or this source has left.
-    fn is_outdone_in(&self, members: &[Candidate]) -> bool {
-        let has_left = members.iter().all(|(address, _)| *address != self.address);
-        members
-            .iter()
-            .any(|(_, protocol)| has_left || *protocol < self.protocol)
-    }
-
     /// Advances the position by a reply. Returns whether the reply has all records.
     fn note_reply(&mut self, state: &Bytes) -> Result<bool, JoinError> {
         match (self.protocol, Message::decode(state)) {
@@ -391,51 +324,9 @@ impl Source {
     }
 }
 
-/// Returns a lost member once the source has lost half of the `known` ones, which are the most that it has had. The source may be
-/// the one that is cut off, or expelled.
-fn witness_of_loss(known: &mut Vec<Candidate>, members: Vec<Candidate>) -> Option<Candidate> {
-    if 2 * members.len() <= known.len() {
-        known.retain(|member| !members.contains(member));
-        return known.choose(&mut rand::rng()).copied();
-    }
-    if members.len() >= known.len() {
-        *known = members;
-    }
-    None
-}
-
 /// Sleeps until this time since the boot.
 async fn sleep_until(time: Duration) {
     while let Some(rest) = time.checked_sub(boot_time()) {
         sleep(rest.min(CLOCK_INTERVAL)).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn members(count: u8) -> Vec<Candidate> {
-        let member = |number| (([10, 0, 0, number], 7946).into(), Protocol::Feed);
-        (0..count).map(member).collect()
-    }
-
-    #[test]
-    fn source_that_loses_half_of_the_members_is_doubted() {
-        let mut known = Vec::new();
-        for count in [1, 4, 3] {
-            assert_eq!(witness_of_loss(&mut known, members(count)), None);
-        }
-        let witness = witness_of_loss(&mut known, members(2)).unwrap();
-        assert!(members(4)[2..].contains(&witness));
-    }
-
-    #[test]
-    fn source_yields_to_a_better_protocol_and_after_it_has_left() {
-        let source = |number, protocol| Source::new(([10, 0, 0, number], 7946).into(), protocol, 0);
-        assert!(!source(0, Protocol::Feed).is_outdone_in(&members(2)));
-        assert!(source(0, Protocol::Roots).is_outdone_in(&members(2)));
-        assert!(source(9, Protocol::Feed).is_outdone_in(&members(2)));
-        assert!(!source(9, Protocol::Feed).is_outdone_in(&[]));
     }
 }

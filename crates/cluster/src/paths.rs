@@ -1,7 +1,7 @@
 //! Broken paths between this host and single members, as behind a firewall's rule or a stale route.
 //!
-//! Such a member stays alive, because relays answer for it. This host then connects to its gossip port. While that
-//! fails, the member's instances are in the reserve of this host's routes.
+//! Such a member stays alive, because relays answer for it or because it refutes each suspicion. This host then connects to
+//! its gossip port. While that fails, the member's instances are in the reserve of this host's routes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,9 +28,9 @@ pub async fn watch(
     let mut failed = BTreeSet::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let relayed = gossip.take_relayed().await;
+        let unanswered = gossip.take_unanswered().await;
         let tests = failed
-            .union(&relayed)
+            .union(&unanswered)
             .take(PEERS_MAX)
             .map(|name| test(&gossip, name));
         let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();

@@ -62,6 +62,22 @@ pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
     }
 }
 
+/// Returns the problem of `peers` that cannot connect to the host `own` while others can. They may differ from round to round,
+/// so only the cause names them.
+pub(crate) fn broken_paths_from(
+    peers: &[&String],
+    own: &str,
+    address: SocketAddr,
+    reason: &str,
+) -> Problem {
+    let (peers, port) = (some_of(peers.iter().copied(), PEERS_MAX), address.port());
+    Problem::warning("network", format!("only some hosts can connect to {address}"))
+        .because(format!("{peers} cannot connect to {own}: {reason}"))
+        .fix(format!(
+            "allow TCP and UDP port {port} from {peers} to this host, in the outgoing rules there and the incoming ones here"
+        ))
+}
+
 fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
     let (peer, address, reason) = (&path.peer, path.address, &path.reason);
     Problem::failed(
@@ -70,7 +86,7 @@ fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
     )
     .about(peer)
     .because(format!(
-        "{reason}; other hosts reach {peer}, and requests use other instances if there are any"
+        "{reason}; {peer} is running, and requests use other instances if there are any"
     ))
     .fix("check the firewalls between the two hosts, and the route")
     .run(format!("ip route get {}", address.ip()))

@@ -7,11 +7,16 @@
 //!
 //! The results decide whether this host is a member, see [`super::attachment`].
 
-mod prober;
-
-use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use catalog::{Protocol, Service, Snapshot};
+use memberlist::Member;
 use problem::Problem;
 use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
@@ -22,8 +27,11 @@ use tokio::{
     time::timeout,
 };
 
-pub use self::prober::ReachProber;
-use super::{problems::unreachable_address, query::Answerer};
+use super::{
+    metadata,
+    problems::{broken_paths_from, unreachable_address},
+    query::Answerer,
+};
 use crate::status::{Reachability, ReachabilityState, UnreachableInstance};
 use net::half_open;
 use routes::{View, is_loopback};
@@ -34,21 +42,78 @@ const ENDPOINTS_MAX: usize = 16;
 const TESTS_MAX: usize = 4;
 /// Connect timeout. Linux repeats a lost connection request after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Reports by the name of their peer.
+pub type Reports = BTreeMap<String, ReachReport>;
+
 /// Report of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct ReachReport {
+pub struct ReachReport {
     /// The tested gossip address.
-    address: Option<SocketAddr>,
+    pub(crate) address: Option<SocketAddr>,
     /// Error of the connection to the gossip address; `None` if it succeeded.
     gossip: Option<String>,
     /// Endpoints that refused the connection.
-    instances: Vec<UnreachableEndpoint>,
+    pub(crate) instances: Vec<UnreachableEndpoint>,
+    /// `None` from agents before 0.5.0.
+    pub(crate) tester: Option<Tester>,
+}
+
+impl ReachReport {
+    /// Creates the report of a test of the gossip address alone.
+    pub fn new(address: SocketAddr, error: Option<String>, tester: Option<Tester>) -> Self {
+        Self {
+            address: Some(address),
+            gossip: error,
+            instances: Vec::new(),
+            tester,
+        }
+    }
+
+    /// Whether the peer could connect to the gossip address.
+    pub(crate) fn is_success(&self) -> bool {
+        self.gossip.is_none()
+    }
+}
+
+/// The sender of a report, which need not be a member.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tester {
+    pub(crate) name: String,
+    /// The parts of its [`memberlist::Membership`].
+    cluster: Option<String>,
+    seeds: u32,
+    pub(crate) has_instances: bool,
+}
+
+impl Tester {
+    /// Describes the host that has this catalog and these members.
+    pub fn of(catalog: &Snapshot, members: &[Member]) -> Self {
+        let name = &*catalog.hostname;
+        let own = members.iter().find(|member| member.name == name);
+        let membership = own.and_then(|own| (metadata::MEMBERSHIP.read)(&own.meta));
+        Self {
+            name: name.to_owned(),
+            cluster: membership.and_then(|own| Some(own.cluster?.to_string())),
+            seeds: membership.map_or(0, |own| own.seeds),
+            has_instances: has_instances(catalog, name),
+        }
+    }
+
+    pub(crate) fn shares_cluster_with(&self, other: &Self) -> bool {
+        match (&self.cluster, &other.cluster) {
+            (Some(ours), Some(theirs)) => ours == theirs,
+            // A host with other seeds, or with none, may have been taken out on purpose.
+            _ => self.seeds != 0 && self.seeds == other.seeds,
+        }
+    }
 }
 
 /// An endpoint that a peer could not connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct UnreachableEndpoint {
+pub(crate) struct UnreachableEndpoint {
     id: String,
     service: String,
     endpoint: SocketAddr,
@@ -57,14 +122,20 @@ struct UnreachableEndpoint {
 
 /// An announced endpoint of a healthy instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct AnnouncedEndpoint {
+pub(crate) struct AnnouncedEndpoint {
     address: SocketAddr,
     id: String,
     service: String,
 }
 
+/// Whether a host announces any instance, healthy or not.
+pub(crate) fn has_instances(snapshot: &Snapshot, host: &str) -> bool {
+    let host = snapshot.hosts.get(host);
+    host.is_some_and(|host| host.live().next().is_some())
+}
+
 /// Returns the endpoints at which other hosts reach the healthy instances of a host.
-fn endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEndpoint> {
+pub(crate) fn endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEndpoint> {
     let host = snapshot.hosts.get(host);
     let services = host.into_iter().flat_map(|host| host.services());
     let alive = services.filter(|service| service.is_alive());
@@ -116,7 +187,9 @@ pub fn answerer(gossip: memberlist::Handle, view_rx: watch::Receiver<Arc<View>>)
         let all = direct_endpoints(&view, name);
         let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
         let test = test(address, chosen.collect());
-        let report = tokio::runtime::Handle::current().block_on(test);
+        let mut report = tokio::runtime::Handle::current().block_on(test);
+        let members = gossip.members_changed().borrow().clone();
+        report.tester = Some(Tester::of(&view.catalog, &members));
         Some(serde_json::to_vec(&report).ok()?.into())
     })
 }
@@ -140,37 +213,35 @@ async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachRe
         tests.join_all().await.into_iter().flatten().collect();
     instances.sort_by_key(|instance| instance.endpoint);
     ReachReport {
-        address: Some(address),
-        gossip,
         instances,
+        ..ReachReport::new(address, gossip, None)
     }
 }
 
-/// Evaluates the reports. One peer that can connect is enough: others may be cut off themselves.
-fn evaluate_reports(reports: &[(String, ReachReport)], address: SocketAddr) -> Reachability {
-    let peers = reports.iter().map(|(peer, _)| peer.clone()).collect();
-    let mut errors = reports.iter().map(|(_, report)| report.gossip.as_ref());
-    let state = match reports {
-        [] => ReachabilityState::Unknown,
-        _ if errors.clone().any(|error| error.is_none()) => ReachabilityState::Reachable,
-        _ => ReachabilityState::Unreachable,
+/// Evaluates the reports about the host `own`. One peer that can connect is enough: others may be cut off themselves.
+pub(crate) fn evaluate_reports(reports: &Reports, own: &str, address: SocketAddr) -> Reachability {
+    let failures = reports.iter();
+    let failures = failures.filter_map(|(peer, report)| Some((peer, report.gossip.as_ref()?)));
+    let (failed, reasons): (Vec<&String>, Vec<&String>) = failures.unzip();
+    let mut result = Reachability {
+        peers: reports.keys().cloned().collect(),
+        ..Reachability::default()
     };
-    let reason = errors.next().flatten().cloned();
-    let reason = reason.filter(|_| state == ReachabilityState::Unreachable);
-    let problem = reason
-        .as_ref()
-        .map(|reason| unreachable_address(address, reason));
-    Reachability {
-        state,
-        peers,
-        reason,
-        remedy: problem.as_ref().map(Problem::advice),
-        problem,
+    if failed.len() < reports.len() {
+        result.state = ReachabilityState::Reachable;
+        let reason = reasons.first();
+        result.problem = reason.map(|reason| broken_paths_from(&failed, own, address, reason));
+    } else if let Some(&reason) = reasons.first() {
+        result.state = ReachabilityState::Unreachable;
+        result.reason = Some(reason.clone());
+        result.problem = Some(unreachable_address(address, reason));
+        result.remedy = result.problem.as_ref().map(Problem::advice);
     }
+    result
 }
 
 /// Returns the endpoints that a peer could not connect to, each once.
-fn unreachable_instances(reports: &[(String, ReachReport)]) -> Vec<UnreachableInstance> {
+pub(crate) fn unreachable_instances(reports: &Reports) -> Vec<UnreachableInstance> {
     let mut instances: Vec<UnreachableInstance> = Vec::new();
     for (peer, report) in reports {
         for refusal in &report.instances {
@@ -207,14 +278,14 @@ mod tests {
     #[test]
     fn host_is_unreachable_only_if_no_peer_can_connect() {
         let address = "10.0.0.1:7946".parse().unwrap();
-        let state = |reports: &[(String, ReachReport)]| evaluate_reports(reports, address).state;
-        assert_eq!(state(&[]), ReachabilityState::Unknown);
+        let evaluate = |reports: Reports| evaluate_reports(&reports, "own", address);
+        assert_eq!(evaluate([].into()).state, ReachabilityState::Unknown);
         let refused = || report("b", Some("Connection refused"));
-        assert_eq!(
-            state(&[report("a", None), refused()]),
-            ReachabilityState::Reachable
-        );
-        let verdict = evaluate_reports(&[refused()], address);
+        let verdict = evaluate([report("a", None), refused()].into());
+        assert_eq!(verdict.state, ReachabilityState::Reachable);
+        let path = verdict.problem.unwrap().cause;
+        assert!(path.starts_with("b cannot connect to own"), "{path}");
+        let verdict = evaluate([refused()].into());
         assert_eq!(verdict.state, ReachabilityState::Unreachable);
         assert_eq!(verdict.peers, ["b"]);
         assert_eq!(verdict.reason.as_deref(), Some("Connection refused"));
@@ -268,7 +339,7 @@ mod tests {
         };
         assert_eq!(refusal.endpoint, closed);
         assert!(refusal.reason.contains("refused"), "{refusal:?}");
-        let unreachable = unreachable_instances(&[("b".to_owned(), report)]);
+        let unreachable = unreachable_instances(&[("b".to_owned(), report)].into());
         assert_eq!(
             (unreachable[0].peer.as_str(), unreachable[0].endpoint),
             ("b", closed)

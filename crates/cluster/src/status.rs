@@ -78,7 +78,7 @@ pub struct Reachability {
     pub reason: Option<String>,
     /// The remedy; `None` unless unreachable.
     pub remedy: Option<String>,
-    /// Both as a problem.
+    /// Both as a problem, or the paths of the peers that cannot connect to a reachable host.
     #[serde(skip)]
     pub problem: Option<problem::Problem>,
 }

@@ -45,7 +45,7 @@ pub use self::stats::Stats;
 pub use self::streams::{CALL_MARK, Call, Entrances, Turn};
 pub use crate::node::{Config, Event, Lost, Member, UdpClosed};
 
-/// Application side of state exchanges. All methods but one are called on blocking threads, possibly several at once.
+/// Application side of state exchanges. All methods but the last two are called on blocking threads, possibly several at once.
 pub trait Delegate: Send + Sync + 'static {
     /// Returns the complete application state for a state exchange; empty for none. `join` is true for an
     /// explicit join.
@@ -87,6 +87,12 @@ pub trait Delegate: Send + Sync + 'static {
     fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let _ = (theirs, members);
         None
+    }
+
+    /// Whether `theirs` is a question that a detached node answers, too. It is called on the runtime, and must not block.
+    fn is_answered_when_detached(&self, theirs: &Bytes) -> bool {
+        let _ = theirs;
+        false
     }
 
     /// Returns the wait before the reply to `theirs`, if that is a request of [`Handle::fetch`]. Its result tells whether to reply
@@ -383,6 +389,11 @@ impl Handle {
         }]);
     }
 
+    /// Joins a node in the background. It does not become a seed.
+    pub fn join_once(&self, node: SocketAddr) {
+        self.in_background(vec![StreamRequest::join(node)]);
+    }
+
     /// Starts a state exchange with a random member.
     pub fn exchange_with_any(&self) {
         // Dropped only if the command queue is full.
@@ -498,15 +509,15 @@ impl Handle {
         self.inner.stats.udp_closed()
     }
 
-    /// Returns the names of the members that have answered a probe only through a relay since the last call.
-    pub async fn take_relayed(&self) -> BTreeSet<String> {
-        let relayed = self
+    /// See [`Node::take_unanswered`].
+    pub async fn take_unanswered(&self) -> BTreeSet<String> {
+        let unanswered = self
             .inner
             .core
-            .call(|core, _| core.node.take_relayed())
+            .call(|core, _| core.node.take_unanswered())
             .await;
         // The core is gone only after a shutdown.
-        relayed.unwrap_or_default()
+        unanswered.unwrap_or_default()
     }
 
     /// Returns counters and gauges, since the start.

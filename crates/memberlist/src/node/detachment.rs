@@ -3,6 +3,8 @@
 //!
 //! A detached node has left as far as the others know. It neither probes, gossips nor merges. Its table is a copy of a member's,
 //! which the application fetches. The application also decides when the node detaches and attaches.
+//!
+//! It remembers the members that leave that table: they may have detached, too, and be its only way back to a cluster.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -13,7 +15,7 @@ use super::queue::TransmitQueue;
 use super::table::MemberEntry;
 use super::timers::Timers;
 use super::{Event, Member, Node, StreamRequest};
-use crate::wire::message::{Accusation, Alive, Message, NodeState, PushNode};
+use crate::wire::message::{Accusation, Alive, Message, NodeState, PushNode, socket_addr};
 
 /// Members that receive the leave message directly. The others receive it by gossip.
 const TARGETS_MAX: usize = 1024;
@@ -36,6 +38,7 @@ impl Node {
         self.requests.clear();
         self.relays.clear();
         self.address_conflicts.clear();
+        self.conflict_checks = Default::default();
         self.drop_broadcasts();
         for entry in self.table.iter() {
             self.udp_paths.clear(&entry.name);
@@ -98,6 +101,9 @@ impl Node {
         for row in rows {
             let state = row.state;
             if !matches!(state, NodeState::Alive | NodeState::Suspect) {
+                if self.rejoin.address_of(&row.name).is_none() {
+                    self.remember_stranger(now, &row, state);
+                }
                 departures.insert(row.name, state);
                 continue;
             }
@@ -119,20 +125,34 @@ impl Node {
             self.table.insert(entry, &mut self.rng);
         }
         for entry in old.iter() {
-            if entry.is_live() && self.table.find(&entry.name).is_none() {
-                // A member that was reaped meanwhile must not raise an alarm.
-                let state = *departures.get(&entry.name).unwrap_or(&NodeState::Left);
-                if state == NodeState::Dead {
-                    self.rejoin.remember_death(entry, now);
-                }
-                let member = entry.member();
-                self.events
-                    .push_back(Event::Left(Member { state, ..member }));
+            if self.table.find(&entry.name).is_some() {
+                continue;
             }
+            if !entry.is_live() {
+                self.forget(entry);
+                continue;
+            }
+            // A member that was reaped meanwhile must not raise an alarm.
+            let state = *departures.get(&entry.name).unwrap_or(&NodeState::Left);
+            self.rejoin
+                .remember_loss(&entry.name, entry.addr(), state, now);
+            let member = entry.member();
+            self.events
+                .push_back(Event::Left(Member { state, ..member }));
         }
+        // A detached node has no other occasion for this.
+        self.rejoin.expire(now);
         self.members_version += 1;
         if let Some(incarnation) = listed_at {
             self.send_detachment(incarnation);
+        }
+    }
+
+    /// Remembers a node that is not in the table as lost.
+    pub(super) fn remember_stranger(&mut self, now: Instant, row: &PushNode, state: NodeState) {
+        if self.table.find(&row.name).is_none() && !self.is_banned(&row.meta) {
+            let address = socket_addr(row.addr, row.port);
+            self.rejoin.remember_loss(&row.name, address, state, now);
         }
     }
 

@@ -173,6 +173,10 @@ impl Node {
             entry.state_change = now;
         }
         let member = entry.member();
+        // Only a failed probe of this node arms a reminder.
+        if self.timers.is_armed(&Timer::Reminder(name.clone())) {
+            self.udp_paths.note_unanswered(&name);
+        }
         if was_suspect {
             self.cancel_suspicion(&name);
         }

@@ -471,7 +471,7 @@ impl Node {
                 self.handle_tcp_only_answer(now, probe.target.clone(), probe.addr);
             } else {
                 if probe.indirect {
-                    self.udp_paths.note_relayed(&probe.target);
+                    self.udp_paths.note_unanswered(&probe.target);
                 }
                 self.relay_only_ack = Some((probe.seq_no, probe.target.clone(), probe.addr));
             }

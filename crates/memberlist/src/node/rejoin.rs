@@ -96,16 +96,26 @@ impl Rejoin {
         };
     }
 
-    /// Remembers a member that is dead in a copied table. A detached node has no other occasion to let entries expire.
-    pub(super) fn remember_death(&mut self, entry: &MemberEntry, now: Instant) {
-        self.failed.retain(|_, failed| failed.until > now);
+    /// Remembers a member that has died or left `at` this time.
+    pub(super) fn remember_loss(
+        &mut self,
+        name: &str,
+        addr: SocketAddr,
+        state: NodeState,
+        at: Instant,
+    ) {
         let failed = FailedMember {
-            addr: entry.addr(),
-            until: now + FAILED_TTL,
+            addr,
+            until: at + FAILED_TTL,
             was_live: false,
-            has_left: false,
+            has_left: state == NodeState::Left,
         };
-        self.remember(entry.name.clone(), failed);
+        self.remember(name.to_owned(), failed);
+    }
+
+    /// Forgets the members that were lost too long ago.
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.failed.retain(|_, failed| failed.until > now);
     }
 
     fn remember(&mut self, name: String, failed: FailedMember) {
@@ -219,13 +229,8 @@ impl Node {
     pub(super) fn forget(&mut self, entry: &MemberEntry) {
         self.membership.remove(&entry.name);
         self.rate_limits.remove(&entry.name);
-        let failed = FailedMember {
-            addr: entry.addr(),
-            until: entry.state_change + FAILED_TTL,
-            was_live: false,
-            has_left: entry.state == NodeState::Left,
-        };
-        self.rejoin.remember(entry.name.clone(), failed);
+        self.rejoin
+            .remember_loss(&entry.name, entry.addr(), entry.state, entry.state_change);
     }
 
     pub(super) fn live_peers_len(&self) -> usize {
@@ -271,7 +276,7 @@ impl Node {
                 failed.until = failed.until.min(now + LIVE_TTL);
             }
         }
-        self.rejoin.failed.retain(|_, failed| failed.until > now);
+        self.rejoin.expire(now);
         self.identity.outsiders.retain(|_, until| *until > now);
         let mut candidates = self.candidates();
         // This member's share of the contacts; a fraction is the chance of one more.

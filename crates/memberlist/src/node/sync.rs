@@ -74,6 +74,10 @@ impl Node {
     pub fn merge(&mut self, now: Instant, remote: PushPull, join: bool) -> Result<(), MergeError> {
         self.note_time(now);
         if self.is_detached {
+            // The sender is the first row of its table. The application tests the path to it.
+            if let Some(sender) = remote.nodes.first() {
+                self.remember_stranger(now, sender, NodeState::Left);
+            }
             return Ok(());
         }
         // A peer that omits its table has no versions to check.

@@ -49,8 +49,8 @@ impl UdpPath {
 pub(super) struct UdpPaths {
     paths: BTreeMap<String, UdpPath>,
     version: u64,
-    /// Members that have answered a probe only through a relay.
-    relayed: BTreeSet<String>,
+    /// See [`Node::take_unanswered`].
+    unanswered: BTreeSet<String>,
 }
 
 impl UdpPaths {
@@ -60,10 +60,10 @@ impl UdpPaths {
         self.version += u64::from(removed.is_some_and(|path| path.is_closed()));
     }
 
-    /// Records a probe that only a relay has acknowledged.
-    pub(super) fn note_relayed(&mut self, name: &str) {
-        if self.relayed.len() < PATHS_MAX {
-            self.relayed.insert(name.to_owned());
+    /// Records a running member that has not answered a direct ping.
+    pub(super) fn note_unanswered(&mut self, name: &str) {
+        if self.unanswered.len() < PATHS_MAX {
+            self.unanswered.insert(name.to_owned());
         }
     }
 
@@ -78,9 +78,10 @@ impl UdpPaths {
 }
 
 impl Node {
-    /// Names of the members that have answered a probe only through a relay since the last call.
-    pub fn take_relayed(&mut self) -> BTreeSet<String> {
-        std::mem::take(&mut self.udp_paths.relayed)
+    /// Names of the members that have not answered a direct ping since the last call, although they run: a relay has answered
+    /// for them, or they have refuted the suspicion.
+    pub fn take_unanswered(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.udp_paths.unanswered)
     }
 
     /// Members that only TCP reaches, ordered by name.

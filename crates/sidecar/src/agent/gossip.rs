@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cluster::{
-    attachment::Attachment,
+    attachment::{Attachment, ReachProber},
     delegate::CatalogDelegate,
     feed::Feed,
     follower::Follower,
@@ -12,7 +12,7 @@ use cluster::{
     known_members::KnownMembers,
     metadata, paths, problems,
     query::{QueryResponder, Topic},
-    reach::{self, ReachProber},
+    reach,
     readiness::JOIN_WITHIN,
     registry::WriterCommand,
     suspend::SuspendDetector,
@@ -170,17 +170,20 @@ impl Agent {
     ) -> watch::Receiver<bool> {
         let (attachment_tx, attachment_rx) = watch::channel(Attachment::Member);
         let (is_current_tx, is_current_rx) = watch::channel(true);
+        let (unreaching_tx, unreaching_rx) = watch::channel(Vec::new());
         let prober = ReachProber {
             gossip: gossip.clone(),
             view_rx: views_rx.clone(),
             advertise_rx: self.advertise_tx.subscribe(),
             status_tx: self.statuses.cluster_tx.clone(),
             attachment_tx,
+            unreaching_tx,
             is_current_rx: is_current_rx.clone(),
         };
         self.spawn(prober.run());
         let follower = Follower {
             attachment_rx,
+            unreaching_rx,
             gossip: gossip.clone(),
             view_rx: views_rx.clone(),
             advertise_rx: self.advertise_tx.subscribe(),

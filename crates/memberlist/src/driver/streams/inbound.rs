@@ -150,7 +150,9 @@ impl Streams {
         is_fetch: bool,
     ) -> Result<(), StreamError> {
         // The table of a detached node still leads a joining one to the cluster.
-        if !remote.join && self.core.call(|core, _| core.node.is_detached()).await? {
+        let needs_member =
+            !remote.join && !self.delegate.is_answered_when_detached(&remote.user_state);
+        if needs_member && self.core.call(|core, _| core.node.is_detached()).await? {
             return Ok(());
         }
         let _permit = self

@@ -67,3 +67,17 @@ fn attached_node_takes_new_members_from_a_table_and_no_deaths() {
         "{events:?}"
     );
 }
+
+#[test]
+fn detached_node_remembers_the_nodes_that_leave_or_call() {
+    let mut bench = detached();
+    let rows = vec![
+        push_node(2, 1, NodeState::Alive),
+        push_node(4, 1, NodeState::Left),
+    ];
+    bench.node.copy_table(bench.now, rows);
+    bench.merge(vec![push_node(5, 1, NodeState::Alive)]);
+    let lost = bench.node.lost(bench.now);
+    let lost = Vec::from_iter(lost.iter().map(|lost| (&*lost.name, lost.has_left)));
+    assert_eq!(lost, [("n3", true), ("n4", true), ("n5", true)]);
+}

@@ -1,0 +1,66 @@
+//! The search for a working path to hosts that are no members. Pure.
+//!
+//! A detached host counts as left, so gossip never contacts it, and it contacts only members. Two such hosts would stay apart
+//! although they reach each other. A host that lacks a part of its cluster therefore asks the lost members for a test, too.
+
+use std::time::{Duration, Instant};
+
+use super::observation::{Observation, Peer};
+
+/// Hosts that are asked at a time.
+const PEERS_MAX: usize = 8;
+/// Time between searches while services are out of reach, and otherwise.
+const URGENT_INTERVAL: Duration = Duration::from_secs(4);
+const INTERVAL: Duration = Duration::from_secs(20);
+
+/// The schedule of the searches.
+#[derive(Debug, Default)]
+pub(super) struct Search {
+    last: Option<Instant>,
+    /// Position of the next host to ask.
+    next: usize,
+}
+
+impl Search {
+    /// Returns the hosts to ask now. `is_reached` tells whether all asked members reach this host.
+    pub(super) fn due(&mut self, seen: &Observation, is_reached: bool, now: Instant) -> Vec<Peer> {
+        let Some(interval) = interval(seen, is_reached) else {
+            return Vec::new();
+        };
+        let mut lost = Vec::from_iter(&seen.lost);
+        lost.sort_by_key(|lost| lost.failed);
+        let elapsed = self.last.map_or(Duration::MAX, |last| now - last);
+        let latest_loss = lost.iter().find_map(|lost| lost.failed);
+        if latest_loss.is_some_and(|age| age < elapsed) {
+            self.next = 0;
+        } else if elapsed < interval {
+            return Vec::new();
+        }
+        let lost = lost.into_iter().map(|lost| Peer {
+            name: lost.name.clone(),
+            address: lost.addr,
+        });
+        // The members of a stale table may have detached since.
+        let outdated = seen.testers(true).filter(|_| !seen.is_current);
+        let mut peers = Vec::from_iter(lost.chain(outdated));
+        peers.retain(|peer| peer.address != seen.address);
+        let first = self.next.checked_rem(peers.len()).unwrap_or_default();
+        peers.rotate_left(first);
+        peers.truncate(PEERS_MAX);
+        self.next = first + peers.len();
+        self.last = Some(now);
+        peers
+    }
+}
+
+/// Returns the time between searches; `None` if this host has no reason for one.
+fn interval(seen: &Observation, is_reached: bool) -> Option<Duration> {
+    let is_alone = seen.members.len() == 1;
+    if is_alone || !seen.is_current || !is_reached && seen.has_instances() {
+        return Some(URGENT_INTERVAL);
+    }
+    // The dead member may have been the link between two parts of the cluster. It is enough that the smaller one searches.
+    let has_dead = seen.lost.iter().any(|lost| !lost.has_left);
+    let is_minority = seen.members.len() <= seen.lost.len();
+    (!is_reached || has_dead && is_minority).then_some(INTERVAL)
+}
