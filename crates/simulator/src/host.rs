@@ -138,6 +138,19 @@ impl Host {
         &self.core
     }
 
+    /// Merges a state that this host has fetched.
+    #[cfg(test)]
+    pub(super) fn fetched(
+        &mut self,
+        state: &Bytes,
+        attachment: cluster::attachment::Attachment,
+        now: Instant,
+        node: &mut Node,
+    ) -> Vec<StreamRequest> {
+        self.core.fetched(state, attachment, self.clock.now(now));
+        self.execute_actions(now, node)
+    }
+
     /// Lets `change` edit the list of services, and announces the differences.
     pub(super) fn change_services(
         &mut self,

@@ -1,7 +1,10 @@
 //! Randomised tests: a small cluster goes through a time of random faults, then a quiet time, after
-//! which every host must list exactly the services that run. `STORY_SEEDS` (default 5, and 20 for two clusters) sets the
+//! which every host must list exactly the services that run. `STORY_SEEDS` (default 5, and more in the modules below) sets the
 //! number of runs, `STORY_FIRST` (default 1) the first seed.
 
+mod attachment;
+mod machines;
+mod one_way_paths;
 mod two_clusters;
 
 use std::{collections::BTreeSet, time::Duration};

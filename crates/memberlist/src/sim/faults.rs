@@ -92,6 +92,20 @@ impl Faults {
     }
 }
 
+/// Time for which a firewall passes the replies to a datagram, as in Linux.
+const REPLY_WINDOW: Duration = Duration::from_secs(30);
+
+/// An obstacle to new connections in one direction between two hosts. Connections in the other direction work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firewall {
+    /// A rule for the destination port. It also drops all datagrams, since replies have that port, too.
+    Stateless,
+    /// Datagrams pass for a while after one in the other direction.
+    Stateful,
+    /// Datagrams in the other direction get another source port, and only those to that port pass.
+    Nat,
+}
+
 /// Faults of one direction between two hosts. Times are since the start.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LinkFaults {
@@ -103,6 +117,9 @@ pub(super) struct LinkFaults {
     pub(super) burst_until: Duration,
     /// Longest datagram that passes; `None` for no limit.
     pub(super) mtu: Option<usize>,
+    pub(super) firewall: Option<Firewall>,
+    /// The firewall passes replies before this time.
+    replies_until: Duration,
 }
 
 /// Links with faults, by direction, and the sides of a partition.
@@ -144,7 +161,39 @@ impl Links {
 
     /// Whether a connection can be opened: both directions are needed.
     pub(super) fn connects(&self, from: HostId, to: HostId, now: Duration) -> bool {
-        self.passes(from, to, now) && self.passes(to, from, now)
+        self.passes(from, to, now)
+            && self.passes(to, from, now)
+            && self.link(from, to).firewall.is_none()
+    }
+
+    /// Whether a datagram passes the firewall. `is_translated` tells whether it goes to a port of a NAT.
+    pub(super) fn admits(
+        &self,
+        from: HostId,
+        to: HostId,
+        is_translated: bool,
+        now: Duration,
+    ) -> bool {
+        let link = self.link(from, to);
+        match link.firewall {
+            None => !is_translated,
+            Some(Firewall::Stateless) => false,
+            Some(firewall) => {
+                now < link.replies_until && is_translated == (firewall == Firewall::Nat)
+            }
+        }
+    }
+
+    /// Lets the replies to a datagram pass. Returns the firewall on their way.
+    pub(super) fn expect_replies(
+        &mut self,
+        from: HostId,
+        to: HostId,
+        now: Duration,
+    ) -> Option<Firewall> {
+        let back = self.links.get_mut(&(to, from))?;
+        back.replies_until = now + REPLY_WINDOW;
+        back.firewall
     }
 }
 

@@ -14,10 +14,10 @@ use super::application::Application;
 use super::catalogue::Catalogue;
 use super::checker::{Checker, Step};
 use super::clock::Clock;
-use super::faults::{Faults, LinkFaults, Links};
+use super::faults::{Faults, Firewall, LinkFaults, Links};
 use super::host::{Delivery, HANDLED_BEFORE_TIMERS, Host, Traffic};
 use super::stats::Tally;
-use crate::node::{Config, ConfigError, Event, Node, SharedTable, StreamRequest, Transmit};
+use crate::node::{Config, ConfigError, Event, Node, SharedTable, StreamRequest};
 use crate::wire::message::NodeState;
 
 /// Interval at which a wait condition is checked.
@@ -36,7 +36,7 @@ pub struct Network<A = Catalogue> {
     pub(super) hosts: Vec<Host<A>>,
     by_addr: BTreeMap<SocketAddr, HostId>,
     /// Datagrams received at addresses without a host, for [`Network::tap`].
-    taps: BTreeMap<SocketAddr, Vec<(Duration, Bytes)>>,
+    pub(super) taps: BTreeMap<SocketAddr, Vec<(Duration, Bytes)>>,
     /// Messages in transit with their receivers, by arrival time and then by send order.
     in_flight: BTreeMap<(Duration, u64), (HostId, Delivery)>,
     wakeups: BTreeSet<(Duration, HostId)>,
@@ -275,6 +275,16 @@ impl<A: Application> Network<A> {
     pub fn cut_datagrams(&mut self, from: HostId, to: HostId, time: Duration) {
         let until = self.now + time;
         self.link_mut(from, to).datagrams_cut_until = until;
+    }
+
+    /// Puts a firewall on the way from one host to the other.
+    pub fn block(&mut self, from: HostId, to: HostId, firewall: Firewall) {
+        self.link_mut(from, to).firewall = Some(firewall);
+    }
+
+    /// Whether one host can connect to the running agent of the other.
+    pub fn connects(&self, from: HostId, to: HostId) -> bool {
+        self.hosts[to].node.is_some() && self.links.connects(from, to, self.now)
     }
 
     /// Drops datagrams longer than `mtu` from one host to the other.
@@ -727,62 +737,8 @@ impl<A: Application> Network<A> {
         self.in_flight.insert(order, (to, delivery));
     }
 
-    fn send(&mut self, id: HostId, transmit: Transmit) {
-        let Transmit { to, bytes } = transmit;
-        self.hosts[id].traffic.datagram(bytes.len());
-        self.note(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
-        let Some(&peer) = self.by_addr.get(&to) else {
-            match self.taps.get_mut(&to) {
-                Some(tapped) => tapped.push((self.now, bytes)),
-                None => self.tally.astray += 1,
-            }
-            return;
-        };
-        if !self.survives(id, peer, bytes.len()) {
-            return;
-        }
-        let faults = self.faults;
-        let from = self.hosts[id].addr;
-        let duplicated = self.rng.random_bool(faults.duplication);
-        self.tally.duplicated += u64::from(duplicated);
-        for _ in 0..1 + u32::from(duplicated) {
-            let mut delay = faults.delay(&mut self.rng);
-            if self.rng.random_bool(faults.reordering) {
-                self.tally.reordered += 1;
-                delay += faults.reordering_delay;
-            }
-            let mut bytes = bytes.clone();
-            if self.rng.random_bool(faults.corruption) {
-                self.tally.damaged += 1;
-                bytes = Faults::damage(&bytes, &mut self.rng);
-            }
-            self.enqueue(delay, peer, Delivery::Datagram { from, bytes });
-        }
-    }
-
-    /// Whether a datagram passes its link.
-    fn survives(&mut self, from: HostId, to: HostId, length: usize) -> bool {
-        let link = self.links.link(from, to);
-        let cut = !self.links.passes(from, to, self.now) || link.datagrams_cut_until > self.now;
-        if cut {
-            self.tally.blocked += 1;
-        } else if link.mtu.is_some_and(|mtu| length > mtu) {
-            self.tally.lost_to_mtu += 1;
-        } else if link.burst_until > self.now || self.rng.random_bool(self.faults.burst) {
-            if link.burst_until <= self.now {
-                self.links.link_mut(from, to).burst_until = self.now + self.faults.burst_time;
-            }
-            self.tally.lost_in_burst += 1;
-        } else if self.rng.random_bool(self.faults.loss) {
-            self.tally.lost += 1;
-        } else {
-            return true;
-        }
-        false
-    }
-
     /// Returns the host at an address.
-    pub(super) fn host_at(&self, addr: SocketAddr) -> Option<HostId> {
+    pub fn host_at(&self, addr: SocketAddr) -> Option<HostId> {
         self.by_addr.get(&addr).copied()
     }
 

@@ -125,7 +125,11 @@ impl<A: Application> Network<A> {
         role: ExchangeRole<'_>,
         join: bool,
     ) -> Option<ExchangeData> {
-        self.hosts[id].node.as_ref()?;
+        let is_detached = self.hosts[id].node.as_ref()?.is_detached();
+        // As in the driver, a detached node takes part only in joins, and sends only its table.
+        if is_detached && !join {
+            return None;
+        }
         let opened = matches!(role, ExchangeRole::Initiator { .. });
         let now = self.hosts[id].clock.at(self.now);
         let brief = if join {
@@ -137,7 +141,11 @@ impl<A: Application> Network<A> {
         let node = host.node.as_ref()?;
         let is_brief = brief.is_some();
         self.tally.brief_sides += u64::from(is_brief);
-        let user_state = brief.unwrap_or_else(|| host.full_state(now, role, join));
+        let user_state = match brief {
+            _ if is_detached => Bytes::new(),
+            Some(state) => state,
+            None => host.full_state(now, role, join),
+        };
         if self.measuring {
             let rows = if is_brief {
                 Vec::new()
@@ -221,6 +229,9 @@ impl<A: Application> Network<A> {
                     return self.reply(id, from, generation, ExchangeData::default(), join);
                 };
                 let join = request.join();
+                if !join && self.node(id).is_some_and(Node::is_detached) {
+                    return self.reply(id, from, generation, ExchangeData::default(), join);
+                }
                 if let DecodedExchange::Message(table) = &request
                     && let Some(Err(refusal)) = self.act(id, Step::Exchange, |node, now| {
                         node.admit_request(now, table)
@@ -292,7 +303,7 @@ impl<A: Application> Network<A> {
         let from = self.hosts[id].addr;
         let patience = self.hosts[to].config.tcp_timeout;
         // The link may have been cut since the connection was opened.
-        let (side, delay) = if self.links.connects(id, to, self.now) {
+        let (side, delay) = if self.links.connects(to, id, self.now) {
             (side, self.stream_delay())
         } else {
             self.tally.blocked += 1;
@@ -309,10 +320,7 @@ impl<A: Application> Network<A> {
 
     /// Returns the host at `to`, if it accepts a connection.
     fn accepting_host(&mut self, from: HostId, to: SocketAddr) -> Option<HostId> {
-        let peer = self
-            .host_at(to)
-            .filter(|peer| self.hosts[*peer].node.is_some())
-            .filter(|peer| self.links.connects(from, *peer, self.now));
+        let peer = self.host_at(to).filter(|peer| self.connects(from, *peer));
         if peer.is_none() {
             self.tally.blocked += 1;
             return None;

@@ -2,32 +2,18 @@
 //! copied state. At no time does a host list a member or service that only the other cluster has had, and after each
 //! fault both clusters are whole. `STORY_SEEDS` and `STORY_FIRST` select the runs.
 
-use std::{
-    cell::RefCell,
-    collections::BTreeSet,
-    net::SocketAddr,
-    rc::Rc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
-use catalog::{Locality, Now, Status, Timestamp};
-use cluster::{known_members::KnownMembers, metadata, replica::Replica, seeds::Seed};
-use memberlist::{
-    NodeState,
-    sim::{Faults, HostId, Network},
-};
+use cluster::known_members::KnownMembers;
+use memberlist::{NodeState, sim::HostId};
 use rand::{
     RngExt, SeedableRng,
     seq::{IndexedRandom, SliceRandom},
 };
 use rand_pcg::Pcg64Mcg;
 
-use super::{CALM, SECOND, number};
-use crate::{
-    formation::{instance, name},
-    host::{Host, HostSettings, WallClock},
-    watch::SpreadWatch,
-};
+use super::{CALM, SECOND, machines::Machines, number};
+use crate::formation::name;
 
 const HOSTS: usize = 12;
 /// Hosts below this number can be seeds: even ones in cluster 0, odd ones in cluster 1.
@@ -79,13 +65,11 @@ const FAULTS: [Fault; 11] = {
 };
 
 struct Site {
-    network: Network<Host>,
+    machines: Machines,
     rng: Pcg64Mcg,
-    clock: WallClock,
     seeding: [Seeding; 2],
-    /// Cluster and state directory of each host.
+    /// Cluster of each host.
     home: Vec<usize>,
-    stored: Vec<Option<KnownMembers>>,
     /// The host that may be in either cluster during the present fault.
     traveller: Option<HostId>,
 }
@@ -93,25 +77,7 @@ struct Site {
 impl Site {
     fn new(seed: u64, has_identities: bool) -> Self {
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
-        let clock = WallClock {
-            start: Instant::now(),
-            epoch: Timestamp::EPOCH.plus(1_800_000_000 * SECOND),
-            ahead_ns: 0,
-        };
-        let mut network = Network::of_applications(seed, clock.start);
-        network.set_recording(false);
-        network.set_faults(Faults {
-            loss: *[0.0, 0.05].choose(&mut rng).unwrap(),
-            ..Faults::default()
-        });
-        for id in 0..HOSTS {
-            let mut config = Network::config(name(id), id);
-            config.membership = has_identities.then_some(metadata::MEMBERSHIP);
-            config.lazy_push = Some(metadata::is_ours);
-            config.compression = false;
-            network.add(config).unwrap();
-            network.crash(id);
-        }
+        let loss = *[0.0, 0.05].choose(&mut rng).unwrap();
         let ways = [
             Seeding::Founder,
             Seeding::One,
@@ -120,11 +86,9 @@ impl Site {
         ];
         Self {
             seeding: [(); 2].map(|()| *ways.choose(&mut rng).unwrap()),
-            network,
+            machines: Machines::new(seed, HOSTS, loss, has_identities),
             rng,
-            clock,
             home: (0..HOSTS).map(|id| id % 2).collect(),
-            stored: vec![None; HOSTS],
             traveller: None,
         }
     }
@@ -139,102 +103,29 @@ impl Site {
         }
     }
 
-    fn stop(&mut self, id: HostId) {
-        self.network.with(id, |node, now| {
-            self.stored[id]
-                .as_mut()
-                .unwrap()
-                .update(&node.members(), node.lost(now));
-        });
-        self.network.crash(id);
-    }
-
     fn start(&mut self, id: HostId) {
         self.start_with(id, &self.seeds(id, self.home[id]));
     }
 
-    /// Starts or restarts an agent, in the steps of the real one.
     fn start_with(&mut self, id: HostId, seeds: &[HostId]) {
-        self.stop(id);
-        let seeds: Rc<[SocketAddr]> = seeds.iter().map(|seed| self.network.addr(*seed)).collect();
-        let setting = seeds.iter().map(|seed| Seed {
-            host: seed.ip().to_string(),
-            port: seed.port(),
-        });
-        let mut members = KnownMembers::new(
-            "default",
-            &Vec::from_iter(setting),
-            &name(id),
-            self.network.addr(id).ip(),
-        );
-        if let Some(previous) = &self.stored[id] {
-            members.inherit(previous);
-        }
-        let meta = metadata::write("default", &Locality::default()).unwrap();
-        let config = self.network.config_mut(id);
-        config.meta = metadata::with_membership(meta.as_bytes(), members.membership());
-        config.outsiders.clone_from(&members.outsiders);
-        let clock = self.clock;
-        let watch = Rc::new(RefCell::new(SpreadWatch::new(1)));
-        let settings = HostSettings {
-            id,
-            clock,
-            seeds: seeds.clone(),
-            watch,
-        };
-        let replica = Replica::new(
-            &name(id),
-            "default",
-            [],
-            Now {
-                wall: clock.epoch,
-                monotonic: clock.start,
-            },
-        );
-        let host = Host::established(
-            settings,
-            replica,
-            vec![instance(id, 0, clock.epoch)],
-            clock.start,
-        );
-        self.network.set_application(id, host);
-        self.network.restart(id).unwrap();
-        self.network.with(id, |node, now| {
-            node.set_seeds(now, &seeds);
-            node.add_lost(now, members.lost());
-        });
-        self.stored[id] = Some(members);
-    }
-
-    /// Names of the members, and of the hosts with live services, as a running host sees them.
-    fn view(&self, id: HostId) -> Option<[BTreeSet<String>; 2]> {
-        let members = self
-            .network
-            .node(id)?
-            .members()
-            .into_iter()
-            .map(|member| member.name);
-        let services = self.network.application(id)?.snapshot().services();
-        let services = services.filter(|service| service.status != Status::Tombstone);
-        Some([
-            members.collect(),
-            services.map(|service| service.hostname.clone()).collect(),
-        ])
+        self.machines.start(id, seeds, 1);
     }
 
     /// Lets time pass. Fails if the clusters mix.
     fn pass(&mut self, time: Duration) -> Result<(), String> {
-        let end = self.network.elapsed() + time;
+        let end = self.machines.network.elapsed() + time;
         let residents = || (0..HOSTS).filter(|id| Some(*id) != self.traveller);
         let foreign = [0, 1]
             .map(|home| Vec::from_iter(residents().filter(|id| self.home[*id] != home).map(name)));
-        while self.network.elapsed() < end {
-            self.network
-                .run_for(SECOND.min(end - self.network.elapsed()));
+        while self.machines.network.elapsed() < end {
+            self.machines
+                .network
+                .run_for(SECOND.min(end - self.machines.network.elapsed()));
             for id in residents() {
-                let (Some(node), Some(host)) =
-                    (self.network.node(id), self.network.application(id))
-                else {
+                let (Some(node), Some(host)) = (
+                    self.machines.network.node(id),
+                    self.machines.network.application(id),
+                ) else {
                     continue;
                 };
                 let foreign = &foreign[self.home[id]];
@@ -247,7 +138,10 @@ impl Site {
                         !service.is_tombstone() && foreign.contains(&service.hostname)
                     })
                 {
-                    return Err(format!("mixed: host {id} lists {:?}", self.view(id)));
+                    return Err(format!(
+                        "mixed: host {id} lists {:?}",
+                        self.machines.view(id)
+                    ));
                 }
             }
         }
@@ -261,14 +155,15 @@ impl Site {
     }
 
     fn expect_whole(&self) -> Result<(), String> {
-        for (id, node) in self.network.running() {
+        for (id, node) in self.machines.network.running() {
             let peers = || {
-                self.network
+                self.machines
+                    .network
                     .running()
                     .filter(|(other, _)| self.home[*other] == self.home[id])
             };
             let expected: BTreeSet<String> = peers().map(|(other, _)| name(other)).collect();
-            let view = self.view(id).unwrap();
+            let view = self.machines.view(id).unwrap();
             let has_identity = node.cluster().is_some() == node.config().membership.is_some();
             if !has_identity
                 || view.iter().any(|names| *names != expected)
@@ -284,10 +179,10 @@ impl Site {
     }
 
     fn settle(&mut self) -> Result<(), String> {
-        self.network.heal();
-        let end = self.network.elapsed() + CALM;
+        self.machines.network.heal();
+        let end = self.machines.network.elapsed() + CALM;
         self.pass(10 * SECOND)?;
-        while self.expect_whole().is_err() && self.network.elapsed() < end {
+        while self.expect_whole().is_err() && self.machines.network.elapsed() < end {
             self.pass(5 * SECOND)?;
         }
         self.expect_whole()
@@ -295,7 +190,7 @@ impl Site {
 
     fn partition(&mut self) {
         let sides = (0..HOSTS).map(|_| self.rng.random_range(0..2)).collect();
-        self.network.split(sides, Vec::new());
+        self.machines.network.split(sides, Vec::new());
     }
 
     fn start_all(&mut self) -> Result<(), String> {
@@ -310,8 +205,8 @@ impl Site {
 
     /// Replaces a machine by one with this state directory.
     fn replace(&mut self, id: HostId, stored: Option<KnownMembers>) -> Result<(), String> {
-        self.network.cut_power(id);
-        self.stored[id] = stored;
+        self.machines.network.cut_power(id);
+        self.machines.stored[id] = stored;
         self.pass_up_to(120)
     }
 
@@ -320,12 +215,12 @@ impl Site {
         self.traveller = (fault >= Fault::WrongSeeds).then_some(id);
         match fault {
             Fault::Restart => {
-                self.stop(id);
+                self.machines.stop(id);
                 self.pass_up_to(120)?;
             }
             Fault::RestartWithoutState => self.replace(id, None)?,
             Fault::RestartOfAll => {
-                (0..HOSTS).for_each(|id| self.stop(id));
+                (0..HOSTS).for_each(|id| self.machines.stop(id));
                 self.start_all()?;
             }
             Fault::Partition => {
@@ -333,7 +228,7 @@ impl Site {
                 self.pass_up_to(900)?;
             }
             Fault::PartitionWithoutSeeds => {
-                (0..SEED_HOSTS).for_each(|id| self.stop(id));
+                (0..SEED_HOSTS).for_each(|id| self.machines.stop(id));
                 self.partition();
                 self.pass_up_to(900)?;
                 self.start(id);
@@ -351,7 +246,7 @@ impl Site {
             }
             Fault::Move => self.home[id] = other,
             Fault::ReusedAddress | Fault::CopiedState => {
-                let image = self.stored[home]
+                let image = self.machines.stored[home]
                     .clone()
                     .filter(|_| fault == Fault::CopiedState);
                 self.replace(id, image)?;

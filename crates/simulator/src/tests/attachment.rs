@@ -1,0 +1,204 @@
+//! The prober and the follower of a simulated agent. They run the shipped [`Decision`] and [`SourceChoice`]; their connections
+//! only take the time of real ones, and carry no bytes.
+
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use cluster::{
+    anti_entropy::{MessageHeader, Position},
+    attachment::{
+        Action, Attachment, Decision, Observation, Peer, ProbeCounts, Purpose, REPORT_TIMEOUT,
+    },
+    feed,
+    follower::choice::{Candidate, Candidates, SourceChoice},
+    reach::{ReachReport, Tester},
+};
+use memberlist::{node::StreamRequest, sim::HostId};
+use rand_pcg::Pcg64Mcg;
+
+use super::machines::Machines;
+use crate::formation::name;
+
+/// Time until a connection fails.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Time for which a reply keeps the catalog current.
+const CURRENT_FOR: Duration = Duration::from_secs(9);
+
+pub(super) struct Tasks {
+    id: HostId,
+    pub(super) decision: Decision,
+    /// Results of requests, with the times of their arrival.
+    reports: Vec<(Instant, Peer, Purpose, Option<ReachReport>)>,
+    unreaching: Vec<SocketAddr>,
+    choice: SourceChoice,
+    source: Option<Candidate>,
+    position: Position,
+    fetch_at: Instant,
+    current_until: Instant,
+}
+
+impl Tasks {
+    pub(super) fn start(machines: &Machines, id: HostId) -> Self {
+        let now = now(machines);
+        Self {
+            id,
+            decision: Decision::new(observe(machines, id, true), now),
+            reports: Vec::new(),
+            unreaching: Vec::new(),
+            choice: SourceChoice::default(),
+            source: None,
+            position: Position::default(),
+            fetch_at: now,
+            current_until: now,
+        }
+    }
+
+    /// Does all that is due.
+    pub(super) fn run(&mut self, machines: &mut Machines, rng: &mut Pcg64Mcg) {
+        let now = now(machines);
+        for (_, peer, purpose, report) in self.reports.extract_if(.., |(at, ..)| *at <= now) {
+            self.decision.handle_report(peer, purpose, report, now);
+        }
+        self.execute_actions(machines);
+        let attachment = self.decision.attachment();
+        if attachment != Attachment::Member && self.fetch_at <= now {
+            self.follow(machines, rng);
+        }
+        if self.decision.poll_timeout() <= now {
+            let is_current = attachment.receives_gossip() || now < self.current_until;
+            let seen = observe(machines, self.id, is_current);
+            self.decision.handle_timeout(seen, now);
+        }
+        self.execute_actions(machines);
+    }
+
+    fn execute_actions(&mut self, machines: &mut Machines) {
+        while let Some(action) = self.decision.poll() {
+            match action {
+                Action::Ask(peer, purpose) => {
+                    let (delay, report) = self.ask(machines, &peer);
+                    self.reports
+                        .push((now(machines) + delay, peer, purpose, report));
+                }
+                Action::Follow(members) => self.unreaching = members,
+                Action::Change(attachment) => {
+                    machines
+                        .network
+                        .with(self.id, |node, now| match attachment {
+                            Attachment::Detached => node.detach(now),
+                            _ => node.attach(now),
+                        });
+                    self.choice = SourceChoice::default();
+                    self.source = None;
+                }
+                Action::Join(address) => {
+                    let join = vec![StreamRequest::join(address)];
+                    machines.network.with_application(self.id, |_, _, _| join);
+                }
+                Action::Publish(_) => {}
+            }
+        }
+    }
+
+    fn connect(&self, machines: &Machines, address: SocketAddr) -> Option<HostId> {
+        let peer = machines.network.host_at(address);
+        peer.filter(|peer| machines.network.connects(self.id, *peer))
+    }
+
+    fn ask(&self, machines: &Machines, peer: &Peer) -> (Duration, Option<ReachReport>) {
+        let Some(peer) = self.connect(machines, peer.address) else {
+            return (REPORT_TIMEOUT, None);
+        };
+        let (delay, error) = match machines.network.connects(peer, self.id) {
+            true => (Duration::ZERO, None),
+            false => (CONNECT_TIMEOUT, Some("no answer".to_owned())),
+        };
+        let theirs = observe(machines, peer, true);
+        let tester = Tester::of(&theirs.catalog, &theirs.members);
+        let address = machines.network.addr(self.id);
+        (delay, Some(ReachReport::new(address, error, Some(tester))))
+    }
+
+    fn candidates(&self, machines: &Machines) -> Candidates {
+        let members = machines.network.node(self.id).unwrap().members();
+        Candidates::new(&name(self.id), &members, &self.unreaching)
+    }
+
+    fn follow(&mut self, machines: &mut Machines, rng: &mut Pcg64Mcg) {
+        if self.source.is_none() {
+            let seeds = machines.network.node(self.id).unwrap().seeds();
+            self.source = self.choice.choose(self.candidates(machines), &seeds, rng);
+            self.position = Position::default();
+        }
+        let source = self.source.take();
+        let Some(source) = source.filter(|source| self.fetch(machines, source.0).is_some()) else {
+            self.fetch_at = now(machines) + CONNECT_TIMEOUT;
+            return;
+        };
+        self.current_until = now(machines) + CURRENT_FOR;
+        if self.choice.keeps(source, self.candidates(machines), rng) {
+            self.source = Some(source);
+        }
+    }
+
+    /// Applies the changes of a member. Returns `None` if it does not answer.
+    fn fetch(&mut self, machines: &mut Machines, address: SocketAddr) -> Option<()> {
+        let source = self.connect(machines, address)?;
+        let network = &mut machines.network;
+        network.node(source).filter(|node| !node.is_detached())?;
+        let members = network.with(source, |node, _| node.table_digest())?;
+        let host = network
+            .application(source)
+            .filter(|host| host.has_joined())?;
+        let catalog = host.snapshot();
+        let position = Position {
+            root: catalog.digest.root(),
+            version: catalog.version,
+            members,
+            keys: 0,
+        };
+        if position == self.position {
+            return Some(());
+        }
+        let header = MessageHeader::of(catalog, machines.clock.epoch.plus(network.elapsed()));
+        let news = feed::news(None, catalog, position).encode(&header);
+        let table = network.node(source)?.table_for_copy();
+        network.with(self.id, |node, now| {
+            node.admit_reply(now, address, &table).ok()?;
+            Some(node.copy_table(now, table.nodes))
+        })??;
+        let attachment = self.decision.attachment();
+        network.with_application(self.id, |host, now, node| {
+            host.fetched(&news, attachment, now, node)
+        });
+        self.position = position;
+        Some(())
+    }
+}
+
+fn now(machines: &Machines) -> Instant {
+    machines.clock.start + machines.network.elapsed()
+}
+
+fn observe(machines: &Machines, id: HostId, is_current: bool) -> Observation {
+    let network = &machines.network;
+    let node = network.node(id).unwrap();
+    let counters = node.counters();
+    Observation {
+        address: network.addr(id),
+        catalog: Arc::new(network.application(id).unwrap().snapshot().clone()),
+        members: Arc::new(node.members()),
+        lost: node.lost(now(machines)),
+        // The driver also counts incoming connections, which only keep or make a host a member.
+        counts: ProbeCounts {
+            acks: counters.probes_succeeded + counters.probes_answered_by_tcp_only,
+            pings: counters.pings_answered,
+            refutations: counters.refutations,
+            exchanges: 0,
+        },
+        is_current,
+    }
+}

@@ -1,0 +1,132 @@
+//! Machines with state directories, whose agents start from their seeds.
+
+use std::{cell::RefCell, collections::BTreeSet, net::SocketAddr, rc::Rc, time::Instant};
+
+use catalog::{Locality, Now, Status, Timestamp};
+use cluster::{known_members::KnownMembers, metadata, replica::Replica, seeds::Seed};
+use memberlist::sim::{Faults, HostId, Network};
+
+use super::SECOND;
+use crate::{
+    formation::{instance, name},
+    host::{Host, HostSettings, WallClock},
+    watch::SpreadWatch,
+};
+
+pub(super) struct Machines {
+    pub(super) network: Network<Host>,
+    pub(super) clock: WallClock,
+    /// The state directory of each host.
+    pub(super) stored: Vec<Option<KnownMembers>>,
+}
+
+impl Machines {
+    /// Creates machines without agents, on a network that loses this share of the datagrams.
+    pub(super) fn new(seed: u64, count: usize, loss: f64, has_identities: bool) -> Self {
+        let clock = WallClock {
+            start: Instant::now(),
+            epoch: Timestamp::EPOCH.plus(1_800_000_000 * SECOND),
+            ahead_ns: 0,
+        };
+        let mut network = Network::of_applications(seed, clock.start);
+        network.set_recording(false);
+        network.set_faults(Faults {
+            loss,
+            ..Faults::default()
+        });
+        for id in 0..count {
+            let mut config = Network::config(name(id), id);
+            config.membership = has_identities.then_some(metadata::MEMBERSHIP);
+            config.lazy_push = Some(metadata::is_ours);
+            config.compression = false;
+            network.add(config).unwrap();
+            network.crash(id);
+        }
+        Self {
+            network,
+            clock,
+            stored: vec![None; count],
+        }
+    }
+
+    pub(super) fn stop(&mut self, id: HostId) {
+        self.network.with(id, |node, now| {
+            self.stored[id]
+                .as_mut()
+                .unwrap()
+                .update(&node.members(), node.lost(now));
+        });
+        self.network.crash(id);
+    }
+
+    /// Starts or restarts an agent, in the steps of the real one.
+    pub(super) fn start(&mut self, id: HostId, seeds: &[HostId], instances: usize) {
+        self.stop(id);
+        let seeds: Rc<[SocketAddr]> = seeds.iter().map(|seed| self.network.addr(*seed)).collect();
+        let setting = seeds.iter().map(|seed| Seed {
+            host: seed.ip().to_string(),
+            port: seed.port(),
+        });
+        let mut members = KnownMembers::new(
+            "default",
+            &Vec::from_iter(setting),
+            &name(id),
+            self.network.addr(id).ip(),
+        );
+        if let Some(previous) = &self.stored[id] {
+            members.inherit(previous);
+        }
+        let meta = metadata::write("default", &Locality::default()).unwrap();
+        let config = self.network.config_mut(id);
+        config.meta = metadata::with_membership(meta.as_bytes(), members.membership());
+        config.outsiders.clone_from(&members.outsiders);
+        let clock = self.clock;
+        let watch = Rc::new(RefCell::new(SpreadWatch::new(1)));
+        let settings = HostSettings {
+            id,
+            clock,
+            seeds: seeds.clone(),
+            watch,
+        };
+        let replica = Replica::new(
+            &name(id),
+            "default",
+            [],
+            Now {
+                wall: clock.epoch,
+                monotonic: clock.start,
+            },
+        );
+        let host = Host::established(
+            settings,
+            replica,
+            (0..instances)
+                .map(|number| instance(id, number, clock.epoch))
+                .collect(),
+            clock.start,
+        );
+        self.network.set_application(id, host);
+        self.network.restart(id).unwrap();
+        self.network.with(id, |node, now| {
+            node.set_seeds(now, &seeds);
+            node.add_lost(now, members.lost());
+        });
+        self.stored[id] = Some(members);
+    }
+
+    /// Names of the members, and of the hosts with live services, as a running host sees them.
+    pub(super) fn view(&self, id: HostId) -> Option<[BTreeSet<String>; 2]> {
+        let members = self
+            .network
+            .node(id)?
+            .members()
+            .into_iter()
+            .map(|member| member.name);
+        let services = self.network.application(id)?.snapshot().services();
+        let services = services.filter(|service| service.status != Status::Tombstone);
+        Some([
+            members.collect(),
+            services.map(|service| service.hostname.clone()).collect(),
+        ])
+    }
+}
