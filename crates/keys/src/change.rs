@@ -36,6 +36,8 @@ use crate::{
 const KEY_BYTES: usize = 32;
 /// Pause before an expulsion retires a key. The proxies of all hosts get the new one meanwhile, and old datagrams arrive.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Time that a change waits for gossip to declare a silent member dead. In a small cluster that takes about 4 s.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of times that the keys are distributed for one change. Without others, it takes four.
 const ROUNDS_MAX: usize = 16;
 
@@ -258,7 +260,7 @@ pub async fn change(
     run.check_names().await?;
     let previous = store.document();
     run.begin().await?;
-    // Each round follows a change, here or by another agent.
+    // Each round follows a change of the keys, here or by another agent, or the death of a member.
     for _ in 0..ROUNDS_MAX {
         let document = store.document();
         let mut report = run.distribute(&document).await;
@@ -276,6 +278,7 @@ pub async fn change(
         }
         match next {
             Some(next) if !run.has_blocker(&report.problems) => run.replace(document, next).await,
+            Some(_) if run.await_deaths(&report.problems).await => {}
             _ => return Ok(report),
         }
     }
@@ -354,6 +357,30 @@ impl ChangeRun<'_> {
             *problem == KeyProblem::NotStoredHere
                 || (problem.blocks(self.change) && !self.without.contains(name))
         })
+    }
+
+    /// Waits until the change is no longer stopped, because its silent members are dead. Returns whether that has happened.
+    /// A host that is cut off stays a member for some seconds, and the result of a change must not depend on those.
+    async fn await_deaths(&self, problems: &KeyProblems) -> bool {
+        let goes_on_with = |members: &[Member]| {
+            let mut problems = problems.clone();
+            for (name, problem) in &mut problems {
+                let is_member = members.iter().any(|member| member.name == *name);
+                if matches!(problem, KeyProblem::Silent(_)) && !is_member {
+                    *problem = KeyProblem::Away;
+                }
+            }
+            !self.has_blocker(&problems)
+        };
+        let Some(gossip) = self.store.gossip().filter(|_| goes_on_with(&[])) else {
+            return false;
+        };
+        let mut members_rx = gossip.members_changed();
+        let deaths = members_rx.wait_for(|members| goes_on_with(members));
+        matches!(
+            tokio::time::timeout(VERDICT_TIMEOUT, deaths).await,
+            Ok(Ok(_))
+        )
     }
 
     /// Gives the keys to all members, and compares their answers with `document`.

@@ -173,6 +173,16 @@ async fn simultaneous_rotations_agree_and_list_no_host() {
 }
 
 #[tokio::test]
+async fn rotation_goes_on_without_a_member_that_has_just_failed() {
+    let [a, b, c] = three().await;
+    let before = a.store.document();
+    c.gossip.shutdown().await;
+    assert!(a.gossip.member("c").is_some());
+    a.expect(Rotate, true, &[("c", KeyProblem::Away)]).await;
+    assert_ne!(b.store.document().primary(), before.primary());
+}
+
+#[tokio::test]
 async fn departed_members_block_finish_on_every_host() {
     let [a, b, c] = three().await;
     c.gossip.leave(PATIENCE).await;
