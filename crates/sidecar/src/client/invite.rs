@@ -54,8 +54,8 @@ pub struct Options {
     /// Call the guest guest-NAME; default: a random name.
     #[arg(long, requires = "guest", value_parser = guest_name)]
     name: Option<String>,
-    /// Address at which the guest reaches a member, if it is not the advertised one; may be repeated.
-    #[arg(long, value_name = "HOST[:PORT]", requires = "guest", value_parser = member_address)]
+    /// Address at which the host or guest reaches this member, if it is not the advertised one; may be repeated.
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = member_address)]
     via: Vec<String>,
     #[command(flatten)]
     connection: Connection,
@@ -184,7 +184,7 @@ async fn invite_host(
         is_open: false,
         is_private: running.config.gossip_security.is_private,
         cluster_name: running.config.cluster_name.clone(),
-        seeds: running.seeds(),
+        seeds: [options.via.clone(), running.seeds()].concat(),
     };
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
     tell(&format!(
