@@ -41,7 +41,7 @@ fn laptop(lab: &Lab) -> &Host {
 }
 
 /// Starts a guest on the last host.
-fn connect(lab: &Lab, line: &str, arguments: &str) -> Process {
+pub(crate) fn connect(lab: &Lab, line: &str, arguments: &str) -> Process {
     let command = as_user(line, &format!("connect {arguments}"));
     let command = Vec::from_iter(command.iter().map(String::as_str));
     lab.program(lab.hosts().len() - 1, "guest", &command)
@@ -81,7 +81,7 @@ fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-fn answers(lab: &Lab, port: u16, body: &str) -> Check {
+pub(crate) fn answers(lab: &Lab, port: u16, body: &str) -> Check {
     equals(
         laptop(lab).get(local(port), "/").map_err(describe)?.body,
         body,

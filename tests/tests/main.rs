@@ -16,6 +16,7 @@ mod bad_input;
 mod behind_nat;
 mod changing_hosts;
 mod check;
+mod cloud_hosts;
 mod cluster_fixtures;
 mod cluster_traffic;
 mod command_line;

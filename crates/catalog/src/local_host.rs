@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -16,6 +16,8 @@ use crate::{
 pub struct LocalHost {
     /// Address in the cluster, if known.
     pub address: Option<IpAddr>,
+    /// Ports at `address` that this host reaches at the address of an interface instead, as it is behind NAT.
+    pub local_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// Address of the services, which every host has for itself.
     pub bind: Option<IpAddr>,
     /// Addresses of bridges inside this host. Other hosts may have the same.
@@ -56,6 +58,18 @@ impl LocalHost {
     /// Returns whether every host may have this address for itself.
     pub fn is_inner(&self, ip: IpAddr) -> bool {
         self.address != Some(ip) && (self.bind == Some(ip) || self.inner.contains(&ip))
+    }
+
+    /// Returns whether this is its address in the cluster, or the one that takes its place behind NAT.
+    pub fn is_own(&self, ip: IpAddr) -> bool {
+        self.address == Some(ip) || self.local_ports.values().any(|local| *local == ip)
+    }
+
+    /// Returns the address at which this host reaches a port that one of its own instances announces.
+    pub fn way_to(&self, protocol: Protocol, announced: SocketAddr) -> SocketAddr {
+        let local = self.local_ports.get(&(protocol, announced.port()));
+        let local = local.filter(|_| self.address == Some(announced.ip()));
+        local.map_or(announced, |ip| SocketAddr::new(*ip, announced.port()))
     }
 
     /// Returns the residence of the container behind a port of one of this host's instances; `None` for a port of the

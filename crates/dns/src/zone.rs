@@ -168,11 +168,17 @@ impl Zone {
         for (port, route) in routes.served() {
             let inputs = inputs_by_service.entry(&route.service).or_default();
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
-                self.contact(
-                    port,
-                    endpoint,
-                    is_direct(Protocol::Tcp, port, route, endpoint),
-                )
+                let is_direct = is_direct(Protocol::Tcp, port, route, endpoint);
+                let mut contact = self.contact(port, endpoint, is_direct)?;
+                // The client may be outside of this host's NAT.
+                if is_direct
+                    && *endpoint.hostname == *snapshot.hostname
+                    && let Some(record) = snapshot.service(&endpoint.hostname, &endpoint.id)
+                {
+                    contact.address =
+                        routes::announced_address(record, Protocol::Tcp, endpoint.address);
+                }
+                Some(contact)
             });
             inputs.tcp.extend(contacts);
         }

@@ -51,6 +51,8 @@ pub(super) struct CheckPlan {
     pub(super) doubt: Option<Remark>,
     /// The trial of a default check that sends a request.
     pub(super) trial: Option<Trial>,
+    /// Whether the check waits until the way to the instance is known.
+    pub(super) is_deferred: bool,
 }
 
 impl CheckPlan {
@@ -349,6 +351,7 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         cause: None,
         doubt: None,
         trial: None,
+        is_deferred: false,
     };
     if let Some(crash) = &instance.crash {
         (plan.kind, plan.check) = (CheckKind::Container, Check::Crashed(crash.clone()));

@@ -5,6 +5,7 @@
 //! reports each outcome. So a slow check delays no other one. An outcome that arrives after its
 //! instance changed is recognised by its generation and dropped.
 
+mod evidence;
 mod problems;
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
@@ -16,12 +17,14 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
+use self::evidence::evidence;
 use super::{
     HealthConfig, LocalUpdate,
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
     flap_damping::{CheckState, RULE},
     inventory::{Inventory, InventoryChange},
     listening::{self, Examined, Fault},
+    nat::NatPorts,
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::Schedule,
     trial::Verdict,
@@ -33,8 +36,6 @@ use problem::{Problem, Reporter};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
 const OUTCOMES_MAX: usize = 256;
-/// Maximum length of an instance's output that is shown, in bytes.
-const SHOWN_BYTES_MAX: usize = 1024;
 /// Time in which a new container may fail its checks without a line in the log.
 const START_PERIOD: Duration = Duration::from_secs(30);
 
@@ -91,6 +92,7 @@ struct Findings {
 struct HealthChecker<P> {
     config: HealthConfig,
     defaults: CheckDefaults,
+    nat: NatPorts,
     probe: P,
     inventory: Inventory,
     monitored: BTreeMap<String, MonitoredInstance>,
@@ -141,6 +143,7 @@ impl<P: Probe> HealthChecker<P> {
         let defaults = check_defaults(&config);
         let (examined_tx, examined_rx) = mpsc::channel(OUTCOMES_MAX);
         Self {
+            nat: NatPorts::new(defaults.advertise_ip, config.host_tx.clone()),
             config,
             defaults,
             probe,
@@ -182,10 +185,15 @@ impl<P: Probe> HealthChecker<P> {
                     Vec::new()
                 }
                 Ok(()) = advertise_rx.changed() => self.handle_new_address(),
+                () = self.nat.changed() => self.handle_new_address(),
                 () = until(release) => self.release_damped(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
+                // Routing begins after the listings, and must not undo the ways of the previous agent.
+                if matches!(update, LocalUpdate::Listed(_)) {
+                    self.nat.settled().await;
+                }
                 if self.updates_tx.send(update).await.is_err() {
                     return;
                 }
@@ -201,7 +209,7 @@ impl<P: Probe> HealthChecker<P> {
         updates
     }
 
-    /// Plans all checks again: their defaults contain the advertised address.
+    /// Plans all checks again: they contain the advertised address, or the local one in its place.
     fn handle_new_address(&mut self) -> Vec<LocalUpdate> {
         self.defaults = check_defaults(&self.config);
         let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
@@ -218,15 +226,13 @@ impl<P: Probe> HealthChecker<P> {
                 instance,
                 predecessor,
             } => {
-                let (id, name) = (&instance.service.id, &instance.service.name);
-                let url = instance.listener.clone();
-                let listener = url.map(|url| (format!("Service({name}-{id})"), url));
-                self.update_listener(id, listener);
+                self.nat.add(&instance, &self.defaults);
                 self.monitor(instance, predecessor.as_deref())
             }
             InventoryChange::Gone { id } => {
                 let gone = self.monitored.remove(&id)?;
                 self.damped_until.remove(&id);
+                self.nat.release(&id, &[]);
                 self.config.status_tx.send_modify(|checks| {
                     checks.by_instance.remove(&id);
                 });
@@ -264,7 +270,10 @@ impl<P: Probe> HealthChecker<P> {
     /// status until the new check has decided: the old results are the best available. So does an instance
     /// that replaces its `predecessor`.
     fn monitor(&mut self, instance: Instance, predecessor: Option<&str>) -> Option<LocalUpdate> {
-        let mut plan = check::plan(&instance, &self.defaults);
+        let (id, name) = (&instance.service.id, &instance.service.name);
+        let url = self.nat.listener(&instance);
+        self.update_listener(id, url.map(|url| (format!("Service({name}-{id})"), url)));
+        let mut plan = self.nat.plan(&instance, &self.defaults);
         let container = listening::Container::of(&instance);
         let container_names = instance.container_names();
         let service = instance.service;
@@ -387,6 +396,7 @@ impl<P: Probe> HealthChecker<P> {
             // The engine's check has no result yet. The source sends the instance again when it has one.
             Check::Docker { health } if health.healthy.is_none() => return None,
             Check::Crashed(_) => return None,
+            _ if plan.is_deferred => return None,
             _ => {}
         }
         let mut schedule = Schedule::new(plan.policy.interval, id);
@@ -675,30 +685,6 @@ impl MonitoredInstance {
             until: wall_clock(left),
         })
     }
-}
-
-/// Evidence of one result, with the known reason for a failure.
-fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -> CheckEvidence {
-    let has_answered = outcome.result.as_ref().is_err_and(ProbeFailure::is_answer);
-    let (summary, output) = match (&outcome.result, plan.cause(has_answered)) {
-        (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
-        (Err(failure), None) => (failure.to_string(), failure.output()),
-        (Err(failure), Some(cause)) => (format!("{failure}; {cause}"), failure.output()),
-    };
-    CheckEvidence {
-        healthy: outcome.result.is_ok(),
-        at: wall_clock(Duration::ZERO),
-        ended: now,
-        took: outcome.took,
-        summary,
-        output: truncate(output).to_owned(),
-    }
-}
-
-fn truncate(text: &str) -> &str {
-    let bounds = text.char_indices().map(|(at, char)| at + char.len_utf8());
-    let end = bounds.take_while(|end| *end <= SHOWN_BYTES_MAX).last();
-    &text[..end.unwrap_or(0)]
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! `host::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
 //! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
 //! status from the results, and `engine` sends changes to the catalog's writer.
+//! On a host behind NAT, `nat` finds the way to each port, for checks and routes.
 //! Draining, and the cluster's use of a status, are not decided here.
 
 mod arguments;
@@ -14,6 +15,7 @@ mod flap_damping;
 mod grpc;
 mod inventory;
 mod listening;
+mod nat;
 mod policy;
 mod probe;
 mod schedule;
@@ -23,7 +25,7 @@ mod trial;
 
 use std::{net::IpAddr, time::Duration};
 
-use catalog::{Service, Timestamp};
+use catalog::{LocalHost, Service, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -88,6 +90,8 @@ pub struct HealthConfig {
     pub timeout: Duration,
     /// Receives the status of the checks.
     pub status_tx: watch::Sender<Checks>,
+    /// Receives [`LocalHost::local_ports`].
+    pub host_tx: watch::Sender<LocalHost>,
     /// Receives the listeners of instances.
     pub listeners_tx: watch::Sender<Listeners>,
 }

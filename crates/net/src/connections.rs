@@ -27,7 +27,7 @@ pub fn control_group_of(
 pub struct InstancePort {
     /// ID of the instance. That of a container is the beginning of the container's ID.
     pub id: String,
-    /// Address in its record.
+    /// Address at which this host reaches it.
     pub address: SocketAddr,
     /// Whether all its connections begin in the network of this host, at the proxy.
     pub is_relayed: bool,

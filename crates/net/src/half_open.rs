@@ -9,7 +9,7 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use catalog::Namespace;
 use host::compact::CompactSort as _;
-use tokio::{task::JoinSet, time::timeout};
+use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
 use crate::namespace::tcp_socket;
 
@@ -26,6 +26,14 @@ pub async fn test(address: SocketAddr) -> io::Result<()> {
 /// # Errors
 /// That of [`tcp_socket`] or `connect`.
 pub async fn test_behind(address: SocketAddr, entrance: Option<Namespace>) -> io::Result<()> {
+    connect(address, entrance).await.map(drop)
+}
+
+/// Returns a connection that its server does not get, if it is dropped at once.
+pub(crate) async fn connect(
+    address: SocketAddr,
+    entrance: Option<Namespace>,
+) -> io::Result<TcpStream> {
     let (socket, address) = tcp_socket(address, entrance)?;
     #[cfg(target_os = "linux")]
     {
@@ -35,7 +43,7 @@ pub async fn test_behind(address: SocketAddr, entrance: Option<Namespace>) -> io
         // Closing the socket sends a reset.
         socket.set_zero_linger()?;
     }
-    socket.connect(address).await.map(drop)
+    socket.connect(address).await
 }
 
 /// Returns those of `addresses` at which a socket listens. All are tested at once, for at most `limit`.
@@ -54,7 +62,7 @@ pub async fn test_all(addresses: &[SocketAddr], limit: Duration) -> Vec<SocketAd
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::net::TcpListener;
 
     use super::*;
 

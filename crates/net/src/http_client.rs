@@ -63,6 +63,11 @@ pub fn check_url(url: &str) -> Result<(), HttpError> {
     HttpUrl::parse(url).map(|_| ())
 }
 
+/// Returns the host and port of a URL; `None` if it cannot be requested.
+pub fn url_address(url: &str) -> Option<crate::connector::Address> {
+    HttpUrl::parse(url).ok().map(|url| url.address)
+}
+
 /// Value of the `User-Agent` header.
 pub const AGENT: &str = concat!("sidecar/", env!("CARGO_PKG_VERSION"));
 

@@ -48,7 +48,8 @@ mod linux {
             control_group: Some(group.clone()),
         };
         let snapshot = Snapshot::empty("here", "bench");
-        let mut balancer = Balancer::new(settings, None, &snapshot).unwrap();
+        let mut balancer =
+            Balancer::new(settings, None, &routes::View::of(snapshot.clone())).unwrap();
         let mut routes = Routes::default();
         for service in 0..SERVICES {
             let endpoints = (0..ENDPOINTS)

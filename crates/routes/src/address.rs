@@ -6,7 +6,7 @@ use catalog::{LocalHost, Port, Protocol, Service};
 
 use super::{ExclusionReason, Target};
 
-/// Returns the address of a port as its own host sees it.
+/// Returns the address of a port as its record has it.
 pub(super) fn target(
     service: &Service,
     port: &Port,
@@ -28,6 +28,15 @@ pub(super) fn target(
         address,
         residence: None,
     })
+}
+
+/// Returns the address in the record of the port that this host reaches at `way`: the reverse of [`LocalHost::way_to`].
+pub fn announced_address(service: &Service, protocol: Protocol, way: SocketAddr) -> SocketAddr {
+    let ports = service.port_list().iter();
+    let ports = ports.filter(|port| port.port == way.port() && port.protocol() == Some(protocol));
+    let ips = ports.filter_map(Service::address_of);
+    let ip = ips.min_by_key(|ip| (*ip != way.ip(), is_loopback(ip)));
+    ip.map_or(way, |ip| SocketAddr::new(ip, way.port()))
 }
 
 /// Rejects addresses that do not name a single host. To a connecting socket, `0.0.0.0` and `::` in a record

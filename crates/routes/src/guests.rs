@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 
 use catalog::{LocalHost, Status};
 
-use super::{Destination, GuestTarget, Onward, Target, offer::ServiceInstances};
+use super::{
+    Destination, GuestTarget, Onward, Target, address::announced_address, offer::ServiceInstances,
+};
 
 /// Returns the ports of all services that one of the guests of `host` may use, by tag. `hostname` is that of `host`.
 pub(super) fn guest_targets(
@@ -34,7 +36,7 @@ pub(super) fn guest_targets(
             } = offered.destination;
             let target = Target {
                 protocol: *protocol,
-                address: offered.destination.instance(),
+                address: announced_address(instance, *protocol, offered.destination.instance()),
                 residence: None,
             };
             let onward = Onward {

@@ -42,7 +42,7 @@ mod router;
 mod tunnels;
 mod view;
 
-pub use address::is_loopback;
+pub use address::{announced_address, is_loopback};
 pub use balancing::{Balancing, instance_token};
 pub use datagrams::udp_endpoints;
 pub use homes::DATA_PART;

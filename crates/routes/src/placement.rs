@@ -137,7 +137,7 @@ fn number_use(number: u16, claimant: &Claimant<'_>, host: &LocalHost) -> NumberU
     let ip = address.ip();
     if claimant.is_here && host.bind == Some(ip) {
         NumberUse::AtBindAddress
-    } else if !claimant.is_here || host.address == Some(ip) || is_loopback(&ip) {
+    } else if !claimant.is_here || host.is_own(ip) || is_loopback(&ip) {
         NumberUse::OnHost
     } else {
         NumberUse::None

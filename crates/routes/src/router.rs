@@ -27,7 +27,7 @@ pub struct Router {
     /// Whether all hosts share the loopback interface of one machine.
     is_loopback_shared: bool,
     host: LocalHost,
-    /// Addresses that have become, or are no longer, addresses which every host may have for itself.
+    /// Addresses that have become, or are no longer, addresses which every host may have for itself, or whose way has changed.
     moved: BTreeSet<IpAddr>,
     /// IDs of this host's instances whose containers have changed.
     relocated: BTreeSet<String>,
@@ -78,6 +78,10 @@ impl Router {
         let addresses = addresses.copied().chain(named.into_iter().flatten());
         self.moved
             .extend(addresses.filter(|ip| before.is_inner(*ip) != host.is_inner(*ip)));
+        self.moved.extend(
+            host.address
+                .filter(|_| before.local_ports != host.local_ports),
+        );
         let ids = before.containers.keys().chain(host.containers.keys());
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.relocated.extend(relocated.cloned());
@@ -258,11 +262,12 @@ impl Router {
         }
     }
 
-    /// Adds the identity of its container to a port of this host.
+    /// Adds the identity of its container to a port of this host, and the local way to it.
     fn identified(&self, target: Target, service: &Service, port: &Port) -> Target {
         let residence = self.host.residence(service, port);
         Target {
             residence,
+            address: self.host.way_to(target.protocol, target.address),
             ..target
         }
     }
@@ -294,8 +299,9 @@ impl Router {
                 let protocol = port.protocol().filter(|_| port.is_offered());
                 let target = protocol.and_then(|protocol| target(service, port, protocol).ok());
                 if let Some(target) = target.filter(|target| !self.is_host_only(port, *target)) {
+                    let tag = target.tag(service);
                     let target = self.identified(target, service, port);
-                    let entry = tunnels.targets.entry(target.tag(service)).or_insert(target);
+                    let entry = tunnels.targets.entry(tag).or_insert(target);
                     // A new container of the service may have the address of one whose record has not ended yet.
                     entry.residence = entry.residence.max(target.residence);
                     tunnels.is_expected |= is_any_private || port.is_private();

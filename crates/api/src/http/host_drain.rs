@@ -260,9 +260,10 @@ fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
     let ports = record.port_list().iter();
     let ports = ports.filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp));
     let ports = ports.filter_map(|port| {
+        let announced = SocketAddr::new(Service::address_of(port)?, port.port);
         Some(InstancePort {
             id: record.id.clone(),
-            address: SocketAddr::new(Service::address_of(port)?, port.port),
+            address: view.host.way_to(Protocol::Tcp, announced),
             is_relayed: port.is_private() && !is_isolated,
         })
     });

@@ -93,6 +93,7 @@ fn config() -> HealthConfig {
         interval: INTERVAL,
         timeout: Duration::from_millis(2999),
         status_tx: watch::Sender::default(),
+        host_tx: watch::Sender::default(),
         listeners_tx: watch::channel(discovery::Listeners::new()).0,
     }
 }

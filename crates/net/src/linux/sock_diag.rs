@@ -32,6 +32,8 @@ pub type Selection = (u8, u8, u32);
 /// Sockets that accept connections or datagrams from anyone.
 const TCP_LISTEN: Selection = (6, 0, 1 << 10);
 const UDP_UNCONNECTED: Selection = (17, 0, 1 << 7);
+/// Connections that are established, or whose request a listener has answered.
+const TCP_ARRIVED: Selection = (6, 0, (1 << 1) | (1 << 3));
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
 pub type Identity = [u8; 48];
 /// Its members for the addresses of the socket and its peer, for the interface and for the cookie.
@@ -163,6 +165,26 @@ pub fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>
     let mut inodes = BTreeMap::new();
     list(selection, &[], |socket| inodes.extend(listener(socket)))?;
     Ok(inodes)
+}
+
+/// Returns whether a socket is seen to receive the datagrams to this address of the host.
+pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
+    let sockets = listening_sockets(Protocol::Udp).unwrap_or_default();
+    sockets.keys().any(|bound| {
+        let ip = bound.ip().to_canonical();
+        let covers = ip.is_unspecified() && (ip.is_ipv6() || address.is_ipv4());
+        bound.port() == address.port() && (covers || ip == address.ip())
+    })
+}
+
+/// Returns whether a TCP connection from the port `from` of any host is seen to have arrived at the port `to`.
+pub(crate) fn has_request(from: u16, to: u16) -> bool {
+    let ports = [to.to_be_bytes(), from.to_be_bytes()].concat();
+    let mut is_seen = false;
+    let listed = list(TCP_ARRIVED, &[], |socket| {
+        is_seen |= identity(socket).is_some_and(|(_, identity)| identity.starts_with(&ports));
+    });
+    listed.is_ok() && is_seen
 }
 
 /// Passes the `inet_diag_msg` of each selected socket to `take`. `attributes` request further data.

@@ -27,7 +27,7 @@ use net::{
     interfaces::{interfaces, source_towards},
     linux::{rtnetlink, sock_diag},
 };
-use routes::{PortKey, Route, Routes};
+use routes::{PortKey, Route, Routes, View};
 
 /// Attached programs with their routes.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Balancer {
     pub fn new(
         settings: Settings,
         sockets: Option<&MapData>,
-        snapshot: &Snapshot,
+        view: &View,
     ) -> Result<Self, KernelError> {
         let attachment = Attachment::new(&settings, sockets)?;
         let tables = Tables::open(&attachment.directory)?;
@@ -74,7 +74,8 @@ impl Balancer {
         endpoints.extend(tables.endpoints());
         // The first update removes those that still have a route.
         let mut departures = Departures::default();
-        departures.adopt(endpoints, snapshot, Instant::now());
+        departures.follow_host(&view.host);
+        departures.adopt(endpoints, &view.catalog, Instant::now());
         Ok(Self {
             calls: Arc::new(CallCounters::open(&attachment.directory)?),
             masquerade: Masquerade::new(settings.bind, settings.gossip_port),

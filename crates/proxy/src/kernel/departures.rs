@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Service, Snapshot, Status};
+use catalog::{LocalHost, Service, Snapshot, Status};
 use host::compact::CompactSort as _;
 use routes::PortKey;
 
@@ -34,9 +34,24 @@ pub struct Departures {
     dead: BTreeMap<ServiceEndpoint, Instant>,
     /// Dead endpoints whose connections have to be closed, with the remaining number of times.
     closings: BTreeMap<ServiceEndpoint, u8>,
+    /// The local and the advertised address of a host behind NAT. Kept, as connections outlast a change of the way.
+    nat: Option<(IpAddr, IpAddr)>,
 }
 
 impl Departures {
+    /// Notes the address that endpoints have in place of the one in this host's records.
+    pub(super) fn follow_host(&mut self, host: &LocalHost) {
+        let local = host.local_ports.values().next().copied();
+        self.nat = local.zip(host.address).or(self.nat);
+    }
+
+    /// The addresses that the record of an endpoint may have.
+    fn announced(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
+        let nat = self.nat.filter(|(local, _)| *local == address.ip());
+        let advertised = nat.map(|(_, ip)| SocketAddr::new(ip, address.port()));
+        [address].into_iter().chain(advertised)
+    }
+
     /// Adds an endpoint that has left its route. It lingers until [`Self::recheck`] finds that `instance` has ended.
     pub(super) fn add(&mut self, endpoint: ServiceEndpoint, instance: InstanceKey) {
         self.lingering.insert(endpoint, instance);
@@ -51,7 +66,7 @@ impl Departures {
     ) {
         let holders = holders(snapshot);
         for endpoint in endpoints {
-            match holders.get(&endpoint.1) {
+            match self.announced(endpoint.1).find_map(|at| holders.get(&at)) {
                 Some(instance) => self.add(endpoint, instance.clone()),
                 None => self.mark_dead(endpoint, now),
             }
@@ -68,7 +83,10 @@ impl Departures {
     /// Rechecks the instances of lingering endpoints. Those on `lost_hosts` have died.
     pub fn recheck(&mut self, snapshot: &Snapshot, lost_hosts: &BTreeSet<IpAddr>, now: Instant) {
         let ended = self.lingering.iter().filter(|((_, address), instance)| {
-            lost_hosts.contains(&address.ip()) || !holds(snapshot, instance, *address)
+            lost_hosts.contains(&address.ip())
+                || !self
+                    .announced(*address)
+                    .any(|at| holds(snapshot, instance, at))
         });
         for endpoint in ended.map(|(endpoint, _)| *endpoint).collect::<Vec<_>>() {
             self.mark_dead(endpoint, now);

@@ -63,9 +63,8 @@ impl KernelPlane {
 
     async fn attach(&mut self, view: &Arc<View>) {
         let (settings, sockets) = (self.settings.clone(), self.sockets.clone());
-        let snapshot = view.catalog.clone();
-        let attached =
-            spawn_blocking(move || Balancer::new(settings, sockets.as_deref(), &snapshot));
+        let first = View::clone(view);
+        let attached = spawn_blocking(move || Balancer::new(settings, sockets.as_deref(), &first));
         match attached.await {
             Ok(Ok(balancer)) => self.balancer = Some(balancer),
             Ok(Err(error)) => return self.fall_back(&error),
@@ -128,6 +127,7 @@ impl KernelPlane {
 
         let lost = self.host_test.try_join_next().and_then(Result::ok);
         let departures = &mut balancer.departures;
+        departures.follow_host(&view.host);
         departures.recheck(&view.catalog, &lost.unwrap_or_default(), began);
         status.dead_endpoints = departures.dead_count();
         if self.closing.as_ref().is_none_or(JoinHandle::is_finished) {

@@ -93,6 +93,7 @@ impl Agent {
         );
         let config = HealthConfig {
             listeners_tx,
+            host_tx: self.host_tx.clone(),
             ..health_config(&self.config, advertise_rx, checks_tx)
         };
 
@@ -149,6 +150,7 @@ pub(crate) fn health_config(
         interval: CHECK_INTERVAL,
         timeout: CHECK_TIMEOUT,
         status_tx: checks_tx,
+        host_tx: watch::Sender::default(),
         listeners_tx: watch::channel(Listeners::new()).0,
     }
 }

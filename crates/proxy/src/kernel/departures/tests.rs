@@ -87,6 +87,22 @@ fn dead_endpoints_expire_and_are_limited() {
 }
 
 #[test]
+fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
+    let (mut departures, local) = (Departures::default(), IpAddr::from([10, 9, 0, 5]));
+    departures.follow_host(&LocalHost {
+        address: Some(endpoint(1).1.ip()),
+        local_ports: [((Protocol::Tcp, 1), local)].into(),
+        ..LocalHost::default()
+    });
+    let current = snapshot(&[(1, Status::Draining)]);
+    let endpoints = [1, 2].map(|port| (endpoint(port).0, (local, port).into()));
+    departures.adopt(endpoints.into(), &current, Instant::now());
+    departures.follow_host(&LocalHost::default());
+    departures.recheck(&current, &BTreeSet::new(), Instant::now());
+    assert_eq!(ports(&departures), (vec![1], vec![2]));
+}
+
+#[test]
 fn adopted_endpoints_are_compared_with_the_current_snapshot() {
     let mut departures = Departures::default();
     let current = snapshot(&[(1, Status::Alive), (2, Status::Draining)]);

@@ -1,0 +1,36 @@
+//! The result of a check as operators see it.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::CheckOutcome;
+use crate::{check::CheckPlan, probe::ProbeFailure, status::CheckEvidence};
+use discovery::wall_clock;
+
+/// Maximum length of an instance's output that is shown, in bytes.
+const SHOWN_BYTES_MAX: usize = 1024;
+
+/// Evidence of one result, with the known reason for a failure.
+pub(super) fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -> CheckEvidence {
+    let has_answered = outcome.result.as_ref().is_err_and(ProbeFailure::is_answer);
+    let (summary, output) = match (&outcome.result, plan.cause(has_answered)) {
+        (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
+        (Err(failure), None) => (failure.to_string(), failure.output()),
+        (Err(failure), Some(cause)) => (format!("{failure}; {cause}"), failure.output()),
+    };
+    CheckEvidence {
+        healthy: outcome.result.is_ok(),
+        at: wall_clock(Duration::ZERO),
+        ended: now,
+        took: outcome.took,
+        summary,
+        output: truncate(output).to_owned(),
+    }
+}
+
+fn truncate(text: &str) -> &str {
+    let bounds = text.char_indices().map(|(at, char)| at + char.len_utf8());
+    let end = bounds.take_while(|end| *end <= SHOWN_BYTES_MAX).last();
+    &text[..end.unwrap_or(0)]
+}

@@ -1,0 +1,397 @@
+//! The ways to the own instances of a host whose advertised address is on none of its interfaces.
+//!
+//! Its records name that address. On a cloud machine it leads through the provider's firewall, which may admit only gossip.
+//! But it may also be the only way: the agent runs in a bridged container, or a router forwards the port to another machine.
+//! So each port is tested. It is reached locally if a program of this host listens there and the advertised address does not
+//! answer. A way that works is kept, as servers and checks may depend on its addresses.
+//!
+//! UDP gives no answer. A local socket decides, unless the TCP port of the same number leads to another machine.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use catalog::{LocalHost, Protocol, Service};
+use discovery::{Instance, listener_url};
+use host::{backoff::Backoff, compact::boxed, descriptors::is_shortage};
+use net::{
+    bind_address, connector::Address, hairpin, half_open, http_client::url_address,
+    interfaces::source_towards,
+};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::info;
+
+use crate::check::{self, Check, CheckDefaults, CheckPlan};
+
+/// Timeout for a port that has not answered so far; the first check waits for it. The router is milliseconds away.
+const FIRST_TIMEOUT: Duration = Duration::from_millis(250);
+/// Timeout of later tests. Linux repeats a lost connection request after 1 s.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// Pauses between the tests of a port. They start short, since a new program is about to listen.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
+
+/// A port at the advertised address.
+type PortKey = (Protocol, u16);
+
+/// The way to a port. All but `Local` use the advertised address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Way {
+    /// The first test is running.
+    Untested,
+    /// No program of this host is known to listen there.
+    Unlistened,
+    /// The advertised address leads back to this host.
+    Hairpin,
+    /// It may lead to another machine. This is final: when that fails, the program here must not get its clients.
+    Forwarded,
+    /// It does not answer, and the program listens at this address.
+    Local(IpAddr),
+}
+
+/// Result of a connection to the advertised address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reply {
+    None,
+    FromHere,
+    FromElsewhere,
+}
+
+impl Way {
+    /// The way after a test. `listener` is the local address at which a program listens.
+    fn next(self, protocol: Protocol, listener: Option<IpAddr>, reply: Reply) -> Self {
+        match (protocol, listener, reply) {
+            (.., Reply::FromElsewhere) => Self::Forwarded,
+            (Protocol::Tcp, _, Reply::FromHere) => Self::Hairpin,
+            (_, Some(ip), _) => Self::Local(ip),
+            // A server that restarts keeps its way. A UDP socket may have been that of a client.
+            (Protocol::Tcp, None, _) if self != Self::Untested => self,
+            (_, None, _) => Self::Unlistened,
+        }
+    }
+}
+
+/// The ports of all instances at the advertised address, with their tests. Other hosts than those behind NAT have none.
+pub(super) struct NatPorts {
+    /// The advertised address, if it is on no interface. Only a setting gives such a one, so it does not change.
+    public: Option<IpAddr>,
+    host_tx: watch::Sender<LocalHost>,
+    ways_tx: watch::Sender<BTreeMap<PortKey, Way>>,
+    ways_rx: watch::Receiver<BTreeMap<PortKey, Way>>,
+    tests: BTreeMap<PortKey, Test>,
+}
+
+struct Test {
+    /// IDs of the instances that use the port.
+    users: BTreeSet<String>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl NatPorts {
+    pub(super) fn new(advertised: IpAddr, host_tx: watch::Sender<LocalHost>) -> Self {
+        let (ways_tx, ways_rx) = watch::channel(BTreeMap::new());
+        Self {
+            public: Some(advertised).filter(|ip| !bind_address::is_present(*ip)),
+            host_tx,
+            ways_tx,
+            ways_rx,
+            tests: BTreeMap::new(),
+        }
+    }
+
+    /// Tests the ports of an instance, of its check and of its listener from now on.
+    pub(super) fn add(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+        let Some(public) = self.public else { return };
+        let mut ports = self.offered(instance);
+        ports.extend(self.checked(instance, &check::plan(instance, defaults).check));
+        ports.extend(self.listener_port(instance));
+        ports.retain(|port| !self.may_be_of_agent(*port, &instance.service));
+        self.release(&instance.service.id, &ports);
+        for port in ports {
+            let test = self.tests.entry(port).or_insert_with(|| {
+                self.ways_tx.send_if_modified(|ways| {
+                    ways.insert(port, Way::Untested);
+                    false
+                });
+                let network = instance.own_network.as_ref();
+                let publisher = network.filter(|network| network.published.contains(&port.1));
+                let tester = Tester {
+                    protocol: port.0,
+                    public: SocketAddr::new(public, port.1),
+                    container: publisher.and_then(|network| network.addresses.first().copied()),
+                };
+                let task = tokio::spawn(boxed(tester.run(self.ways_tx.clone())));
+                Test {
+                    users: BTreeSet::new(),
+                    _task: AbortOnDropHandle::new(task),
+                }
+            });
+            test.users.insert(instance.service.id.clone());
+        }
+    }
+
+    /// Ends the tests that only this instance needs, except for those of the `kept` ports.
+    pub(super) fn release(&mut self, id: &str, kept: &[PortKey]) {
+        for (port, test) in &mut self.tests {
+            if !kept.contains(port) {
+                test.users.remove(id);
+            }
+        }
+        for (port, _) in self.tests.extract_if(.., |_, test| test.users.is_empty()) {
+            self.ways_tx.send_modify(|ways| {
+                ways.remove(&port);
+            });
+        }
+    }
+
+    /// Waits until a way changes, and passes it on to the routes. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        // The sender is a field, so the channel stays open.
+        let _ = self.ways_rx.changed().await;
+        self.publish();
+    }
+
+    /// Waits until the routes have a tested way for each port.
+    pub(super) async fn settled(&self) {
+        let is_settled =
+            |ways: &BTreeMap<PortKey, Way>| ways.values().all(|way| *way != Way::Untested);
+        let _ = self.ways_tx.subscribe().wait_for(is_settled).await;
+        self.publish();
+    }
+
+    /// Returns the plan of a check that takes the way to its port.
+    pub(super) fn plan(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
+        let mut plan = check::plan(instance, defaults);
+        let checked = self.checked(instance, &plan.check);
+        if let Some(ip) = checked.iter().find_map(|port| self.local(*port)) {
+            let (mut instance, mut defaults) = (instance.clone(), defaults.clone());
+            let ports = instance.service.ports.iter_mut().flatten();
+            for port in ports.filter(|port| Service::address_of(port) == self.public) {
+                port.ip = ip.to_string();
+            }
+            defaults.advertise_ip = ip;
+            plan = check::plan(&instance, &defaults);
+        }
+        let mut ports = checked.into_iter().chain(self.offered(instance));
+        plan.is_deferred = ports.any(|port| self.way(port) == Some(Way::Untested));
+        plan
+    }
+
+    /// Returns the URL at which this host reaches the listener of an instance.
+    pub(super) fn listener(&self, instance: &Instance) -> Option<String> {
+        let port = self.listener_port(instance);
+        let local =
+            port.and_then(|port| Some(listener_url(&self.local(port)?.to_string(), port.1)));
+        local.or_else(|| instance.listener.clone())
+    }
+
+    fn publish(&self) {
+        let mut local_ports = BTreeMap::new();
+        for port in self.tests.keys() {
+            local_ports.extend(self.local(*port).map(|ip| (*port, ip)));
+        }
+        self.host_tx.send_if_modified(|host| {
+            let before = std::mem::replace(&mut host.local_ports, local_ports);
+            before != host.local_ports
+        });
+    }
+
+    fn way(&self, port: PortKey) -> Option<Way> {
+        self.ways_rx.borrow().get(&port).copied()
+    }
+
+    fn local(&self, port: PortKey) -> Option<IpAddr> {
+        match self.way(port)? {
+            Way::Local(ip) => Some(ip),
+            _ => None,
+        }
+    }
+
+    fn offered(&self, instance: &Instance) -> Vec<PortKey> {
+        let ports = instance.service.public_ports();
+        let ports = ports.filter(|port| port.is_offered() && self.is_public(&port.ip));
+        Vec::from_iter(ports.filter_map(|port| Some((port.protocol()?, port.port))))
+    }
+
+    /// The ports that a check uses. A command may use any port of its instance.
+    fn checked(&self, instance: &Instance, check: &Check) -> Vec<PortKey> {
+        let address = match check {
+            Check::HttpGet { url, .. } => url_address(url),
+            Check::Tcp { address, .. } => Some(address.clone()),
+            Check::Grpc { target } => Some(target.address.clone()),
+            Check::External { .. } => return self.offered(instance),
+            _ => None,
+        };
+        Vec::from_iter(address.and_then(|address| self.port_of(&address)))
+    }
+
+    fn listener_port(&self, instance: &Instance) -> Option<PortKey> {
+        self.port_of(&url_address(instance.listener.as_ref()?)?)
+    }
+
+    fn port_of(&self, address: &Address) -> Option<PortKey> {
+        self.is_public(&address.host)
+            .then_some((Protocol::Tcp, address.port))
+    }
+
+    fn is_public(&self, ip: &str) -> bool {
+        self.public.is_some_and(|public| ip.parse() == Ok(public))
+    }
+
+    /// Whether the local socket may be that of the proxy or of the agent's DNS, which listen on all addresses in a bridged
+    /// container.
+    fn may_be_of_agent(&self, (protocol, number): PortKey, service: &Service) -> bool {
+        let host = self.host_tx.borrow();
+        let is_proxied = host.bind.is_some_and(|ip| ip.is_unspecified())
+            && service.port_for_service_port(number, protocol).is_some();
+        is_proxied || (protocol == Protocol::Udp && host.agent_ports.contains(&number))
+    }
+}
+
+/// The repeated test of one port.
+struct Tester {
+    protocol: Protocol,
+    public: SocketAddr,
+    /// Address of the container that publishes the port.
+    container: Option<IpAddr>,
+}
+
+impl Tester {
+    async fn run(self, ways_tx: watch::Sender<BTreeMap<PortKey, Way>>) {
+        let (mut way, mut pauses) = (Way::Untested, PAUSES);
+        let port = (self.protocol, self.public.port());
+        while way != Way::Forwarded {
+            let next = self.test(way).await;
+            if next != way {
+                self.log(way, next);
+                way = next;
+                pauses.reset();
+                ways_tx.send_modify(|ways| {
+                    ways.entry(port).and_modify(|known| *known = next);
+                });
+            }
+            sleep(pauses.next_pause()).await;
+        }
+    }
+
+    async fn test(&self, way: Way) -> Way {
+        if !matches!(way, Way::Local(_)) && self.listener().await.is_none() {
+            return way.next(self.protocol, None, Reply::None);
+        }
+        let limit = match way {
+            Way::Untested | Way::Unlistened => FIRST_TIMEOUT,
+            _ => TIMEOUT,
+        };
+        let reply = match timeout(limit, self.reply(way)).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(error)) if is_shortage(&error) && way != Way::Untested => return way,
+            Ok(Err(_)) | Err(_) => Reply::None,
+        };
+        // Asked again: the end of the program may be the reason why there is no reply.
+        way.next(self.protocol, self.listener().await, reply)
+    }
+
+    /// Returns the address of this host towards the router, if a program listens there.
+    async fn listener(&self) -> Option<IpAddr> {
+        let ip = source_towards(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
+        let listens = hairpin::listens(self.protocol, SocketAddr::new(ip, self.public.port()));
+        (timeout(FIRST_TIMEOUT, listens).await == Ok(true)).then_some(ip)
+    }
+
+    async fn reply(&self, way: Way) -> std::io::Result<Reply> {
+        // The kernel searches all its connections for the one that returns, so once is enough.
+        if way == Way::Hairpin {
+            return half_open::test(self.public).await.map(|()| Reply::FromHere);
+        }
+        let returns = hairpin::returns(self.public).await?;
+        Ok(
+            match returns || self.container.is_some_and(hairpin::is_on_own_bridge) {
+                true => Reply::FromHere,
+                false => Reply::FromElsewhere,
+            },
+        )
+    }
+
+    fn log(&self, before: Way, after: Way) {
+        let (port, protocol) = (self.public, self.protocol.as_str());
+        match (before, after) {
+            (_, Way::Local(at)) => info!(%port, protocol, %at, "reaching an own port locally"),
+            (Way::Local(_), _) => {
+                info!(%port, protocol, "reaching an own port at the advertised address again");
+            }
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::instance;
+
+    const LOCAL: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 0, 5));
+
+    #[test]
+    fn port_is_local_only_with_a_listener_and_without_another_way() {
+        use {Protocol::*, Way::*};
+        let (here, local) = (Some(LOCAL), Local(LOCAL));
+        for (before, protocol, listener, reply, after) in [
+            (Untested, Tcp, None, Reply::None, Unlistened),
+            (Untested, Tcp, here, Reply::None, local),
+            (Untested, Tcp, here, Reply::FromElsewhere, Forwarded),
+            (Hairpin, Tcp, here, Reply::None, local),
+            (Hairpin, Tcp, None, Reply::None, Hairpin),
+            (local, Tcp, None, Reply::None, local),
+            (local, Tcp, here, Reply::FromHere, Hairpin),
+            (local, Tcp, None, Reply::FromElsewhere, Forwarded),
+            (Untested, Udp, here, Reply::FromHere, local),
+            (Untested, Udp, here, Reply::FromElsewhere, Forwarded),
+            (local, Udp, None, Reply::None, Unlistened),
+        ] {
+            let next = before.next(protocol, listener, reply);
+            assert_eq!(
+                next, after,
+                "{before:?} {protocol:?} {listener:?} {reply:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn check_takes_the_way_of_the_port_that_it_asks() {
+        let public = [10, 0, 0, 1].into();
+        let mut nat = NatPorts::new(public, watch::Sender::default());
+        nat.public = Some(public);
+        let ways = [
+            (32768, Way::Local(LOCAL)),
+            (81, Way::Hairpin),
+            (82, Way::Untested),
+        ];
+        let ways = ways.map(|(port, way)| ((Protocol::Tcp, port), way));
+        nat.ways_tx.send_replace(ways.into());
+        let defaults =
+            CheckDefaults::new(public, [192, 168, 168, 168].into(), "/", TIMEOUT, TIMEOUT);
+        for (kind, args, check, is_deferred) in [
+            ("", "", "http://10.9.0.5:32768/", false),
+            ("Tcp", "{{ host }}:{{ tcp 8080 }}", "10.9.0.5:32768", false),
+            ("External", "ask {{ host }}", "ask 10.9.0.5", false),
+            (
+                "HttpGet",
+                "http://{{ host }}:81/",
+                "http://10.0.0.1:81/",
+                false,
+            ),
+            ("Tcp", "{{ host }}:82", "10.0.0.1:82", true),
+        ] {
+            let plan = nat.plan(&instance("a", Some(kind), Some(args)), &defaults);
+            assert_eq!(
+                (&*plan.check.to_string(), plan.is_deferred),
+                (check, is_deferred)
+            );
+        }
+    }
+}
