@@ -24,6 +24,7 @@ mod completions;
 mod compose;
 mod config_errors;
 mod container_names;
+mod databases;
 mod datagrams;
 mod dead_hosts;
 mod demo;
