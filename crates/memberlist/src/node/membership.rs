@@ -25,9 +25,8 @@ const SUSPECT_PROBERS: f64 = 10.0;
 /// One in this many members may be declared dead early as silent, and one in any case. If more are
 /// silent at the same time, the network has failed between living hosts, which will be back.
 const MEMBERS_PER_SILENT_DEATH: usize = 10;
-/// A member that died within this time still counts as silent at the same time, and is still
-/// reminded.
-pub(super) const SILENT_WINDOW: Duration = Duration::from_secs(5);
+/// A member that died within this time still counts as silent at the same time.
+const SILENT_WINDOW: Duration = Duration::from_secs(5);
 
 /// Limit on queued announcements and accusations. At the default pace gossip sends this many in
 /// half a second. For changes of more nodes at once, state exchanges are faster.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::membership::{AccusationSource, SILENT_WINDOW};
+use super::membership::AccusationSource;
 use super::suspicion::Suspicion;
 use super::table::MemberEntry;
 use super::timers::Timer;
@@ -36,6 +36,9 @@ const DIRECT_PINGS: u32 = 5;
 /// local or a large one. The limit also bounds the datagrams that a table full of forged members
 /// can trigger.
 const REMINDED_MAX: usize = 4;
+/// Time for which reminders go on after a death. A member that returns later may not learn of its death before the next state
+/// exchange, as its own pings are answered. An outage of 8 s ends about 5 s after the death.
+const DEAD_REMINDED_FOR: Duration = Duration::from_secs(10);
 /// Reminders per probe interval while the silence of a host is tested. Each has a connection
 /// request, since TCP repeats a lost one only after a second.
 const SILENCE_TESTS: u32 = 5;
@@ -617,7 +620,7 @@ impl Node {
 fn may_refute(entry: &MemberEntry, now: Instant) -> bool {
     let is_accused = match entry.state {
         NodeState::Suspect => true,
-        NodeState::Dead => now.saturating_duration_since(entry.state_change) < SILENT_WINDOW,
+        NodeState::Dead => now.saturating_duration_since(entry.state_change) < DEAD_REMINDED_FOR,
         NodeState::Alive | NodeState::Left => false,
     };
     is_accused && entry.incarnation < u32::MAX

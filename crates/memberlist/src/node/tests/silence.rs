@@ -108,7 +108,7 @@ fn dead_member_is_reminded_for_some_seconds() {
         (count, bench.state("n2").map(|(state, _)| state))
     };
     assert_eq!(reminders(SECOND * 2).1, Some(NodeState::Dead));
-    assert!(reminders(SECOND * 5).0 >= 4);
+    assert!(reminders(SECOND * 10).0 >= 9);
     assert_eq!(reminders(SECOND * 5).0, 0);
 }
 
