@@ -22,8 +22,10 @@ const ONLY_BETA: u16 = 9601;
 const SUSPICION: Duration = Duration::from_secs(15);
 /// Timeout for a graceful leave, which needs no suspicion.
 const LEAVE: Duration = Duration::from_secs(4);
+/// Time for which the clients of a sole instance wait for a dead host.
+const SILENCE_GRACE: Duration = Duration::from_secs(10);
 const REJOINED: Duration = Duration::from_secs(15);
-/// Timeout for a retry on another instance. It takes 1 to 2 s. Non-idempotent requests would wait for 8 s.
+/// Timeout for a retry on another instance. It takes 1 to 2 s. Non-idempotent requests would wait for 18 s.
 const RETRIED: Duration = Duration::from_secs(6);
 
 /// Starts the agents. The services respond even without their agent: routes depend only on the agents.
@@ -89,7 +91,9 @@ fn silent_host_of_three_leaves_before_the_suspicion_timeout() {
     eventually("beta is dead", Duration::from_secs(4), || {
         agents[0].expect_members(&["alpha", "gamma"])
     });
-    await_without_beta(&agents, LEAVE);
+    eventually("the other instances serve", LEAVE, || {
+        expect_balance(&agents[0], &["alpha", "gamma"])
+    });
 }
 
 #[test]
@@ -97,7 +101,7 @@ fn partitioned_host_serves_itself_and_rejoins() {
     let lab = Lab::new(&NAMES);
     let (_responders, agents) = cluster(&lab);
     lab.cable(1, false);
-    await_without_beta(&agents, SUSPICION);
+    await_without_beta(&agents, SUSPICION + SILENCE_GRACE);
     eventually("the partitioned host serves itself", SUSPICION, || {
         expect_balance(&agents[1], &["beta"])
     });

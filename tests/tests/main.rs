@@ -87,6 +87,7 @@ mod serf_cluster;
 mod service_ports;
 mod sessions;
 mod settings;
+mod short_outages;
 mod simulate;
 mod source_fixtures;
 mod static_file;

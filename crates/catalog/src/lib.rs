@@ -29,6 +29,7 @@ mod port;
 mod recent;
 mod residence;
 mod service;
+mod silent;
 mod snapshot;
 mod state;
 mod sticky;
@@ -57,6 +58,7 @@ pub use member_kind::{MemberKind, Upkeep};
 pub use port::{Access, Port, Protocol, Standing};
 pub use residence::{BridgePort, Namespace, PrivateContainer, Residence};
 pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
+pub use silent::{SILENCE_GRACE, Silence, SilentHost};
 pub use snapshot::{Difference, HostRecords, Snapshot, merge_join_by};
 pub use state::{
     Author, FUTURE_STAMP_MAX, MergeOutcome, Now, Rejected, STALE_AFTER, State, TOMBSTONES_MAX,

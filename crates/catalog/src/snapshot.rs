@@ -13,8 +13,8 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    Buckets, DepartedHost, Digest, Load, Locality, Service, Timestamp, TunnelHost, Upkeep,
-    bucket_of,
+    Buckets, DepartedHost, Digest, Load, Locality, Service, SilentHost, Timestamp, TunnelHost,
+    Upkeep, bucket_of,
     digest::IdentityHash,
     entry::{Presence, RecordEntry},
     host_digest::HostDigest,
@@ -100,9 +100,11 @@ pub struct Snapshot {
     pub members: RedBlackTreeMapSync<Arc<str>, Upkeep>,
     /// Former members, by name. None of them is in `members`.
     pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
+    /// Dead hosts whose return is awaited, by name.
+    pub silent: Arc<BTreeMap<Arc<str>, Arc<SilentHost>>>,
     /// Places of the members that have announced theirs.
     pub localities: RedBlackTreeMapSync<Arc<str>, Arc<Locality>>,
-    /// Members that accept tunnels.
+    /// Members and silent hosts that accept tunnels.
     pub tunnel_hosts: RedBlackTreeMapSync<Arc<str>, TunnelHost>,
     /// Increases with every change of `members`, `localities` and `tunnel_hosts`.
     pub topology: u64,
@@ -157,6 +159,7 @@ impl Snapshot {
             hosts: RedBlackTreeMapSync::new_sync(),
             members: RedBlackTreeMapSync::new_sync(),
             departed: RedBlackTreeMapSync::new_sync(),
+            silent: Arc::default(),
             localities: RedBlackTreeMapSync::new_sync(),
             tunnel_hosts: RedBlackTreeMapSync::new_sync(),
             topology: 0,
@@ -171,6 +174,11 @@ impl Snapshot {
     /// All instances of all hosts, ordered by host and ID, tombstones included.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.hosts.values().flat_map(|host| host.services())
+    }
+
+    /// The instances of all silent hosts, as they were before. [`Snapshot::services`] has their tombstones.
+    pub fn silent_instances(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.silent.values().flat_map(|host| &host.instances)
     }
 
     /// Like [`Snapshot::services`], and also the instances of dead hosts whose records have been deleted, or have never

@@ -14,6 +14,7 @@ mod deadlines;
 mod departures;
 mod host_update;
 mod limits;
+mod silence;
 
 use std::{
     collections::BTreeSet,
@@ -196,6 +197,7 @@ impl State {
             // The record must not outlive the host's down state, or it would read as alive.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set(&name, None, Some(forgotten));
+            self.revise_silence(&record);
         }
         let mut changes = self.update_host(&name, (presence, presence), updated, |update| {
             update.put(record, Validity::Valid, now.monotonic);
@@ -250,6 +252,7 @@ impl State {
         let name = self.shared_name(name);
         self.view.members.insert_mut(name.clone(), upkeep);
         self.view.departed.remove_mut(&name);
+        self.end_silence(&name);
         self.view.topology += 1;
         self.deadlines.set(&name, None, None);
         // Restarts all lifespans: no refresh could arrive while the host was away.
@@ -294,7 +297,9 @@ impl State {
         let name = self.shared_name(name);
         self.view.members.remove_mut(&name);
         self.view.localities.remove_mut(&name);
-        self.view.tunnel_hosts.remove_mut(&name);
+        if !self.view.silent.contains_key(&name) {
+            self.view.tunnel_hosts.remove_mut(&name);
+        }
         self.view.topology += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
         self.deadlines.set(&name, None, Some(forgotten));
@@ -303,6 +308,7 @@ impl State {
 
     /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones are forgotten.
     pub fn expire(&mut self, now: Now) -> Vec<Change> {
+        self.advance_silences(now);
         let mut changes = Vec::new();
         while let Some((at, (host, id))) = self.deadlines.pop(now.monotonic) {
             let Some(id) = id else {
@@ -341,6 +347,7 @@ impl State {
     /// Removes all records, tombstones included, of every host but this one, and forgets which hosts are down.
     /// Members stay members. Visits all records.
     pub fn forget_others(&mut self, hostname: &str, now: Now) -> Vec<Change> {
+        self.end_silences(|_| true);
         let changes = self.forget(now, |host, _| host != hostname);
         let down: Vec<Arc<str>> = self.deadlines.down().cloned().collect();
         for name in down.iter().filter(|name| ***name != *hostname) {
@@ -387,7 +394,8 @@ impl State {
 
     /// Time at which [`State::expire`] next has work to do; `None` when nothing can expire.
     pub fn next_expiry(&self) -> Option<Instant> {
-        self.deadlines.first()
+        let silences = self.view.silent.values().map(|host| host.deadline());
+        silences.chain(self.deadlines.first()).min()
     }
 
     /// The record as its origin wrote it, not as snapshots show it.

@@ -60,7 +60,7 @@ impl Departures {
         self.views_rx.borrow().catalog.clone()
     }
 
-    async fn command(&self, command: WriterCommand) {
+    pub(crate) async fn command(&self, command: WriterCommand) {
         if let Some(commands_tx) = self.commands_tx.upgrade() {
             // Fails only if the agent is stopping.
             let _ = commands_tx.send(command).await;

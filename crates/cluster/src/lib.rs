@@ -33,6 +33,7 @@ mod released;
 pub mod replica;
 pub mod route_ack;
 pub mod seeds;
+pub mod silent_hosts;
 pub mod state_machine;
 pub mod status;
 pub mod status_update;

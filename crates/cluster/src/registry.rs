@@ -44,6 +44,8 @@ pub enum WriterCommand {
     Answer(oneshot::Sender<()>),
     /// Merge these departed hosts, and remove those that have expired.
     MergeDeparted(Vec<DepartedHost>),
+    /// Stop waiting for this silent host.
+    EndSilence(Arc<str>),
     /// This host has moved to another cluster.
     ClusterChanged,
     /// Merge a state that this host has fetched, and reply whether it has the records of the sender.
@@ -274,6 +276,7 @@ impl Registry {
             Input::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
                 self.core.merge_departed(hosts, now);
             }
+            Input::WriterCommand(WriterCommand::EndSilence(name)) => self.core.end_silence(&name),
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
             Input::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
                 // The host may have attached meanwhile.

@@ -5,6 +5,7 @@
 //! The caller reads this host's own clocks. The state machine derives the cluster's time from them,
 //! and applies corrections of that time before the replica sees an input.
 
+mod departed;
 mod receive;
 mod time;
 
@@ -20,8 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Change, DepartedHost, LocalHost, Now, PortClaim, Rejected, Service, Snapshot, Timestamp,
-    Upkeep, json,
+    Change, LocalHost, Now, PortClaim, Rejected, Service, Snapshot, Timestamp, Upkeep, json,
 };
 use memberlist::{Event, Member, NodeState, Priority};
 use problem::{Problem, Reporter};
@@ -468,18 +468,6 @@ impl Core {
             "deregistered this host's services"
         );
         self.apply_effects(now);
-    }
-
-    /// Merges the departed hosts of an earlier agent or of a peer, and removes those that have expired.
-    pub fn merge_departed(&mut self, hosts: Vec<DepartedHost>, own: Now) {
-        let now = self.time(own);
-        self.replica.merge_departed(hosts, now);
-        self.apply_effects(now);
-    }
-
-    /// Handles the move of this host to another cluster, whose members have nothing to do with the departed ones.
-    pub fn cluster_changed(&mut self) {
-        self.replica.clear_departed();
     }
 
     /// Handles an event from gossip.

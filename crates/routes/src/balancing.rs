@@ -62,12 +62,18 @@ pub(super) fn stands_by<'a>(
     mut others: impl Iterator<Item = &'a Service>,
 ) -> bool {
     let precedes = |other: &Service| !other.traits.is_backup() || age(other) < age(instance);
-    let shares_port =
-        |other: &Service| offered(instance).any(|own| offered(other).any(|port| port == own));
     instance.traits.is_backup()
         && others.any(|other| {
-            other.is_alive() && other.name == instance.name && precedes(other) && shares_port(other)
+            other.is_alive()
+                && other.name == instance.name
+                && precedes(other)
+                && share_a_port(instance, other)
         })
+}
+
+/// Whether two instances offer the same port.
+pub(super) fn share_a_port(one: &Service, other: &Service) -> bool {
+    offered(one).any(|own| offered(other).any(|port| port == own))
 }
 
 /// Whether the status of an instance lets its connections go on.

@@ -18,8 +18,10 @@ pub fn udp_endpoints(
     is_loopback_shared: bool,
 ) -> BTreeMap<String, Vec<(u16, Endpoint)>> {
     let mut by_service: BTreeMap<String, Vec<(u16, Endpoint)>> = BTreeMap::new();
-    for service in snapshot.services().filter(|service| service.is_alive()) {
-        if stands_by(service, snapshot.services().map(AsRef::as_ref)) {
+    let instances = snapshot.services().chain(snapshot.silent_instances());
+    for service in instances.filter(|service| service.is_alive()) {
+        let others = snapshot.services().chain(snapshot.silent_instances());
+        if stands_by(service, others.map(AsRef::as_ref)) {
             continue;
         }
         if is_second_copy(service, excluded) {
@@ -47,9 +49,15 @@ pub fn udp_endpoints(
             endpoints.push((port.service_port, endpoint));
         }
     }
-    by_service
-        .values_mut()
-        .for_each(|endpoints| endpoints.sort());
+    let answers =
+        |(_, endpoint): &(u16, Endpoint)| !snapshot.silent.contains_key(&*endpoint.hostname);
+    for endpoints in by_service.values_mut() {
+        // As in routes, the instances of silent hosts count only if there are no others.
+        if endpoints.iter().any(answers) {
+            endpoints.retain(answers);
+        }
+        endpoints.sort();
+    }
     by_service
 }
 

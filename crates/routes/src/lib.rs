@@ -3,7 +3,8 @@
 //!
 //! The decisions, in this order:
 //! 1. Every instance that is not gone counts, regardless of its health. Each of its ports with a ServicePort
-//!    is a claim, separately for TCP and UDP. Tombstones and the instances of a dead host are gone.
+//!    is a claim, separately for TCP and UDP. Tombstones and the instances of a dead host are gone, unless that is only
+//!    [silent](catalog::SilentHost).
 //! 2. A claim that cannot receive traffic (no address, no real port, an unknown mode) is left out. It neither
 //!    owns a port nor sets a mode: otherwise it would block other services.
 //! 3. The mode of a service is that of its strongest claim ([`ownership`]); instances with another mode are left out. UDP
@@ -11,6 +12,7 @@
 //! 4. A ServicePort belongs to the service of its strongest claim. If all claims wait, it has no owner and no route.
 //! 5. The endpoints are the alive instances of the owner. A port without endpoints is vacant: in http and ws
 //!    mode it has a route without endpoints, which data planes answer with 503; in tcp mode it has no route.
+//!    Instances of silent hosts are endpoints only if there are no others.
 //!
 //! The result depends neither on refresh timestamps nor on the order of arrival, so every host derives the
 //! same routes from the same records, with three exceptions. Only its own host can route to a claim at an address that
@@ -115,6 +117,10 @@ pub struct Route {
     /// cannot connect to theirs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reserve: Vec<Endpoint>,
+    /// Instances of [silent hosts](catalog::SilentHost) for which clients wait. They are also the endpoints if the route has no
+    /// others; otherwise only their sticky sessions wait.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub silent: Vec<Endpoint>,
     /// Port number at which this host's proxy listens.
     #[serde(default, skip_serializing_if = "Listen::is_direct")]
     pub listen: Listen,
@@ -170,6 +176,7 @@ impl Route {
         let mut route = self.clone();
         route.endpoints.retain(&is_wanted);
         route.reserve.retain(&is_wanted);
+        route.silent.retain(&is_wanted);
         if route.is_vacant() {
             route.endpoints.append(&mut route.reserve);
         }

@@ -1,14 +1,20 @@
 //! The ports that the instances of one service offer, and the decisions that depend on this service alone.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
 
-use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Standing, Status, Sticky};
+use catalog::{
+    LocalityPolicy, Port, Protocol, ProxyMode, Service, Silence, Standing, Status, Sticky,
+};
 
 use super::{
     Availability, Destination, Endpoint, Exclusion, ExclusionReason, NamedService, PortKey, Route,
     Target,
     address::target,
-    balancing::{Balancing, instance_token, keeps_connections, stands_by},
+    balancing::{Balancing, instance_token, keeps_connections, share_a_port, stands_by},
     ownership::{self, Rank},
 };
 
@@ -30,6 +36,8 @@ pub(super) struct ServiceInstances {
 #[derive(Debug)]
 pub(super) struct Offer {
     pub(super) service: Arc<Service>,
+    /// Present if its host is [silent](catalog::SilentHost).
+    pub(super) silence: Option<Silence>,
     pub(super) mode: Option<ProxyMode>,
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
     /// Named ports, by their own numbers.
@@ -111,7 +119,7 @@ impl ServiceInstances {
                 });
             }
         }
-        Route {
+        let mut route = Route {
             service: name.to_owned(),
             mode,
             endpoints: endpoints(claims, |instance| {
@@ -120,15 +128,59 @@ impl ServiceInstances {
             balancing: balancing.map(Box::new),
             home: self.home.clone().filter(|_| self.is_home_recorded),
             ..Route::default()
+        };
+        self.set_silent_aside(&mut route);
+        route
+    }
+
+    /// Takes the instances of silent hosts out of a route that has others, and lists those for which clients wait.
+    fn set_silent_aside(&self, route: &mut Route) {
+        let mut hosts = BTreeSet::new();
+        for offer in self.offers.iter().filter(|offer| offer.silence.is_some()) {
+            hosts.insert(offer.service.hostname.as_str());
         }
+        let is_silent = |endpoint: &Endpoint| hosts.contains(endpoint.hostname.as_str());
+        let has_others = !route.endpoints.iter().all(is_silent);
+        let is_sticky = route
+            .balancing
+            .iter()
+            .any(|balancing| balancing.sticky.is_some());
+        if is_sticky || !has_others {
+            let used = route.endpoints.iter().chain(route.draining());
+            route.silent = used
+                .filter(|endpoint| is_silent(endpoint))
+                .cloned()
+                .collect();
+        }
+        if has_others {
+            route.endpoints.retain(|endpoint| !is_silent(endpoint));
+        }
+    }
+
+    /// Whether an instance is surely silent, and its clients go to another one. Those of a sticky service do not.
+    fn is_replaced(&self, offer: &Offer) -> bool {
+        let replaces = |other: &Offer| {
+            other.silence.is_none()
+                && other.service.is_alive()
+                && share_a_port(&offer.service, &other.service)
+                && !stands_by(&other.service, self.records())
+        };
+        let is_sticky = || {
+            let sticky = Balancing::of(self.records()).and_then(|balancing| balancing.sticky);
+            sticky.is_some_and(|sticky| !sticky.needs_http() || offer.mode != Some(ProxyMode::Tcp))
+        };
+        offer.silence == Some(Silence::Confirmed) && self.served().any(replaces) && !is_sticky()
     }
 
     /// Decides which instances may keep their connections. Returns whether that has changed.
     pub(super) fn update_lasting(&mut self) -> bool {
         let closes = self.records().any(|instance| instance.traits.closes());
-        let lasting = self.records().filter(|instance| {
-            closes && keeps_connections(instance) && !stands_by(instance, self.records())
-        });
+        let lasting = self
+            .served()
+            .filter(|offer| closes && !self.is_replaced(offer));
+        let lasting = lasting
+            .map(|offer| &*offer.service)
+            .filter(|instance| keeps_connections(instance) && !stands_by(instance, self.records()));
         let lasting = Vec::from_iter(
             lasting.map(|instance| instance_token(&instance.hostname, &instance.id)),
         );
@@ -251,6 +303,7 @@ impl Offer {
         });
         Self {
             service: service.clone(),
+            silence: None,
             mode: service.mode(),
             addresses,
             named,

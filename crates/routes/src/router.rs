@@ -118,6 +118,10 @@ impl Router {
         let older = self.seen.take().unwrap_or(nothing);
         // Names of the services whose offers have changed.
         let mut names = std::mem::take(&mut self.due_names);
+        // An instance has one record as silent and as alive, so each old offer has to go before the new one comes.
+        for instance in silent_only_in(&older, snapshot) {
+            names.extend(self.remove(instance));
+        }
         for difference in snapshot.changes_since(&older) {
             let mut records = difference.before.into_iter().chain(difference.after);
             self.are_tunnels_due |= records.any(|record| *record.hostname == *snapshot.hostname);
@@ -127,6 +131,9 @@ impl Router {
             if let Some(after) = difference.after {
                 names.extend(self.add(after, snapshot));
             }
+        }
+        for instance in silent_only_in(snapshot, &older) {
+            names.extend(self.add(instance, snapshot));
         }
         let hosts = changed_tunnel_hosts(&older, snapshot);
         self.renew_due_offers(&hosts, snapshot, &mut names);
@@ -184,7 +191,7 @@ impl Router {
         let moved = std::mem::take(&mut self.moved);
         let is_all_due = std::mem::take(&mut self.is_all_due);
         if is_all_due || !moved.is_empty() {
-            for service in snapshot.services() {
+            for service in snapshot.services().chain(snapshot.silent_instances()) {
                 if is_all_due || has_address_in(service, &moved) {
                     self.renew_offer(service, snapshot, names);
                 }
@@ -231,9 +238,11 @@ impl Router {
         if service.is_tombstone() {
             return None;
         }
-        let offer = Offer::of(service, |port, target| {
+        let mut offer = Offer::of(service, |port, target| {
             self.destination(service, port, target, snapshot)
         });
+        let silent = snapshot.silent.get(&*service.hostname);
+        offer.silence = silent.map(|host| host.stage);
         if offer.addresses.is_empty()
             && offer.rejected.is_empty()
             && !service.traits.is_in_project()
@@ -497,6 +506,18 @@ fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
 /// Returns the claims of all services.
 fn all_claims<'a>(claims: &'a [(&str, &Vec<Claim>)]) -> impl Iterator<Item = &'a Claim> {
     claims.iter().flat_map(|(_, claims)| claims.iter())
+}
+
+/// Returns the instances of the silent hosts of `one` that `other` does not have in the same state.
+fn silent_only_in<'a>(
+    one: &'a Snapshot,
+    other: &'a Snapshot,
+) -> impl Iterator<Item = &'a Arc<Service>> {
+    let changed = one.silent.iter().filter(|(name, host)| {
+        let known = other.silent.get(*name);
+        known.is_none_or(|known| !Arc::ptr_eq(known, host))
+    });
+    changed.flat_map(|(_, host)| &host.instances)
 }
 
 /// Returns the members that have begun or ceased to accept tunnels, or accept them in another way.

@@ -70,7 +70,10 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
     let mut existing = instances
         .filter(|instance| instance.name == route.service && !instance.is_gone())
         .peekable();
-    if existing.peek().is_some() && existing.all(|instance| instance.backup) {
+    if existing.peek().is_some()
+        && existing.all(|instance| instance.backup)
+        && route.silent.is_empty()
+    {
         steps.push(routes::only_backups(&route.service).into());
     }
     if balancing.closes {
@@ -102,13 +105,9 @@ pub(super) fn stands_by(instance: &Instance, world: &World) -> bool {
 }
 
 fn routes_of<'a>(instance: &Instance, world: &'a World) -> impl Iterator<Item = &'a Route> {
-    let all = &world.routes;
-    let routes = all
-        .routes
-        .iter()
-        .chain(&all.udp_routes)
-        .chain(&all.named_routes);
-    routes.filter(|route| route.service == instance.name && !instance.is_gone())
+    world
+        .routes_of(&instance.name)
+        .filter(|_| !instance.is_gone())
 }
 
 /// Reports an instance that a route leaves out because it is a backup.

@@ -8,7 +8,7 @@ use super::{
     DOCTOR, World, as_step, balancing, has_failed, loopback, part,
     plane::{self, way},
     port::{rivals, title},
-    project, refusals, unknown,
+    project, refusals, silence, unknown,
 };
 use crate::{
     durations::{age, millis, span},
@@ -42,6 +42,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
     } else {
         steps.extend(exclusions(instance, world));
     }
+    steps.extend(silence::of_instance(instance, world));
     steps.extend(balancing::of_instance(instance, world));
     let mut part = part(title(instance), steps);
     // Otherwise an idle backup would hide that this host cannot reach the primary.

@@ -12,6 +12,7 @@ mod plane;
 mod port;
 mod project;
 mod refusals;
+mod silence;
 #[cfg(test)]
 mod tests;
 mod unknown;

@@ -6,7 +6,7 @@ use problem::{Finding, Mark, Problem, shell_word};
 use super::{
     LISTED_MAX, World, balancing, loopback, part,
     plane::{self, way},
-    refusals,
+    refusals, silence,
 };
 use crate::schema::{Endpoint, Exclusion, Instance, Part, Port, Route};
 
@@ -40,6 +40,7 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
         let instances = world.instances.iter();
         let of_owner = instances.filter(|instance| instance.name == route.service);
         steps.extend(loopback::users(of_owner, port));
+        steps.extend(silence::of_route(route));
         steps.extend(balancing::effects(route, world));
         steps.extend(plane::serving(route, world));
         steps.extend(plane::details(route, world));

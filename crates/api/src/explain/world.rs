@@ -9,7 +9,8 @@ use problem::{Code, Finding, Mark, Problem, shell_word};
 use super::{DOCTOR, LISTED_MAX, as_step, port_of};
 use crate::{
     schema::{
-        CheckStatus, Failures, Homes, Host, Instance, Local, Overview, Proxy, Routes, SourceStatus,
+        CheckStatus, Failures, Homes, Host, Instance, Local, Overview, Proxy, Route, Routes,
+        SourceStatus,
     },
     selection::{by_id, by_name},
 };
@@ -97,6 +98,17 @@ impl World {
     pub(super) fn check(&self, instance: &Instance) -> Option<&CheckStatus> {
         let check = self.local.checks.get(&instance.id);
         check.filter(|_| !instance.is_gone())
+    }
+
+    /// Returns the routes of a service, of all kinds.
+    pub(super) fn routes_of(&self, service: &str) -> impl Iterator<Item = &Route> {
+        let all = &self.routes;
+        let routes = all
+            .routes
+            .iter()
+            .chain(&all.udp_routes)
+            .chain(&all.named_routes);
+        routes.filter(move |route| route.service == service)
     }
 
     pub(super) fn host(&self, name: &str) -> Option<&Host> {

@@ -36,6 +36,7 @@ fn route(service_port: u16, route: &Route, mode: &str) -> schema::Route {
         mode: mode.to_owned(),
         endpoints: route.endpoints.iter().map(endpoint).collect(),
         reserve: route.reserve.iter().map(endpoint).collect(),
+        silent: route.silent.iter().map(endpoint).collect(),
         private: route.is_private,
         balancing: route.balancing.as_ref().map(|balancing| schema::Balancing {
             sticky: balancing.sticky.as_ref().map(ToString::to_string),

@@ -44,6 +44,9 @@ pub struct Route {
     /// Instances that are used when none of the endpoints answers; missing if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reserve: Vec<Endpoint>,
+    /// Instances of hosts that have just stopped answering, for which clients or sticky sessions wait; missing if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub silent: Vec<Endpoint>,
     /// Whether it has private ports or tunnels, so that the built-in proxy serves it with every data plane; missing if not.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,

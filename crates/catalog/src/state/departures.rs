@@ -24,6 +24,9 @@ impl State {
                 host.instances.clone_from(&known.instances);
             }
         }
+        if !host.is_dead() {
+            self.end_silence(&host.name);
+        }
         host.normalise();
         let departed = &mut self.view.departed;
         departed.insert_mut(host.name.as_str().into(), Arc::new(host));

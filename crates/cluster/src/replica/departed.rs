@@ -28,6 +28,9 @@ impl Replica {
             last_heard,
             instances: self.last_instances(&member.name, last_heard),
         };
+        if host.is_dead() {
+            self.state.begin_silence(&member.name, member.addr, now);
+        }
         self.member_down(&member.name, now);
         if member.name != self.hostname {
             self.state.merge_departed(host, now);
@@ -53,6 +56,11 @@ impl Replica {
             self.state.merge_departed(host, now);
         }
         self.state.expire_departed(now);
+    }
+
+    /// Ends the wait for a silent host.
+    pub(crate) fn end_silence(&mut self, name: &str) {
+        self.state.end_silence(name);
     }
 
     /// Removes all entries.

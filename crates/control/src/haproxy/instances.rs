@@ -125,7 +125,9 @@ impl TemplateCatalog {
             ..Self::default()
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-        for service in snapshot.services() {
+        let silent = snapshot.silent_instances();
+        let awaited = silent.filter(|record| !find(&routed, record).addresses.is_empty());
+        for service in snapshot.services().chain(awaited) {
             if service.is_alive() && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
             }

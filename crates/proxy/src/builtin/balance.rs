@@ -32,6 +32,7 @@ use routes::Destination;
 use super::{
     affinity::{Affinity, Score},
     limits::Limits,
+    silence::Wait,
     upstream::Upstream,
 };
 use crate::lock;
@@ -56,8 +57,8 @@ pub(super) struct EndpointPool {
 #[derive(Debug, Default)]
 struct Inner {
     entries: Vec<Entry>,
-    /// Endpoints that are selected only by their tokens.
-    draining: Vec<Entry>,
+    /// Endpoints that are selected only for their own sessions: draining and silent ones.
+    sticky_only: Vec<Entry>,
     /// Start of the search: the index after the last selected endpoint.
     next: usize,
     /// Progress of the last selected endpoint. New and returning endpoints start from it.
@@ -90,7 +91,7 @@ pub(super) struct Identity {
     pub(super) token: u64,
     /// See [`Upstream::lifeline`].
     pub(super) lifeline: Option<u64>,
-    pub(super) is_draining: bool,
+    pub(super) is_sticky_only: bool,
 }
 
 /// Status of one endpoint in a pool.
@@ -108,6 +109,8 @@ pub(super) struct SelectedEndpoint {
     trial: bool,
     /// Whether no other endpoint could serve as well.
     last: bool,
+    /// Whether it has the session of the client.
+    is_sticky: bool,
 }
 
 impl EndpointPool {
@@ -125,7 +128,7 @@ impl EndpointPool {
         let mut inner = lock(&self.inner);
         let progress = inner.progress;
         let mut old = std::mem::take(&mut inner.entries);
-        old.append(&mut inner.draining);
+        old.append(&mut inner.sticky_only);
         inner.entries.reserve(weights.len());
         for (&destination, &weight) in weights {
             let existing = old
@@ -146,8 +149,8 @@ impl EndpointPool {
             let identity = identity(destination);
             entry.token = identity.token;
             entry.endpoint.identify(identity.token, identity.lifeline);
-            match identity.is_draining {
-                true => inner.draining.push(entry),
+            match identity.is_sticky_only {
+                true => inner.sticky_only.push(entry),
                 false => inner.entries.push(entry),
             }
         }
@@ -169,13 +172,14 @@ impl EndpointPool {
             |entry: &&Entry| tried.is_empty() || !tried.contains(&entry.endpoint.destination);
         let entry = match affinity {
             Affinity::Instance(token) => {
-                let mut all = inner.entries.iter().chain(&inner.draining);
+                let mut all = inner.entries.iter().chain(&inner.sticky_only);
                 all.find(|entry| entry.token == token).filter(is_untried)?
             }
             Affinity::Key(key) => {
                 let candidates = inner
                     .entries
                     .iter()
+                    .chain(&inner.sticky_only)
                     .filter(|entry| !entry.is_reserve)
                     .filter(is_untried);
                 let scored =
@@ -191,6 +195,7 @@ impl EndpointPool {
             trial: false,
             // A lost packet must not cost the session, so the endpoint has the longer time unless it has failed before.
             last: entry.ejection.is_none() || inner.entries.len() == 1,
+            is_sticky: true,
         })
     }
 
@@ -327,7 +332,7 @@ impl EndpointPool {
             inner
                 .entries
                 .iter()
-                .chain(&inner.draining)
+                .chain(&inner.sticky_only)
                 .map(|entry| entry.endpoint.clone()),
         )
     }
@@ -398,6 +403,7 @@ impl Inner {
             endpoint: entry.endpoint.clone(),
             trial,
             last,
+            is_sticky: false,
         }
     }
 
@@ -474,6 +480,7 @@ impl SelectedEndpoint {
             endpoint,
             trial: false,
             last: false,
+            is_sticky: false,
         };
         (!selected.endpoint.is_retired()).then_some(selected)
     }
@@ -484,6 +491,16 @@ impl SelectedEndpoint {
 
     pub(super) fn destination(&self) -> Destination {
         self.endpoint.destination
+    }
+
+    /// Records that its host has not answered. Returns whether the client [waits](super::silence) for it.
+    pub(super) fn is_awaited(&self, wait: &mut Wait, now: Instant) -> bool {
+        let endpoint = &self.endpoint;
+        // No network lies between this host and its own containers.
+        let is_remote = endpoint.destination.residence.is_none();
+        (self.last || self.is_sticky)
+            && is_remote
+            && wait.goes_on(&endpoint.silence, endpoint.last_contact(), now)
     }
 
     /// Time for it to accept a connection; longer if no other endpoint is left.

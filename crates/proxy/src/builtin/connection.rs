@@ -26,6 +26,7 @@ use super::{
     meter::Meter,
     port::ServedPort,
     shared::{SHORTAGE_PAUSE, Shared},
+    silence::{RETRY_PAUSE, Wait},
     socket::{set_socket_options, within},
     source_ports::is_taken,
     upstream::Upstream,
@@ -149,7 +150,8 @@ pub(super) async fn relay(
     }
 }
 
-/// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once.
+/// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once, unless the client
+/// [waits](super::silence) for a silent host.
 ///
 /// # Errors
 /// When none accepts before the deadline, or the route no longer admits the client.
@@ -159,7 +161,8 @@ pub(super) async fn connect(
     shared: &Shared,
 ) -> Result<(Link, SelectedEndpoint), Unserved> {
     let limits = &shared.limits;
-    let start = Instant::now();
+    let mut start = Instant::now();
+    let mut wait = Wait::default();
     let mut tried = Vec::new();
     let mut last_tried = None;
     let affinity = shared.affinity(caller.address.ip(), port);
@@ -170,10 +173,16 @@ pub(super) async fn connect(
         if !caller.may_proceed(port, shared) {
             return Err(Unserved { last_tried: None });
         }
-        if let Ok(endpoint) = dial(&selected, port, shared, None).await {
-            return Ok((endpoint, selected));
-        }
+        let is_unanswered = match dial(&selected, port, shared, None).await {
+            Ok(endpoint) => return Ok((endpoint, selected)),
+            Err(error) => is_host_unreachable(&error),
+        };
         tried.push(selected.destination());
+        if is_unanswered && selected.is_awaited(&mut wait, Instant::now()) {
+            tokio::time::sleep(RETRY_PAUSE).await;
+            tried.clear();
+            start = Instant::now();
+        }
         last_tried = Some(selected.upstream().clone());
     }
     Err(Unserved { last_tried })
@@ -193,6 +202,7 @@ pub(super) async fn dial(
     let destination = selected.destination();
     let address = destination.address;
     let patience = selected.connect_timeout(limits);
+    reject_silent(selected)?;
     let mut waited = Duration::ZERO;
     let attempt = loop {
         let attempt = match destination.tunnel {
@@ -221,10 +231,21 @@ pub(super) async fn dial(
             return Err(error);
         }
     };
+    // The host may have been declared dead during the connect.
+    reject_silent(selected)?;
     port.pool.record_success(selected);
     selected.upstream().record_contact(Instant::now());
     stream.set_options(unheard_max);
     Ok(stream)
+}
+
+/// Fails while the routes have the endpoint as silent. Its address may belong to another machine by now, and only gossip can
+/// tell that the same agent is back.
+fn reject_silent(selected: &SelectedEndpoint) -> io::Result<()> {
+    match selected.upstream().silence.is_declared() {
+        true => Err(io::ErrorKind::HostUnreachable.into()),
+        false => Ok(()),
+    }
 }
 
 /// Counts a failed connect. Ejects the endpoint, or all on its host, unless the cause is local.

@@ -47,9 +47,9 @@ pub struct Limits {
     /// Response timeout, from the last byte of the request to the beginning of the response; 60 s, zero for none. The
     /// response itself may take any time, and so may the beginning of a gRPC stream.
     pub response_timeout: Duration,
-    /// Time for which an endpoint's host may acknowledge nothing of a request that cannot be repeated; 8 s. Most
-    /// interruptions of a network are over by then. A request that can be repeated fails earlier: see
-    /// `socket::watch_host`.
+    /// Time for which an endpoint's host may acknowledge nothing of a request that cannot be repeated; 18 s. The pauses
+    /// between retransmissions double, so an outage of 8 s can delay the acknowledgement by twice that. A request that can be
+    /// repeated fails earlier: see `socket::watch_host`.
     pub unheard_max: Duration,
     /// Time limit for a client to send the head of a request; 60 s.
     pub client_timeout: Duration,
@@ -69,7 +69,7 @@ impl Default for Limits {
             drain_deadline: Duration::from_secs(5),
             connections_max: 65_536,
             response_timeout: Duration::from_secs(60),
-            unheard_max: Duration::from_secs(8),
+            unheard_max: Duration::from_secs(18),
             client_timeout: Duration::from_secs(60),
             idle_timeout: Duration::from_secs(610),
             status_interval: Duration::from_secs(1),

@@ -54,6 +54,7 @@ mod protocol;
 mod request_metrics;
 mod session_budget;
 mod shared;
+mod silence;
 mod socket;
 mod source_ports;
 #[cfg(target_os = "linux")]

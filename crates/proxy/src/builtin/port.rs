@@ -130,13 +130,13 @@ impl ServedPort {
                 }
             }
         }
-        let mut draining = Vec::new();
-        for endpoint in route.draining() {
+        let mut sticky_only = Vec::new();
+        for endpoint in route.draining().iter().chain(&route.silent) {
             let destination = endpoint.destination();
             if !is_listener(self.address, endpoint.address) && !holders.contains_key(&destination) {
                 weights.insert(destination, endpoint.weight);
                 holders.insert(destination, endpoint);
-                draining.push(destination);
+                sticky_only.push(destination);
             }
         }
         let balancing = route.balancing.as_deref();
@@ -148,7 +148,7 @@ impl ServedPort {
             Identity {
                 token: token.unwrap_or(0),
                 lifeline: own.or_else(|| route.home_token(endpoint)),
-                is_draining: draining.contains(&destination),
+                is_sticky_only: sticky_only.contains(&destination),
             }
         };
         self.gate.follow(route.is_private, || {
@@ -157,6 +157,10 @@ impl ServedPort {
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.set_holder(InstanceName::of(route, endpoint));
+                let mut silent = route.silent.iter();
+                upstream
+                    .silence
+                    .declare(silent.any(|other| other.hostname == endpoint.hostname));
             }
         }
         let mut owner = lock(&self.owner);

@@ -11,11 +11,11 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(10));
 /// TCP keep-alive of a connection to an endpoint that has a request or has left the routes: a vanished host is detected
-/// within 14 s.
+/// within 17 s. The probes span 9 s, so that one is answered after an outage of 8 s.
 pub(super) const KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(5))
     .with_interval(Duration::from_secs(3))
-    .with_retries(3);
+    .with_retries(4);
 
 /// Idle time after which a pooled connection returns to [`KEEPALIVE`]: before its first probe of [`KEEPALIVE_SHORT`], but not
 /// between the requests of a busy pool, which would cost system calls.

@@ -17,8 +17,8 @@ use tokio::net::TcpStream;
 
 use self::{h1_pool::H1Pool, h2_pool::H2Pool};
 use super::{
-    latch::Latch, meter::Holder, request_metrics::RequestMetrics, source_ports::SourcePorts,
-    tunnel::datagrams::CarrierSlot,
+    latch::Latch, meter::Holder, request_metrics::RequestMetrics, silence::Silence,
+    source_ports::SourcePorts, tunnel::datagrams::CarrierSlot,
 };
 use crate::{calls::InstanceName, lock, lost_host::is_host_silent};
 
@@ -51,6 +51,7 @@ pub(super) struct Upstream {
     /// Stream for UDP sessions, if it is behind a tunnel.
     pub(super) carrier: CarrierSlot,
     pub(super) source_ports: SourcePorts,
+    pub(super) silence: Silence,
     /// Token of its instance, if its route has a [`routes::Balancing`].
     token: AtomicU64,
     /// See [`Self::lifeline`]; 0 without one.
@@ -84,6 +85,7 @@ impl Upstream {
             h2_pool: H2Pool::default(),
             carrier: CarrierSlot::default(),
             source_ports: SourcePorts::default(),
+            silence: Silence::default(),
             token: AtomicU64::new(0),
             lifeline: AtomicU64::new(0),
             got_lifeline: Latch::default(),

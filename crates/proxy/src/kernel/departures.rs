@@ -119,10 +119,12 @@ impl Departures {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
-    /// Hosts of lingering endpoints that have no agent.
+    /// Hosts of lingering endpoints that have no agent, and whose return is no longer awaited.
     pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
-        let orphaned = endpoints.filter(|(_, (host, _))| !has_agent(snapshot, host));
+        let orphaned = endpoints.filter(|(_, (host, _))| {
+            !has_agent(snapshot, host) && !snapshot.silent.contains_key(&**host)
+        });
         orphaned.map(|((_, address), _)| address.ip()).collect()
     }
 

@@ -26,6 +26,9 @@ pub(super) enum IneligibleReason {
     /// The kernel knows neither clients nor their open connections.
     #[error("the service has the label Sticky, SidecarBackup or OnUnhealthy")]
     Balancing,
+    /// The kernel cannot let clients wait.
+    #[error("the host of its instances is silent")]
+    Silent,
     /// The agent's own ports must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
@@ -69,6 +72,9 @@ pub(super) fn endpoints(
     }
     if route.balancing.is_some() {
         return Err(IneligibleReason::Balancing);
+    }
+    if !route.silent.is_empty() {
+        return Err(IneligibleReason::Silent);
     }
     let mut weights = BTreeMap::<_, u8>::new();
     for endpoint in &route.endpoints {

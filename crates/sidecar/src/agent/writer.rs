@@ -150,6 +150,16 @@ impl Agent {
         let answering = departures.clone();
         let answer = move |question: &_| answering.answer(question);
         gossip.responder.start(Topic::Departures, Box::new(answer));
+        let trust_rx = gossip.keys.as_ref().map(|keys| keys.subscribe());
+        let is_expelled = move |name: &str| {
+            trust_rx
+                .as_ref()
+                .is_some_and(|trust_rx| trust_rx.borrow().roster.is_expelled_name(name))
+        };
+        self.spawn(cluster::silent_hosts::watch(
+            departures.clone(),
+            is_expelled,
+        ));
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         self.tasks
             .spawn(departures.clone().keep(directory, rand::random(), shutdown));

@@ -139,6 +139,9 @@ impl Exchange<'_> {
                     Err(failure) => break failure,
                 }
             };
+            if boxed_cold(self.attempts.wait_for_host(&attempt, &failure)).await {
+                continue;
+            }
             if let Err(error) = self.attempts.failed(attempt.upstream(), failure) {
                 break error;
             }

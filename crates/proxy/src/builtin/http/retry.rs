@@ -4,6 +4,8 @@
 //! was sent and lost is repeated if that is safe: it must be idempotent and have no body. If its connection was lost, it is
 //! repeated once, as it may be the cause. If its host has vanished, the other endpoints are tried as well: several hosts
 //! can lose their power together.
+//!
+//! A request that no other endpoint can serve as well [waits](crate::builtin::silence) for a host that does not answer.
 
 use std::{
     borrow::Cow,
@@ -15,14 +17,18 @@ use std::{
 use routes::Destination;
 
 use super::{error::ProxyError, head_error::HeadError};
-use crate::builtin::{
-    affinity::{Affinity, RequestFields, Stickiness},
-    balance::SelectedEndpoint,
-    connection,
-    link::Link,
-    port::ServedPort,
-    shared::Shared,
-    upstream::Upstream,
+use crate::{
+    builtin::{
+        affinity::{Affinity, RequestFields, Stickiness},
+        balance::SelectedEndpoint,
+        connection,
+        link::Link,
+        port::ServedPort,
+        shared::Shared,
+        silence::{RETRY_PAUSE, Wait},
+        upstream::Upstream,
+    },
+    lost_host::is_host_unreachable,
 };
 
 /// Reason why an attempt produced no response.
@@ -30,6 +36,8 @@ use crate::builtin::{
 pub(super) enum AttemptError {
     /// Nothing was sent: the request can be sent elsewhere.
     Unsent,
+    /// Like `Unsent`, because the endpoint's host does not answer.
+    Unanswered,
     /// The connection takes no more requests, and has not processed this one. Another one to the same endpoint may.
     Stale,
     /// Nothing was sent: the request has waited so long for its turn, and an endpoint is to be selected again.
@@ -40,6 +48,16 @@ pub(super) enum AttemptError {
     Vanished,
     /// A retry is useless.
     Final(ProxyError),
+}
+
+impl AttemptError {
+    /// Classifies an error of [`Attempt::dial`].
+    pub(super) fn of_dial(error: &io::Error) -> Self {
+        match is_host_unreachable(error) {
+            true => Self::Unanswered,
+            false => Self::Unsent,
+        }
+    }
 }
 
 impl From<ProxyError> for AttemptError {
@@ -132,6 +150,7 @@ pub(super) struct Attempts<'a> {
     is_last_resort: bool,
     /// Whether it has waited for an instance, which it does once.
     has_waited: bool,
+    host_wait: Wait,
     sticky: Option<StickyRequest>,
     /// Endpoint for the first attempt, at which the client has authenticated its connection.
     pub(super) bound: Option<Arc<Upstream>>,
@@ -156,6 +175,7 @@ impl<'a> Attempts<'a> {
             was_repeated: false,
             is_last_resort: false,
             has_waited: false,
+            host_wait: Wait::default(),
             sticky: None,
             bound: None,
         }
@@ -239,10 +259,41 @@ impl<'a> Attempts<'a> {
             return false;
         }
         self.has_waited = true;
+        self.begin_anew();
+        true
+    }
+
+    /// Pauses after a failed attempt, if the request waits for the endpoint's host. Returns whether it does.
+    pub(super) async fn wait_for_host(
+        &mut self,
+        attempt: &Attempt<'_>,
+        failure: &AttemptError,
+    ) -> bool {
+        let may_wait = match failure {
+            AttemptError::Unanswered => true,
+            AttemptError::Vanished => self.is_repeatable,
+            _ => false,
+        };
+        if !may_wait
+            || !attempt
+                .selected
+                .is_awaited(&mut self.host_wait, Instant::now())
+        {
+            return false;
+        }
+        // Only a new connection shows that the host is back without sending the request.
+        attempt.upstream().h1_pool.clear();
+        tokio::time::sleep(RETRY_PAUSE).await;
+        self.lost.clear();
+        self.begin_anew();
+        true
+    }
+
+    /// Gives all endpoints another attempt after a wait, which does not count for the deadline.
+    fn begin_anew(&mut self) {
         self.tried.clear();
         self.now = Instant::now();
         self.started = self.now;
-        true
     }
 
     /// Returns the error for the client when no further attempt is possible.
@@ -266,7 +317,9 @@ impl<'a> Attempts<'a> {
         failure: AttemptError,
     ) -> Result<(), ProxyError> {
         match failure {
-            AttemptError::Unsent | AttemptError::Stale => self.tried.push(upstream.destination),
+            AttemptError::Unsent | AttemptError::Unanswered | AttemptError::Stale => {
+                self.tried.push(upstream.destination)
+            }
             AttemptError::Delayed(waited) => {
                 // The endpoint has not failed: the wait counts neither for the deadline nor as an attempt.
                 self.started += waited;

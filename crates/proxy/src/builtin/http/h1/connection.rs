@@ -64,7 +64,9 @@ impl H1Connection {
             return Ok(link);
         }
         let stream = boxed_cold(attempt.dial()).await;
-        stream.map(Self::fresh).map_err(|_| AttemptError::Unsent)
+        stream
+            .map(Self::fresh)
+            .map_err(|error| AttemptError::of_dial(&error))
     }
 
     /// Takes an idle connection: see `H1Pool::take`.

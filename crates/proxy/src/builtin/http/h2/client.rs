@@ -138,7 +138,10 @@ impl ClientSide for H2Client<'_> {
     ) -> Result<(), AttemptError> {
         let upstream = attempt.upstream();
         let opening = connection::open(self.links, upstream, attempt.dial());
-        let Some(link) = opening.await.map_err(|_| AttemptError::Unsent)? else {
+        let Some(link) = opening
+            .await
+            .map_err(|error| AttemptError::of_dial(&error))?
+        else {
             // The endpoint supports only HTTP/1.1, where each request takes a connection of its own.
             if self.permit.is_none() {
                 self.acquire_h1(attempt.shared).await?;

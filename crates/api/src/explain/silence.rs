@@ -1,0 +1,45 @@
+//! Steps for the instances that routes keep while their host is silent.
+
+use catalog::SILENCE_GRACE;
+use problem::{Finding, Problem};
+
+use super::{LISTED_MAX, World};
+use crate::schema::{Endpoint, Instance, Route};
+
+/// Reports the silent instances of a route.
+pub(super) fn of_route(route: &Route) -> impl Iterator<Item = Finding> {
+    let listed = route.silent.iter().take(LISTED_MAX);
+    listed.map(|endpoint| awaited(route, endpoint))
+}
+
+/// Reports the routes that keep an instance.
+pub(super) fn of_instance(instance: &Instance, world: &World) -> Vec<Finding> {
+    let is_instance =
+        |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;
+    let routes = world.routes_of(&instance.name);
+    let steps =
+        routes.filter_map(|route| Some(awaited(route, route.silent.iter().find(is_instance)?)));
+    steps.take(LISTED_MAX).collect()
+}
+
+fn awaited(route: &Route, Endpoint { id, hostname, .. }: &Endpoint) -> Finding {
+    let is_used_by_all = route
+        .endpoints
+        .iter()
+        .any(|used| used.hostname == *hostname);
+    let who = if is_used_by_all {
+        "clients"
+    } else {
+        "sessions"
+    };
+    let (port, grace) = (route.service_port, SILENCE_GRACE.as_secs());
+    Problem::warning(
+        "route",
+        format!("{who} of {port} wait for {id} at {hostname}"),
+    )
+    .because(format!(
+        "that host is silent; it has {grace} s to return after it was declared dead"
+    ))
+    .run("sidecar members")
+    .into()
+}

@@ -1,0 +1,63 @@
+//! Changes of the list of [silent hosts](SilentHost).
+
+use std::{net::SocketAddr, sync::Arc};
+
+use super::{Now, State};
+use crate::{SILENCE_GRACE, Service, Silence, SilentHost, Status};
+
+impl State {
+    /// Lists a member that has stopped answering at `address` as silent. Has to precede [`State::member_down`].
+    pub fn begin_silence(&mut self, name: &str, address: SocketAddr, now: Now) {
+        let Some(host) = self.view.hosts.get(name) else {
+            return;
+        };
+        let serves =
+            |instance: &&Arc<Service>| matches!(instance.status, Status::Alive | Status::Draining);
+        let instances = Vec::from_iter(host.services().filter(serves).cloned());
+        if instances.is_empty() {
+            return;
+        }
+        let silent = Arc::new(SilentHost {
+            address,
+            instances,
+            stage: Silence::Alleged,
+            since: now.monotonic,
+        });
+        Arc::make_mut(&mut self.view.silent).insert(host.name.clone(), silent);
+    }
+
+    /// Ends the wait for a host, if it is silent.
+    pub fn end_silence(&mut self, name: &str) {
+        if !self.view.silent.contains_key(name) {
+            return;
+        }
+        Arc::make_mut(&mut self.view.silent).remove(name);
+        self.set_tunnel_host(name, None);
+        self.view.version += 1;
+    }
+
+    /// Handles the stages whose time is over.
+    pub(super) fn advance_silences(&mut self, now: Now) {
+        self.end_silences(|host| host.since + SILENCE_GRACE <= now.monotonic);
+        let hosts = Arc::make_mut(&mut self.view.silent).values_mut();
+        for host in hosts.filter(|host| host.deadline() <= now.monotonic) {
+            Arc::make_mut(host).stage = Silence::Confirmed;
+            self.view.version += 1;
+        }
+    }
+
+    pub(super) fn end_silences(&mut self, is_over: impl Fn(&SilentHost) -> bool) {
+        let silent = self.view.silent.clone();
+        for (name, _) in silent.iter().filter(|(_, host)| is_over(host)) {
+            self.end_silence(name);
+        }
+    }
+
+    /// Ends the wait for an instance that has changed. A peer may still hear its host, and pass on a failed check.
+    pub(super) fn revise_silence(&mut self, record: &Service) {
+        if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
+            let instances = &mut Arc::make_mut(host).instances;
+            instances.retain(|known| known.id != record.id || !known.differs_materially(record));
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Inputs about hosts that have died or left.
+
+use catalog::{DepartedHost, Now};
+
+use super::Core;
+
+impl Core {
+    /// Merges the departed hosts of an earlier agent or of a peer, and removes those that have expired.
+    pub fn merge_departed(&mut self, hosts: Vec<DepartedHost>, own: Now) {
+        let now = self.time(own);
+        self.replica.merge_departed(hosts, now);
+        self.apply_effects(now);
+    }
+
+    /// Handles the move of this host to another cluster, whose members have nothing to do with the departed ones.
+    pub fn cluster_changed(&mut self) {
+        self.replica.clear_departed();
+    }
+
+    /// Ends the wait for a silent host.
+    pub(crate) fn end_silence(&mut self, name: &str) {
+        self.replica.end_silence(name);
+    }
+}

@@ -1,0 +1,111 @@
+//! Routes while the host `away` is silent.
+
+use catalog::{SILENCE_GRACE, Sticky, Traits, TunnelHost, TunnelKey, Upkeep};
+
+use super::*;
+
+fn on(host: &str, label: impl FnOnce(&mut Traits)) -> Service {
+    let mut service = in_mode("http", instance(host, host, "db", 1, &[(9000, 80)]));
+    label(&mut service.traits);
+    service
+}
+
+fn end_stage(state: &mut State) {
+    let monotonic = state.next_expiry().unwrap();
+    assert!(monotonic <= Instant::now() + SILENCE_GRACE);
+    state.expire(Now { monotonic, ..now() });
+}
+
+struct Outage {
+    state: State,
+    router: Router,
+    before: Routes,
+}
+
+impl Outage {
+    fn of(services: &[Service]) -> Self {
+        let (mut state, mut router) = (state("here", services), Router::default());
+        let address = ([10, 0, 0, 1], 7946).into();
+        state.set_tunnel_host(
+            "away",
+            Some(TunnelHost {
+                address,
+                is_private: false,
+            }),
+        );
+        let host = LocalHost {
+            tunnel_keys: vec![TunnelKey([1; 32])],
+            ..LocalHost::default()
+        };
+        let before = derive(&mut router, &state, &host);
+        state.begin_silence("away", address, now());
+        state.member_down("away", now());
+        Self {
+            state,
+            router,
+            before,
+        }
+    }
+
+    fn routes(&mut self) -> &Routes {
+        self.router.follow(self.state.snapshot())
+    }
+
+    /// Hosts of the endpoints and of the silent instances, and whether the connections to `away` last.
+    fn seen(&mut self) -> (Vec<&str>, Vec<&str>, bool) {
+        let routes = self.routes();
+        let route = &routes.by_port[&9000];
+        let lasts = routes.lasting.contains(&instance_token("away", "away"));
+        (hostnames(&route.endpoints), hostnames(&route.silent), lasts)
+    }
+}
+
+#[test]
+fn silent_instance_stays_only_where_no_other_serves_as_well() {
+    let sticky = |kind| on("here", |traits| traits.set_sticky(&kind));
+    let plain = on("here", |_| ());
+    for (other, used, is_kept) in [
+        (plain.clone(), "here", false),
+        (with_status(Status::Unhealthy, plain), "away", true),
+        (on("here", Traits::set_backup), "away", true),
+        (sticky(Sticky::OwnCookie), "here", true),
+        (sticky(Sticky::Client), "here", true),
+    ] {
+        let mut outage = Outage::of(&[on("away", Traits::set_closing), other]);
+        let kept = Vec::from_iter(is_kept.then_some("away"));
+        assert_eq!(outage.seen(), (vec![used], kept.clone(), true));
+        end_stage(&mut outage.state);
+        assert_eq!(outage.seen(), (vec![used], kept, is_kept));
+        outage.state.member_up("away", Upkeep::Membership, now());
+        assert_eq!(outage.routes().clone(), outage.before);
+    }
+}
+
+#[test]
+fn time_a_failed_check_and_a_promotion_end_the_wait() {
+    let ends: [fn(&mut State); 4] = [
+        end_stage,
+        |state| state.end_silence("away"),
+        |state| announce(state, with_status(Status::Unhealthy, on("away", |_| ()))),
+        |state| announce(state, on("here", |_| ())),
+    ];
+    for end in ends {
+        let mut outage = Outage::of(&[
+            on("away", Traits::set_closing),
+            on("here", Traits::set_backup),
+        ]);
+        end_stage(&mut outage.state);
+        assert_eq!(outage.seen(), (vec!["away"], vec!["away"], true));
+        end(&mut outage.state);
+        assert_eq!(outage.seen(), (vec!["here"], vec![], false));
+    }
+}
+
+#[test]
+fn silent_instance_keeps_its_tunnel_while_this_host_has_a_key() {
+    let mut outage = Outage::of(&[with_access(Access::Tunnel, on("away", |_| ()))]);
+    let before = outage.before.by_port[&9000].endpoints.clone();
+    assert_eq!(outage.routes().by_port[&9000].endpoints, before);
+    outage.router.set_host(&LocalHost::default());
+    assert!(outage.routes().by_port.is_empty());
+}
