@@ -24,7 +24,9 @@ use crate::{PROXY_IP, traffic::Response};
 /// Timeout of a connection attempt and of an answer. The machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Age at which a kept connection is replaced, so that later instances and proxies get some too.
-const KEPT_FOR: Duration = Duration::from_secs(20);
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(20);
+/// The same for a sticky session, which outlasts connections.
+const SESSION_FOR: Duration = Duration::from_secs(30);
 /// Source ports of UDP, below the ephemeral range.
 const FIRST_PORT: u64 = 20_000;
 const PORTS: u64 = 10_000;
@@ -43,27 +45,39 @@ pub(super) fn ask(host: usize, places: &[Place], pause_ms: usize, file: &str) ->
 fn run(flow: Flow, pause_ms: usize, mut file: &File) -> io::Result<()> {
     let mut random = Random(now().subsec_nanos().into());
     let mut kept: Option<(Socket, Answer)> = None;
+    let mut session = Session::default();
     loop {
         thread::sleep(Duration::from_millis(pause_ms as u64 / 2) + random.millis(pause_ms));
         let usable = kept.take().filter(|(socket, _)| socket.is_usable());
         let (socket, earlier) = usable.unzip();
         let sent = now();
+        if flow.connection == Connection::New || sent > session.begun + SESSION_FOR {
+            session = Session {
+                begun: sent,
+                ..Session::default()
+            };
+        }
+        let last_in_session = session.last.clone();
         let socket = socket.map_or_else(|| Socket::open(flow), Ok);
-        let result = socket.and_then(|socket| Ok((socket.exchange()?, socket)));
+        let result = socket.and_then(|socket| Ok((socket.exchange(&mut session.cookie)?, socket)));
         let outcome = match result {
             Ok((instance, socket)) => {
                 if flow.connection == Connection::Kept {
                     let instance = instance.clone();
-                    kept = Some((socket, Answer { instance, sent }));
+                    let answer = Answer { instance, sent };
+                    session.last = session.cookie.is_some().then(|| answer.clone());
+                    kept = Some((socket, answer));
                 }
                 Outcome::Answered(instance)
             }
             Err(error) if is_end(&error) => Outcome::Closed(error.to_string()),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Outcome::TimedOut,
             Err(error) => Outcome::Failed(error.to_string()),
         };
         let request = Request {
             flow,
             earlier,
+            session: last_in_session,
             sent,
             ended: now(),
             outcome,
@@ -76,6 +90,15 @@ fn run(flow: Flow, pause_ms: usize, mut file: &File) -> io::Result<()> {
 fn is_end(error: &io::Error) -> bool {
     use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+}
+
+/// The memory of a browser.
+#[derive(Debug, Default)]
+struct Session {
+    begun: Duration,
+    cookie: Option<String>,
+    /// The latest answer, once there is a cookie.
+    last: Option<Answer>,
 }
 
 #[derive(Debug)]
@@ -119,13 +142,22 @@ impl Socket {
         is_open && self.opened.elapsed() < KEPT_FOR
     }
 
-    /// Sends a request, and returns the name in its answer.
-    fn exchange(&self) -> io::Result<String> {
+    /// Sends a request, and returns the name in its answer. That may replace the `cookie`.
+    fn exchange(&self, cookie: &mut Option<String>) -> io::Result<String> {
         let question = format!("{QUESTION}\n");
         match &self.transport {
             Transport::Http(stream) => {
-                let request = "GET / HTTP/1.1\r\nHost: lab\r\n\r\n";
-                let response = exchange(stream, request, Response::parse)?;
+                let field = cookie
+                    .as_ref()
+                    .map_or_else(String::new, |pair| format!("Cookie: {pair}\r\n"));
+                let request = format!("GET / HTTP/1.1\r\nHost: lab\r\n{field}\r\n");
+                let parse = |read: &[u8]| {
+                    Ok(Response::parse(read)?.map(|response| (response, new_cookie(read))))
+                };
+                let (response, new) = exchange(stream, &request, parse)?;
+                if new.is_some() {
+                    *cookie = new;
+                }
                 match response.status {
                     200 => Ok(response.body),
                     status => Err(io::Error::other(format!("{status}: {}", response.body))),
@@ -194,6 +226,11 @@ fn exchange<T>(
             return Ok(answer);
         }
     }
+}
+
+fn new_cookie(response: &[u8]) -> Option<String> {
+    let (_, field) = str::from_utf8(response).ok()?.split_once("set-cookie: ")?;
+    field.split(';').next().map(str::to_owned)
 }
 
 fn line(read: &[u8]) -> Option<String> {

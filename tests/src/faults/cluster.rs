@@ -20,7 +20,7 @@ use super::{
     docker::{Container, IMAGE, PROGRAM, State},
     journal::{Journal, clock},
     judge::{Condition, Running, judge_routes},
-    layout::{HOSTS, Plane, REPLICAS, SERVICES, host_of},
+    layout::{HOSTS, Plane, REPLICAS, SERVICES, host_of, is_backup},
     node::Node,
     now,
     store::Store,
@@ -189,7 +189,7 @@ impl<'lab> Cluster<'lab> {
     }
 
     /// Starts the containers that have not survived, and waits until all hosts have applied the routes to exactly the
-    /// containers, and `doctor` finds no problem.
+    /// containers that are no backups, and `doctor` finds no problem.
     pub(super) fn settle(&self) {
         self.settle_store();
         let mut running = Vec::new();
@@ -197,7 +197,9 @@ impl<'lab> Cluster<'lab> {
             for container in lock(containers).iter() {
                 container.bring(State::Running);
                 let (host, id) = (container.host, container.id().expect("it runs"));
-                running.push(Running { service, host, id });
+                if !is_backup(&container.name) {
+                    running.push(Running { service, host, id });
+                }
             }
         }
         let on_all = |check: &dyn Fn(usize) -> Result<(), String>| {

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::{
     PATIENCE,
     layout::{
-        DATAGRAM_PORT, Ports, Protocol, SERVICES, STORE, STORE_PORT, STREAM_PORT, instance_name,
+        DATAGRAM_PORT, Ports, Protocol, SERVICES, STICKY, STORE, STORE_PORT, STREAM_PORT,
+        WITH_BACKUPS, instance_name, is_backup,
     },
 };
 use crate::{Engine, Lab, engine, eventually};
@@ -39,10 +40,10 @@ pub(super) struct Container<'lab> {
 
 impl<'lab> Container<'lab> {
     /// An instance of a service.
-    pub(super) fn server(lab: &'lab Lab, host: usize, service: usize, number: usize) -> Self {
-        let name = instance_name(service, number);
+    pub(super) fn server(lab: &'lab Lab, host: usize, index: usize, number: usize) -> Self {
+        let name = instance_name(index, host, number);
         let mut server = Self::new(lab, host, &name, &["serve", &name]);
-        let (service, description) = (SERVICES[service], &mut server.description);
+        let (service, description) = (SERVICES[index], &mut server.description);
         description["HostConfig"]["PublishAllPorts"] = (service.ports == Ports::Assigned).into();
         description["Labels"] = json!({
             "ServiceName": service.name,
@@ -58,7 +59,9 @@ impl<'lab> Container<'lab> {
             let exposed = format!("{port}/{transport}");
             description["ExposedPorts"][&exposed] = json!({});
             if service.ports == Ports::Fixed {
-                let published = (FIRST_FIXED_PORT + number % FIXED_PORTS).to_string();
+                let published = (FIRST_FIXED_PORT
+                    + (number * SERVICES.len() + index) % FIXED_PORTS)
+                    .to_string();
                 description["HostConfig"]["PortBindings"][&exposed] =
                     json!([{ "HostPort": published }]);
             }
@@ -68,6 +71,13 @@ impl<'lab> Container<'lab> {
         description["Labels"]["ProxyMode"] = if is_tcp { "tcp" } else { "http" }.into();
         if service.stem() != service.name {
             description["Labels"]["SidecarCompose"] = service.name.into();
+        }
+        if index == STICKY {
+            description["Labels"]["Sticky"] = "cookie".into();
+        }
+        if index == WITH_BACKUPS {
+            description["Labels"]["OnUnhealthy"] = "close".into();
+            description["Labels"]["SidecarBackup"] = is_backup(&name).to_string().into();
         }
         server
     }

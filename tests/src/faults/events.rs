@@ -6,10 +6,11 @@ use rustix::process::Signal;
 
 use super::{
     PATIENCE,
+    client::KEPT_FOR,
     cluster::{Cluster, command, lock},
     docker::{Container, State},
     judge::Condition,
-    layout::{HOSTS, Plane, Ports, Protocol, SERVICES, STEADY_HOST, service_of},
+    layout::{HOSTS, Plane, Ports, Protocol, SERVICES, STEADY_HOST, WITH_BACKUPS, service_of},
     node::Node,
     now,
     schedule::{Change, Event, Fault, Kind},
@@ -22,6 +23,8 @@ const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
 const STALE_FOR: Duration = Duration::from_secs(3);
 /// Share of lost packets. Gossip tolerates a third.
 const LOSS_PERCENT: u8 = 20;
+/// Time after the return of a primary in which a replaced proxy closes its connections to a backup. No command waits for that.
+const CLOSED_WITHIN: Duration = Duration::from_secs(3);
 /// Local port of a guest.
 const GUEST_PORT: u16 = 11_000;
 
@@ -45,13 +48,13 @@ impl Cluster<'_> {
                 self.bring(old, State::Removed);
                 *old = new;
             }),
-            Change::Drain => self.with_container(event, |container| {
+            Change::Drain => self.take_out(event, |container| {
                 self.drain(container);
                 sleep(hold);
                 self.end(&Condition::Drained(container.name.clone()));
                 self.insist_on(container, "undrain", "--wait=5s");
             }),
-            Change::Stop => self.with_container(event, |container| {
+            Change::Stop => self.take_out(event, |container| {
                 let ending = Condition::Ending(container.name.clone());
                 self.begin(ending.clone());
                 self.stop_without_drain(container);
@@ -60,6 +63,14 @@ impl Cluster<'_> {
                 self.bring(container, State::Running);
                 self.insist_on(container, "wait", "--timeout 5s");
             }),
+            Change::FailOver => {
+                let of_primary = Event {
+                    service: WITH_BACKUPS,
+                    replica: 0,
+                    ..*event
+                };
+                self.change(Change::Drain, &of_primary);
+            }
             Change::RestartAgent => self.roll_out(event, |node| self.restart(host, node)),
             Change::ReplaceProxy => self.roll_out(event, |node| {
                 node.threads = node.threads % 2 + 1;
@@ -148,6 +159,8 @@ impl Cluster<'_> {
                 sleep(hold);
                 self.lab.lose_no_more(other_host);
             }
+            Fault::PauseHost => self.pause_host(event),
+            Fault::CutOneWay => self.cut_one_way(event),
             Fault::FlushFirewall => self.flush_firewall(event),
             Fault::CutPower => self.cut_power(event, || ()),
             Fault::ExpelAndInvite => self.expel_and_invite(event),
@@ -178,7 +191,18 @@ impl<'lab> Cluster<'lab> {
         act(container);
     }
 
-    fn with_node<T>(&self, event: &Event, act: impl FnOnce(&mut Node<'lab>) -> T) -> T {
+    /// The same for a change that takes the container out of the routes for a while.
+    fn take_out(&self, event: &Event, act: impl FnOnce(&mut Container<'lab>)) {
+        self.with_container(event, |container| {
+            let begun = now();
+            act(container);
+            if (event.service, event.replica) == (WITH_BACKUPS, 0) {
+                lock(&self.journal).span(begun, now() + CLOSED_WITHIN, Condition::PrimaryAway);
+            }
+        });
+    }
+
+    pub(super) fn with_node<T>(&self, event: &Event, act: impl FnOnce(&mut Node<'lab>) -> T) -> T {
         let mut node = lock(&self.nodes[event.host]);
         self.announce(
             event,
@@ -189,7 +213,11 @@ impl<'lab> Cluster<'lab> {
 
     fn roll_out(&self, event: &Event, act: impl FnOnce(&mut Node<'lab>)) {
         let _rollout = lock(&self.rollout);
+        let begun = now();
         self.with_node(event, act);
+        if event.kind != Kind::Change(Change::RestartAgent) {
+            lock(&self.journal).span(begun, now() + KEPT_FOR, Condition::OldProxy(event.host));
+        }
     }
 
     /// Uses the event's other host, which may be the steady one.

@@ -8,7 +8,9 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::layout::{HOSTS, Protocol, SERVICES, STORE, service_of, stood_in_on};
+use super::layout::{
+    HOSTS, Protocol, SERVICES, STORE, WITH_BACKUPS, is_backup, service_of, stood_in_on,
+};
 
 /// A sequence of requests of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,6 +79,8 @@ pub(super) struct Request {
     pub(super) flow: Flow,
     /// Previous answer on its connection.
     pub(super) earlier: Option<Answer>,
+    /// Previous answer in the session whose cookie it has.
+    pub(super) session: Option<Answer>,
     pub(super) sent: Duration,
     pub(super) ended: Duration,
     pub(super) outcome: Outcome,
@@ -95,6 +99,8 @@ pub(super) enum Outcome {
     Answered(String),
     /// The connection ended without an answer.
     Closed(String),
+    /// The client has given up waiting.
+    TimedOut,
     Failed(String),
 }
 
@@ -103,6 +109,12 @@ pub(super) enum Outcome {
 pub(super) enum Condition {
     /// From the first fault of a round until the cluster has settled.
     Faults,
+    /// The same for a single short outage. Sticky sessions and the clients of a primary may only be delayed.
+    ShortOutage,
+    /// The primary is drained or stopped. At its return, the connections to the backup are closed.
+    PrimaryAway,
+    /// A replaced proxy of this host may have connections, which `OnUnhealthy=close` ends "when any instance leaves the routes".
+    OldProxy(usize),
     /// The clients of this host have no promise. Each event that sets it quotes the manual.
     Interrupted(usize),
     /// This host has HAProxy in classic mode, whose reloads close idle HTTP connections (`docs/haproxy.md`).
@@ -125,12 +137,18 @@ pub(super) struct Span {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Verdict {
     Answered,
+    AnsweredByBackup,
+    /// A session or the primary has outlasted a part of a short outage.
+    KeptInOutage,
     AnsweredDuringFaults,
     FailedDuringFaults,
     FailedAsDocumented,
     /// A violation, as are the following ones.
     WrongService,
     AnsweredAfterDrain,
+    SessionMoved,
+    BackupBesidePrimary,
+    FailedInsteadOfWaiting,
     FailedWithoutFault,
 }
 
@@ -141,25 +159,49 @@ impl Verdict {
 }
 
 pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
-    let Request { flow, earlier, .. } = request;
-    // A kept connection shows its end only at the next request.
-    let since = earlier.as_ref().map_or(request.sent, |answer| answer.sent);
+    let Request {
+        flow,
+        earlier,
+        session,
+        ..
+    } = request;
+    // A kept connection shows its end only at the next request, and so does a session.
+    let since = earlier
+        .as_ref()
+        .or(session.as_ref())
+        .map_or(request.sent, |answer| answer.sent);
     let spans_of = |condition| spans.iter().filter(move |span| span.condition == condition);
     let meets =
         |condition| spans_of(condition).any(|span| span.from <= request.ended && since <= span.to);
     // HTTP balances each request. In TCP and UDP, a connection stays with its instance.
     let bound_to = earlier.as_ref().filter(|_| flow.protocol != Protocol::Http);
     let is_interrupted = meets(Condition::Interrupted(flow.host));
+    // An agent that is away for too long loses its instances on all hosts.
+    let is_any_interrupted = (0..HOSTS.len()).any(|host| meets(Condition::Interrupted(host)));
+    let has_to_wait =
+        meets(Condition::ShortOutage) && (session.is_some() || flow.service == WITH_BACKUPS);
 
     if let Outcome::Answered(instance) = &request.outcome {
         let is_drained = spans_of(Condition::Drained(instance.clone()))
             .any(|span| span.from < request.sent && request.ended < span.to);
+        let is_in_session = session.iter().any(|last| last.instance == *instance);
+        let may_move = session
+            .iter()
+            .all(|last| meets(Condition::Ending(last.instance.clone())));
         return if service_of(instance) != SERVICES[flow.service].stem() {
             Verdict::WrongService
         } else if meets(Condition::Faults) {
             Verdict::AnsweredDuringFaults
-        } else if is_drained && bound_to.is_none() && !is_interrupted {
+        } else if !is_in_session && !may_move && !is_any_interrupted {
+            Verdict::SessionMoved
+        } else if is_backup(instance) && !meets(Condition::PrimaryAway) && !is_any_interrupted {
+            Verdict::BackupBesidePrimary
+        } else if is_drained && bound_to.is_none() && !is_in_session && !is_interrupted {
             Verdict::AnsweredAfterDrain
+        } else if is_backup(instance) {
+            Verdict::AnsweredByBackup
+        } else if has_to_wait {
+            Verdict::KeptInOutage
         } else {
             Verdict::Answered
         };
@@ -170,10 +212,19 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
         && flow.protocol == Protocol::Http
         && earlier.is_some()
         && meets(Condition::Reloading(flow.host));
+    let is_closed_by_label = matches!(request.outcome, Outcome::Closed(_))
+        && flow.service == WITH_BACKUPS
+        && (meets(Condition::PrimaryAway)
+            || meets(Condition::OldProxy(flow.host))
+            || is_any_interrupted);
     if meets(Condition::Faults) {
         Verdict::FailedDuringFaults
-    } else if is_interrupted || has_lost_instance || has_met_reload {
+    } else if is_interrupted || has_lost_instance || has_met_reload || is_closed_by_label {
         Verdict::FailedAsDocumented
+    } else if has_to_wait && !matches!(request.outcome, Outcome::TimedOut) {
+        Verdict::FailedInsteadOfWaiting
+    } else if meets(Condition::ShortOutage) {
+        Verdict::FailedDuringFaults
     } else {
         Verdict::FailedWithoutFault
     }
@@ -241,6 +292,7 @@ mod tests {
         Request {
             flow,
             earlier: None,
+            session: None,
             sent: Duration::from_secs(10),
             ended: Duration::from_secs(11),
             outcome,
@@ -350,8 +402,52 @@ mod tests {
     }
 
     #[test]
+    fn session_moves_only_when_its_instance_ends() {
+        let in_session = |request| Request {
+            session: after("web-1", failed(Http)).earlier,
+            ..request
+        };
+        let [same, moved] = ["web-1", "web-2"].map(|name| in_session(answered(Http, name)));
+        assert_eq!(verdict(&same, Drained("web-1".into()), 0, 20), Answered);
+        assert_eq!(
+            verdict(&moved, Drained("web-1".into()), 0, 20),
+            SessionMoved
+        );
+        assert_eq!(verdict(&moved, ShortOutage, 0, 20), SessionMoved);
+        assert_eq!(verdict(&moved, Ending("web-1".into()), 6, 7), Answered);
+    }
+
+    #[test]
+    fn clients_of_a_primary_only_wait_in_a_short_outage() {
+        for (mut request, in_outage, without_primary) in [
+            (
+                answered(Tcp, "queue-1-backup"),
+                BackupBesidePrimary,
+                AnsweredByBackup,
+            ),
+            (closed(Tcp), FailedInsteadOfWaiting, FailedAsDocumented),
+            (
+                request(Tcp, Outcome::TimedOut),
+                FailedDuringFaults,
+                FailedWithoutFault,
+            ),
+        ] {
+            request.flow.service = WITH_BACKUPS;
+            assert_eq!(verdict(&request, ShortOutage, 0, 20), in_outage);
+            assert_eq!(verdict(&request, PrimaryAway, 0, 20), without_primary);
+        }
+    }
+
+    #[test]
     fn violations_are_wrong_answers_and_unexcused_failures() {
-        let violations = [WrongService, AnsweredAfterDrain, FailedWithoutFault];
+        let violations = [
+            WrongService,
+            AnsweredAfterDrain,
+            SessionMoved,
+            BackupBesidePrimary,
+            FailedInsteadOfWaiting,
+            FailedWithoutFault,
+        ];
         assert!(violations.into_iter().all(Verdict::is_violation));
         let others = [
             Answered,

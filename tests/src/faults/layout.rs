@@ -15,13 +15,22 @@ pub(super) const DATAGRAM_PORT: u16 = 81;
 /// Range of the service ports, for HAProxy.
 pub(super) const SERVICE_PORTS: &str = "10080-10089";
 
-/// In this order, each host has containers with and without published ports. The last two services are in projects.
-pub(super) const SERVICES: [Service; 4] = [
+/// In this order, each host has containers with and without published ports. Two services are in projects.
+pub(super) const SERVICES: [Service; 5] = [
     Service::new("web", 10_080, &[Protocol::Http], Ports::Assigned),
     Service::new("db", 10_081, TCP_AND_UDP, Ports::Fixed),
     Service::new("shop/app", 10_082, &[Protocol::Http], Ports::Unpublished),
     Service::new("cache/app", 10_083, TCP_AND_UDP, Ports::Unpublished),
+    Service::new("queue", 10_085, &[Protocol::Tcp], Ports::Fixed),
 ];
+const IN_PROJECTS: [usize; 2] = [3, 2];
+/// The service with `Sticky=cookie`. Only clients with kept connections return the cookie.
+pub(super) const STICKY: usize = 2;
+/// The service with `OnUnhealthy=close`. Its first replica is the primary, and the others have `SidecarBackup`.
+pub(super) const WITH_BACKUPS: usize = 4;
+/// Host of that primary. It has a sticky instance too.
+pub(super) const PRIMARY_HOST: usize = host_of(WITH_BACKUPS, 0);
+const BACKUP_SUFFIX: &str = "-backup";
 /// The service with data, and its service port.
 pub(super) const STORE: &str = "orders/db";
 pub(super) const STORE_PORT: u16 = 10_084;
@@ -102,17 +111,24 @@ impl Plane {
 
 /// The service for which a host has a stand-in. That runs in the host's own network, which has room for one.
 pub(super) fn stood_in_on(host: usize) -> usize {
-    SERVICES.len() - 1 - host % 2
+    IN_PROJECTS[host % 2]
 }
 
 /// Host of a replica of a service.
-pub(super) fn host_of(service: usize, replica: usize) -> usize {
+pub(super) const fn host_of(service: usize, replica: usize) -> usize {
     (service * REPLICAS + replica) % HOSTS.len()
 }
 
 /// Name of a container, which is also its answer to all requests.
-pub(super) fn instance_name(service: usize, number: usize) -> String {
-    format!("{}-{number}", SERVICES[service].stem())
+pub(super) fn instance_name(service: usize, host: usize, number: usize) -> String {
+    let is_backup = service == WITH_BACKUPS && host != PRIMARY_HOST;
+    let suffix = if is_backup { BACKUP_SUFFIX } else { "" };
+    format!("{}-{number}{suffix}", SERVICES[service].stem())
+}
+
+/// Whether [`instance_name`] has made this name for a backup.
+pub(super) fn is_backup(instance: &str) -> bool {
+    instance.ends_with(BACKUP_SUFFIX)
 }
 
 /// [`Service::stem`] of a name that [`instance_name`] has made.

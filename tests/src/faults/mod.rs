@@ -1,13 +1,15 @@
 //! The random fault test: overlapping changes and faults in a cluster whose clients ask all the time.
 //!
-//! Five hosts have a Docker engine each, and begin with different data planes. Four services answer with their names, in
+//! Five hosts have a Docker engine each, and begin with different data planes. Five services answer with their names, in
 //! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
-//! A fifth service, the store, has data and takes numbered writes. Rounds of planned changes and of faults take turns.
+//! One has sticky sessions, and one has backups and `OnUnhealthy=close`. A sixth service, the store, has data and takes numbered
+//! writes. Rounds of planned changes, of a single short outage and of faults take turns.
 //!
 //! | invariant | checked by |
 //! |---|---|
 //! | no answer of another service, ever | `judge` |
 //! | without a fault, no failed request, and none for a drained instance | `judge` |
+//! | without a fault or in a short outage, sessions stay, no backup serves beside its primary, and their clients get no error | `judge` |
 //! | no write to an outdated copy from a host that knows of a newer one | `writes` |
 //! | after each round, right routes and a clean `doctor` on all hosts, and an answer for each client | `cluster`, `run` |
 //! | at the end, no leaked process, descriptor, memory, table or BPF program | `leaks` |
@@ -21,6 +23,7 @@ mod judge;
 mod layout;
 mod leaks;
 mod node;
+mod outages;
 mod run;
 mod schedule;
 mod server;
@@ -50,7 +53,7 @@ const PATIENCE: Duration = Duration::from_secs(150);
 pub struct Faults {
     /// `FAULTS_SEED`: selects the data planes and events.
     seed: u64,
-    /// `FAULTS_SECONDS`: time in which further rounds begin. Each run has one of planned changes and one of faults.
+    /// `FAULTS_SECONDS`: time in which further rounds begin. Each run has one of each kind.
     seconds: u64,
     /// `FAULTS_PER_SECOND`: requests of all clients together.
     per_second: usize,

@@ -145,6 +145,15 @@ impl<'lab> Node<'lab> {
         self.envoy = None;
     }
 
+    /// Sends a signal to the agent and all proxies.
+    pub(super) fn signal_programs(&self, signal: Signal) {
+        let programs = Program::all(self.lab.host(self.host)).into_iter();
+        for pid in programs.filter_map(|program| Pid::from_raw(program.pid)) {
+            // The process may have ended already.
+            let _ = kill_process(pid, signal);
+        }
+    }
+
     /// Starts the client of the host itself, in the control group.
     pub(super) fn start_client(&mut self, program: &Path, arguments: &[&str]) {
         self.start_stand_in();

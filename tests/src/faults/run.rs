@@ -21,7 +21,7 @@ use super::{
     layout::{HOSTS, Plane, STEADY_HOST},
     leaks::Usage,
     now,
-    schedule::{Event, Round, Schedule},
+    schedule::{Event, Round, Schedule, Theme},
 };
 use crate::{Lab, eventually};
 
@@ -134,14 +134,12 @@ impl<'run, 'lab> Run<'run, 'lab> {
 
     fn play(&mut self, round: &Round) {
         let cluster = self.cluster;
-        let title = if round.has_faults() {
-            "faults"
-        } else {
-            "planned changes"
-        };
-        cluster.step(format!("round of {title}"));
-        if round.has_faults() {
-            cluster.begin(Condition::Faults);
+        let theme = round.theme;
+        cluster.step(format!("round of {theme:?}"));
+        match theme {
+            Theme::PlannedChanges => {}
+            Theme::ShortOutage => cluster.begin(Condition::ShortOutage),
+            Theme::Faults => cluster.begin(Condition::Faults),
         }
         let (running, all_ended) = mpsc::channel();
         for event in &round.events {
@@ -168,11 +166,12 @@ impl<'run, 'lab> Run<'run, 'lab> {
             self.bring_container_clients(State::Running);
             cluster.settle();
             cluster.end(&Condition::Faults);
+            cluster.end(&Condition::ShortOutage);
         });
         let settling = last_event.elapsed();
         self.hear_all_flows();
         cluster.judge_writes();
-        self.progress(&format!("{title}, settled in {settling:.0?}"));
+        self.progress(&format!("{theme:?}, settled in {settling:.0?}"));
     }
 
     fn bring_container_clients(&self, state: State) {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::layout::{HOSTS, Plane, REPLICAS, SERVICES, STEADY_HOST};
+use super::layout::{HOSTS, PRIMARY_HOST, Plane, REPLICAS, SERVICES, STEADY_HOST};
 
 /// Longest pause between the beginnings of two events. Most events last longer, so they overlap.
 const PAUSE_MS_MAX: usize = 2_000;
@@ -13,6 +13,9 @@ const PAUSE_MS_MAX: usize = 2_000;
 const CHANGE_MS_MAX: usize = 4_000;
 /// The same for a fault. Both sides of the suspicion timeout occur.
 const FAULT_MS_MAX: usize = 9_000;
+/// Range of a short outage: gossip declares the host dead, and a busy machine has a second to end it within the promise.
+const OUTAGE_MIN: Duration = Duration::from_secs(5);
+const OUTAGE_SPREAD_MS: usize = 2_000;
 /// Planned changes among the events of a round of faults.
 const CHANGES_AMONG_FAULTS: usize = 3;
 
@@ -46,6 +49,8 @@ kinds! {
         /// A guest is invited, calls its service, and is expelled.
         HostGuest,
         MoveStore,
+        /// The primary is drained and undrained, so that a backup serves in between.
+        FailOver,
     }
 }
 
@@ -78,6 +83,10 @@ kinds! {
         ReturnFormerHome,
         /// A second store starts without the labels of the override file.
         CleanDirectory,
+        /// A host is silent, as in a live migration.
+        PauseHost,
+        /// One host cannot reach another, which still reaches it.
+        CutOneWay,
     }
 }
 
@@ -88,12 +97,14 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    fn is_of_store(self) -> bool {
-        use Fault::{CleanDirectory, RestoreStore, ReturnFormerHome};
+    fn is_inserted(self) -> bool {
+        use Fault::{CleanDirectory, CutOneWay, PauseHost, RestoreStore, ReturnFormerHome};
         matches!(
             self,
-            Self::Change(Change::MoveStore)
-                | Self::Fault(RestoreStore | ReturnFormerHome | CleanDirectory)
+            Self::Change(Change::MoveStore | Change::FailOver)
+                | Self::Fault(
+                    RestoreStore | ReturnFormerHome | CleanDirectory | PauseHost | CutOneWay
+                )
         )
     }
 
@@ -125,14 +136,15 @@ pub(super) struct Event {
 /// Events that overlap. The cluster has to settle after them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Round {
+    pub(super) theme: Theme,
     pub(super) events: Vec<Event>,
 }
 
-impl Round {
-    pub(super) fn has_faults(&self) -> bool {
-        let mut kinds = self.events.iter().map(|event| event.kind);
-        kinds.any(|kind| matches!(kind, Kind::Fault(_)))
-    }
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Theme {
+    PlannedChanges,
+    ShortOutage,
+    Faults,
 }
 
 /// The endless rounds of a seed.
@@ -141,8 +153,8 @@ pub(super) struct Schedule {
     /// Data plane of each host at the start.
     pub(super) planes: [Plane; HOSTS.len()],
     random: Random,
-    /// The store's events have numbers of their own, so that a seed has the same other events as in earlier versions.
-    store_random: Random,
+    /// Inserted events have numbers of their own, so that a new kind leaves the order of a seed's other events.
+    inserted_random: Random,
 }
 
 impl Schedule {
@@ -152,35 +164,57 @@ impl Schedule {
         Self {
             planes,
             random,
-            store_random: Random(!seed),
+            inserted_random: Random(!seed),
         }
     }
 
-    /// A round with every planned change, and one with every fault. So the shortest run has all kinds.
-    pub(super) fn next_rounds(&mut self) -> [Round; 2] {
+    /// A round with every planned change, one for each short outage, and one with every fault. So the shortest run has all kinds.
+    pub(super) fn next_rounds(&mut self) -> [Round; 4] {
         let changes = Change::ALL.iter().copied().map(Kind::Change);
-        let (of_store, mut changes): (Vec<_>, Vec<_>) =
-            changes.partition(|kind| kind.is_of_store());
-        let planned = self.round(changes.clone(), of_store);
+        let (inserted, mut changes): (Vec<_>, Vec<_>) =
+            changes.partition(|kind| kind.is_inserted());
+        let planned = self.round(Theme::PlannedChanges, changes.clone(), inserted);
         self.random.shuffle(&mut changes);
         changes.truncate(CHANGES_AMONG_FAULTS);
         let faults = Fault::ALL.iter().copied().map(Kind::Fault);
-        let (of_store, others) = faults.chain(changes).partition(|kind| kind.is_of_store());
-        [planned, self.round(others, of_store)]
+        let (inserted, others) = faults.chain(changes).partition(|kind| kind.is_inserted());
+        let faults = self.round(Theme::Faults, others, inserted);
+        [
+            planned,
+            self.outage(Fault::PauseHost),
+            self.outage(Fault::CutOneWay),
+            faults,
+        ]
     }
 
-    fn round(&mut self, mut kinds: Vec<Kind>, of_store: Vec<Kind>) -> Round {
+    /// A round with one outage, at the host where it matters most.
+    fn outage(&mut self, fault: Fault) -> Round {
+        let random = &mut self.inserted_random;
+        let event = Event {
+            pause: Duration::ZERO,
+            host: PRIMARY_HOST,
+            other_host: random.host_except(PRIMARY_HOST),
+            hold: OUTAGE_MIN + random.millis(OUTAGE_SPREAD_MS),
+            ..Self::event(random, Kind::Fault(fault))
+        };
+        Round {
+            theme: Theme::ShortOutage,
+            events: vec![event],
+        }
+    }
+
+    fn round(&mut self, theme: Theme, mut kinds: Vec<Kind>, inserted: Vec<Kind>) -> Round {
         self.random.shuffle(&mut kinds);
         let events = kinds.into_iter();
         let mut events = Vec::from_iter(events.map(|kind| Self::event(&mut self.random, kind)));
-        for kind in of_store {
+        for kind in inserted {
             let event = Event {
                 pause: Duration::ZERO,
-                ..Self::event(&mut self.store_random, kind)
+                ..Self::event(&mut self.inserted_random, kind)
             };
-            events.insert(self.store_random.below(events.len()), event);
+            events.insert(self.inserted_random.below(events.len()), event);
         }
-        Round { events }
+        Round { theme, events }
     }
 
     fn event(random: &mut Random, kind: Kind) -> Event {
@@ -241,7 +275,7 @@ mod tests {
     fn seed_alone_decides_the_events() {
         assert_eq!(rounds(1), rounds(1));
         assert_ne!(rounds(1), rounds(2));
-        assert_ne!(rounds(1)[0], rounds(1)[2]);
+        assert_ne!(rounds(1)[0], rounds(1)[4]);
     }
 
     #[test]
@@ -250,8 +284,8 @@ mod tests {
             let mut schedule = Schedule::new(seed);
             let planes = schedule.planes;
             assert!(Plane::ALL.iter().all(|plane| planes.contains(plane)));
-            let [planned, faults] = schedule.next_rounds();
-            assert!(!planned.has_faults() && faults.has_faults());
+            let [planned, .., faults] = schedule.next_rounds();
+            assert_eq!(planned.events.len(), Change::ALL.len());
             let has = |round: &Round, kind| round.events.iter().any(|event| event.kind == kind);
             for &change in Change::ALL {
                 assert!(has(&planned, Kind::Change(change)), "{seed}: {change:?}");
