@@ -39,7 +39,7 @@ pub struct SilentHost {
     /// Stage of the wait.
     pub stage: Silence,
     /// Time at which this agent learned of its death.
-    pub(crate) since: Instant,
+    pub since: Instant,
 }
 
 impl SilentHost {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use catalog::{DepartedHost, Homes, LocalHost, Service, Snapshot, json};
+use catalog::{DepartedHost, Homes, LocalHost, Service, Silence, Snapshot, json};
 use host::compact::map_of;
 use memberlist::Member;
 use serde_json::value::RawValue;
 
-use crate::messages::{MemberEntry, News, Welcome};
+use crate::messages::{MemberEntry, News, SilentEntry, Welcome};
 
 /// The state that a guest has. It shares its parts with the agent and with the feeds of other guests.
 #[derive(Debug)]
@@ -65,6 +65,9 @@ impl Feed {
             news.dead = (dead != self.dead).then(|| dead.clone());
             self.dead = dead;
         }
+        if self.catalog.silent != catalog.silent {
+            news.silent = Some(self.silent_hosts(catalog));
+        }
         if !Arc::ptr_eq(&self.catalog, catalog) {
             self.add_records(&mut news, catalog);
             self.catalog = catalog.clone();
@@ -95,16 +98,30 @@ impl Feed {
             let after = difference.after.filter(|record| self.allows(record));
             match (before, after) {
                 (Some(before), Some(after)) if !after.differs_materially(before) => {}
-                (_, Some(after)) => {
-                    let text = json::encode_service(&self.visible(after));
-                    news.records.extend(RawValue::from_string(text));
-                }
+                (_, Some(after)) => news.records.extend(self.encode(after)),
                 (Some(before), None) => news
                     .deleted
                     .push((before.hostname.clone(), before.id.clone())),
                 (None, None) => {}
             }
         }
+    }
+
+    fn encode(&self, record: &Service) -> Option<Box<RawValue>> {
+        RawValue::from_string(json::encode_service(&self.visible(record))).ok()
+    }
+
+    fn silent_hosts(&self, catalog: &Snapshot) -> Vec<SilentEntry> {
+        let hosts = catalog.silent.iter().map(|(name, host)| {
+            let allowed = host.instances.iter().filter(|record| self.allows(record));
+            SilentEntry {
+                name: name.to_string(),
+                address: host.address,
+                is_confirmed: host.stage == Silence::Confirmed,
+                records: allowed.filter_map(|record| self.encode(record)).collect(),
+            }
+        });
+        hosts.filter(|host| !host.records.is_empty()).collect()
     }
 
     fn dead_hosts(&self, catalog: &Snapshot) -> Vec<DepartedHost> {

@@ -34,6 +34,9 @@ pub(crate) struct News {
     /// All dead hosts that had an instance for the guest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead: Option<Vec<DepartedHost>>,
+    /// Those of them whose return the member awaits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) silent: Option<Vec<SilentEntry>>,
     /// New and changed records in the form of gossip, as the member's readers see them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) records: Vec<Box<RawValue>>,
@@ -69,6 +72,16 @@ pub(crate) struct MemberEntry {
     pub(crate) meta: String,
 }
 
+/// A [`catalog::SilentHost`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SilentEntry {
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+    pub(crate) is_confirmed: bool,
+    /// Its instances for the guest, as they were before its death.
+    pub(crate) records: Vec<Box<RawValue>>,
+}
+
 /// Message of a guest.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -86,6 +99,7 @@ impl News {
             members,
             former_members,
             dead,
+            silent,
             records,
             deleted,
             expelled,
@@ -96,6 +110,7 @@ impl News {
             && members.is_empty()
             && former_members.is_empty()
             && dead.is_none()
+            && silent.is_none()
             && homes.is_none()
             && records.is_empty()
             && deleted.is_empty()

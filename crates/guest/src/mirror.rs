@@ -8,12 +8,14 @@ use std::{
 };
 
 use catalog::{
-    DepartedHost, Fingerprint, Homes, Service, Snapshot, State, TunnelHost, Upkeep, json,
+    DepartedHost, Fingerprint, Homes, Service, Silence, SilentHost, Snapshot, State, TunnelHost,
+    Upkeep, json,
 };
 use cluster::metadata;
 use memberlist::{Member, NodeState, Versions};
+use serde_json::value::RawValue;
 
-use crate::messages::{News, Welcome};
+use crate::messages::{News, SilentEntry, Welcome};
 
 /// The cluster as a guest knows it. It lasts from one call to the next.
 #[derive(Debug)]
@@ -23,6 +25,7 @@ pub(crate) struct Mirror {
     pub(crate) expelled: BTreeSet<Fingerprint>,
     pub(crate) homes: Arc<Homes>,
     dead: Vec<DepartedHost>,
+    silent: Vec<SilentEntry>,
     /// By host and ID.
     records: BTreeMap<(String, String), Arc<Service>>,
 }
@@ -35,6 +38,7 @@ impl Mirror {
             expelled: BTreeSet::new(),
             homes: Arc::default(),
             dead: Vec::new(),
+            silent: Vec::new(),
             records: BTreeMap::new(),
         }
     }
@@ -45,6 +49,7 @@ impl Mirror {
             self.welcome = welcome;
             self.members.clear();
             self.dead.clear();
+            self.silent.clear();
             earlier = std::mem::take(&mut self.records);
         }
         for name in &news.former_members {
@@ -65,6 +70,9 @@ impl Mirror {
         if let Some(dead) = news.dead {
             self.dead = dead;
         }
+        if let Some(silent) = news.silent {
+            self.silent = silent;
+        }
         // The next member may have missed an expulsion.
         self.expelled.extend(news.expelled.into_iter().flatten());
         // Or a move.
@@ -74,9 +82,7 @@ impl Mirror {
         for key in &news.deleted {
             self.records.remove(key);
         }
-        let texts = news.records.iter().map(|text| text.get().as_bytes());
-        // A record that a later version has made unreadable hides no other.
-        for record in texts.filter_map(|text| json::decode_service(text).ok()) {
+        for record in decode(&news.records) {
             let key = (record.hostname.clone(), record.id.clone());
             // Readers tell changes by the addresses of records.
             let same = earlier
@@ -142,9 +148,28 @@ impl Mirror {
                 .departed
                 .insert_mut(host.name.as_str().into(), Arc::new(host.clone()));
         }
+        for entry in &self.silent {
+            let host = SilentHost {
+                address: entry.address,
+                instances: decode(&entry.records).map(Arc::new).collect(),
+                stage: match entry.is_confirmed {
+                    true => Silence::Confirmed,
+                    false => Silence::Alleged,
+                },
+                // The member ends the wait.
+                since: now,
+            };
+            Arc::make_mut(&mut snapshot.silent).insert(entry.name.as_str().into(), Arc::new(host));
+        }
         (snapshot.version, snapshot.changes, snapshot.topology) = (version, version, version);
         snapshot
     }
+}
+
+/// Returns the readable records. One that a later version has made unreadable hides no other.
+fn decode(records: &[Box<RawValue>]) -> impl Iterator<Item = Service> {
+    let texts = records.iter().map(|text| text.get().as_bytes());
+    texts.filter_map(|text| json::decode_service(text).ok())
 }
 
 fn serves_guests(member: &Member) -> bool {

@@ -232,3 +232,24 @@ fn next_member_replaces_the_whole_state() {
     pair.put(instance("mail", "far", &[(25, 9025)]));
     assert_eq!(pair.ports(), ["9025 mail:9025"]);
 }
+
+#[test]
+fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
+    let mut pair = Pair::new(&["web"], "");
+    let mut backup = instance("web", "near", &[(80, 9080)]);
+    backup.traits.set_backup();
+    pair.put(backup);
+    let host_in_use = |pair: &mut Pair| {
+        assert!(!pair.send().contains("payroll"));
+        let view = pair.plane_views_rx.borrow();
+        view.routes.by_port[&9080].endpoints[0].hostname.clone()
+    };
+    assert_eq!(host_in_use(&mut pair), "far");
+    let now = pair.now();
+    pair.state
+        .begin_silence("far", DIRECT.parse().unwrap(), now);
+    pair.state.member_down("far", now);
+    assert_eq!(host_in_use(&mut pair), "far");
+    pair.state.end_silence("far");
+    assert_eq!(host_in_use(&mut pair), "near");
+}
