@@ -8,6 +8,7 @@ services:
       DOCKER_URL: unix:///run/engine/docker.sock
     volumes:
       - /dev/null:/var/run/docker.sock # in place of the engine's own socket, which compose.yaml mounts
+      - /dev/null:/host/proc:ro # the host's /proc would lead to the files of the filter, and so to that socket
       - engine:/run/engine
   engine:
     image: haproxy:3.2

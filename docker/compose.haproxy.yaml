@@ -17,6 +17,7 @@ services:
       SIDECAR_PROXY: none
     volumes:
       - ${DOCKER_SOCKET:-/var/run/docker.sock}:/var/run/docker.sock
+      - /proc:/host/proc:ro # shows the ports at which the services of Compose projects listen
       - state:/var/lib/sidecar
   haproxy:
     image: sidecar:haproxy

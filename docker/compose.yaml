@@ -23,6 +23,7 @@ services:
       SIDECAR_CLUSTER_NAME:
     volumes:
       - ${DOCKER_SOCKET:-/var/run/docker.sock}:/var/run/docker.sock
+      - /proc:/host/proc:ro # shows the ports at which the services of Compose projects listen
       - state:/var/lib/sidecar
 volumes:
   state:

@@ -6,6 +6,7 @@ mod files;
 mod guest;
 mod homes;
 mod jobs;
+mod ports;
 mod splits;
 
 use std::{
@@ -100,12 +101,6 @@ fn stand_in_keeps_its_clients_while_agent_and_proxy_are_away() {
         &front.types("sidecar explain shop/db"),
         &["db:80 leads to", "through a tunnel"],
     );
-    wait("the missing port is named", || {
-        contains(
-            front.types("sidecar explain shop/web || true"),
-            "expose: [3000]",
-        )
-    });
     wait("the caller is named", || {
         contains(
             front.attempts("sidecar explain shop/db")?,

@@ -20,7 +20,7 @@ pub use supervise::{present, run};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use catalog::{LocalHost, Service, Timestamp};
@@ -68,6 +68,8 @@ pub struct Instance {
     pub bindings: Vec<Binding>,
     /// TCP ports inside a container, published or only exposed; empty for other instances.
     pub container_ports: BTreeSet<u16>,
+    /// Listening TCP sockets of a container of a project, if the agent sees them.
+    pub sockets: Vec<SocketAddr>,
     /// The network of a container that does not share that of the agent.
     pub own_network: Option<OwnNetwork>,
     /// Whether it is a container without a service name and without any of our labels. Its owner has not asked for
@@ -97,6 +99,7 @@ impl Instance {
             listener: None,
             bindings: Vec::new(),
             container_ports: BTreeSet::new(),
+            sockets: Vec::new(),
             own_network: None,
             is_unlabelled: false,
             is_leaving: false,

@@ -53,6 +53,8 @@ pub(super) struct CheckPlan {
     pub(super) trial: Option<Trial>,
     /// Whether the check waits until the way to the instance is known.
     pub(super) is_deferred: bool,
+    /// See [`Instance::sockets`]. A change makes this another plan, whose first check runs at once.
+    pub(super) sockets: Vec<SocketAddr>,
 }
 
 impl CheckPlan {
@@ -352,6 +354,7 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         doubt: None,
         trial: None,
         is_deferred: false,
+        sockets: instance.sockets.clone(),
     };
     if let Some(crash) = &instance.crash {
         (plan.kind, plan.check) = (CheckKind::Container, Check::Crashed(crash.clone()));

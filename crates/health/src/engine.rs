@@ -334,12 +334,18 @@ impl<P: Probe> HealthChecker<P> {
         let (last, reporter, fault) = previous
             .map(|previous| (previous.last, previous.reporter, previous.fault))
             .unwrap_or_default();
-        let examination = match container {
-            Some(container) if plan.crash().is_none() => {
-                let watch = container.watch(self.generation, self.examined_tx.clone());
-                Some(AbortOnDropHandle::new(tokio::spawn(boxed(watch))))
+        let (fault, examination) = match container.filter(|_| plan.crash().is_none()) {
+            Some(container) if service.traits.is_in_project() => {
+                (container.fault_in_project(&plan.sockets), None)
             }
-            _ => None,
+            Some(container) => {
+                let watch = container.watch(self.generation, self.examined_tx.clone());
+                (
+                    fault,
+                    Some(AbortOnDropHandle::new(tokio::spawn(boxed(watch)))),
+                )
+            }
+            None => (None, None),
         };
         let mut monitored = MonitoredInstance {
             task: self.start(&service.id, &plan),
@@ -349,7 +355,7 @@ impl<P: Probe> HealthChecker<P> {
             reporter,
             starting_until,
             start_reporter: Reporter::default(),
-            fault: fault.filter(|_| examination.is_some()),
+            fault,
             examination,
             generation: self.generation,
             findings,
@@ -488,8 +494,7 @@ impl<P: Probe> HealthChecker<P> {
         if has_start_ended {
             monitored.starting_until = None;
         }
-        // In a project, the program may have further ports that are not exposed.
-        if healthy && monitored.plan.check.connects() && !monitored.service.traits.is_in_project() {
+        if healthy && monitored.plan.check.connects() {
             // The container accepts connections, so there is no refusal to explain.
             monitored.examination = None;
             monitored.fault = None;
@@ -655,18 +660,12 @@ impl MonitoredInstance {
             policy.interval
         };
         let notices = self.notices().chain(&self.plan.default);
-        // A port that is not exposed may be private to the program, so it is no problem while another one works.
-        let unexposed = self
-            .fault
-            .iter()
-            .filter(|fault| !fault.is_certain && self.service.traits.is_in_project());
-        let unexposed = unexposed.map(|fault| format!("{}; {}", fault.cause, fault.remedy));
         let endpoint = self.findings.endpoint.as_ref();
         CheckStatus {
             service: self.service.name.clone(),
             kind: self.plan.kind.as_str().into(),
             args: endpoint.map_or_else(|| self.plan.check.to_string(), ToString::to_string),
-            notices: notices.map(Remark::to_string).chain(unexposed).collect(),
+            notices: notices.map(Remark::to_string).collect(),
             interval_ms: whole_millis(interval),
             timeout_ms: whole_millis(policy.timeout),
             rise: policy.rise,

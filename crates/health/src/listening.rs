@@ -5,7 +5,6 @@
 //! these processes only knows that connections are refused.
 
 use std::{
-    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -15,12 +14,12 @@ use catalog::{Port, Protocol};
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 
-use discovery::{Instance, docker::find_process};
-use host::{backoff::Backoff, compact::CompactSort as _, text::some_of};
-use net::{half_open, port_owner};
+use discovery::Instance;
+use host::{backoff::Backoff, compact::CompactSort as _};
+use net::{container_sockets::ContainerProcess, half_open};
 
 /// First and longest pause between two examinations. The kernel searches all its connections for each.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
@@ -30,19 +29,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of ports that are examined, and of other ports in a message.
 const PORTS_MAX: usize = 8;
 
-/// Time in which a program of a project is expected to open its ports.
-const OPENING_TIME: Duration = Duration::from_secs(300);
-
-/// A container with service ports for TCP, or one of a project.
+/// A container with offered TCP ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Container {
     id: String,
     /// Its address; one of IPv4 if it has any.
     ip: IpAddr,
-    /// The ports behind its service ports.
+    /// Their numbers in the container.
     ports: Vec<u16>,
-    /// Whether it is part of a project. `ports` are then all that it exposes.
-    is_in_project: bool,
 }
 
 /// Reason why a port of a container refuses connections.
@@ -82,32 +76,36 @@ impl Container {
             .filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp))
             .map(|port| container_port(instance, port));
         let ports: Vec<u16> = ports.collect();
-        let is_in_project = instance.service.traits.is_in_project();
+
         let id = instance.service.id.clone();
-        (is_in_project || !ports.is_empty()).then_some(Self {
-            id,
-            ip,
-            ports,
-            is_in_project,
-        })
+        (!ports.is_empty()).then_some(Self { id, ip, ports })
+    }
+
+    /// The fault of a container of a project, whose source knows its `listeners`. Any of its ports may be unused.
+    pub(super) fn fault_in_project(&self, listeners: &[SocketAddr]) -> Option<Fault> {
+        if listeners
+            .iter()
+            .any(|listener| !listener.ip().to_canonical().is_loopback())
+        {
+            return None;
+        }
+        let local = listeners
+            .iter()
+            .find(|listener| self.ports.contains(&listener.port()))?;
+        match judge(SocketAddr::new(self.ip, local.port()), listeners) {
+            PortState::Faulty(fault) => Some(fault),
+            PortState::Settled | PortState::Awaited => None,
+        }
     }
 
     /// Examines the container until all its ports are open.
     pub(super) async fn watch(self, generation: u64, examined_tx: mpsc::Sender<Examined>) {
         let mut pauses = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut process = None;
-        let started = Instant::now();
         loop {
             sleep(pauses.next_pause()).await;
-            let state = match self.is_in_project {
-                true => self.examine_exposure(&mut process).await,
-                false => self.examine(&mut process).await,
-            };
-            let is_settled = match &state {
-                PortState::Faulty(fault) if fault.is_certain => false,
-                _ if self.is_in_project => started.elapsed() > OPENING_TIME,
-                state => *state == PortState::Settled,
-            };
+            let state = self.examine(&mut process).await;
+            let is_settled = state == PortState::Settled;
             let fault = match state {
                 PortState::Faulty(fault) => Some(fault),
                 PortState::Settled | PortState::Awaited => None,
@@ -123,19 +121,8 @@ impl Container {
         }
     }
 
-    /// Compares the ports that a container of a project exposes with those of its program.
-    async fn examine_exposure(&self, process: &mut Option<u32>) -> PortState {
-        let (id, known) = (self.id.clone(), *process);
-        let Ok(Some((found, listeners))) = spawn_blocking(move || find_listeners(&id, known)).await
-        else {
-            return PortState::Settled;
-        };
-        *process = Some(found);
-        judge_exposure(self.ip, &self.ports, &listeners)
-    }
-
     /// The state of the first port that is not open. `process` is one of the container, kept from one call to the next.
-    async fn examine(&self, process: &mut Option<u32>) -> PortState {
+    async fn examine(&self, process: &mut Option<ContainerProcess>) -> PortState {
         for port in self.ports.iter().take(PORTS_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
             let is_refused = match timeout(CONNECT_TIMEOUT, half_open::test(endpoint)).await {
@@ -171,9 +158,12 @@ fn container_port(instance: &Instance, port: &Port) -> u16 {
 }
 
 /// A process of the container, and the listening sockets of its network.
-fn find_listeners(id: &str, known: Option<u32>) -> Option<(u32, Vec<SocketAddr>)> {
-    let process = find_process(id, known)?;
-    Some((process, port_owner::listeners(process)?))
+fn find_listeners(
+    id: &str,
+    known: Option<ContainerProcess>,
+) -> Option<(ContainerProcess, Vec<SocketAddr>)> {
+    let process = ContainerProcess::find(id, known)?;
+    Some((process, process.sockets(id)?.tcp))
 }
 
 /// The state of a container's endpoint, by the listening sockets of its network.
@@ -218,35 +208,6 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
         ),
         is_certain: false,
     })
-}
-
-/// The state of a container of a project at `ip`. Any of its `exposed` ports may be unused.
-fn judge_exposure(ip: IpAddr, exposed: &[u16], listeners: &[SocketAddr]) -> PortState {
-    let open = listeners
-        .iter()
-        .filter(|listener| !listener.ip().to_canonical().is_loopback());
-    let (served, hidden): (BTreeSet<u16>, BTreeSet<u16>) = open
-        .map(SocketAddr::port)
-        .partition(|port| exposed.contains(port));
-    if let Some(port) = hidden.first() {
-        return PortState::Faulty(Fault {
-            cause: format!(
-                "its program listens on port {}, which the service does not expose",
-                some_of(&hidden, PORTS_MAX)
-            ),
-            remedy: format!(
-                "if other services call it there, add `expose: [{port}]` to it in the Compose file"
-            ),
-            is_certain: served.is_empty(),
-        });
-    }
-    match listeners
-        .iter()
-        .find(|listener| exposed.contains(&listener.port()))
-    {
-        Some(local) if served.is_empty() => judge(SocketAddr::new(ip, local.port()), listeners),
-        _ => PortState::Settled,
-    }
 }
 
 /// The likely fault of a container that refuses connections, and whose processes the agent does not see.

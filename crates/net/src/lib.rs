@@ -6,6 +6,7 @@ pub mod bind_address;
 mod certificate;
 pub mod connections;
 pub mod connector;
+pub mod container_sockets;
 pub mod hairpin;
 pub mod half_open;
 pub mod host_key;

@@ -1,13 +1,14 @@
 //! Program that uses a port, as far as this user may see. Linux only; elsewhere the result is `None`.
 
-#[cfg(target_os = "linux")]
-use std::net::IpAddr;
-use std::{fs, net::SocketAddr};
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+};
 
 use catalog::Protocol;
 
 /// Maximum number of processes to inspect.
-#[cfg(target_os = "linux")]
 pub(crate) const PROCESSES_MAX: usize = 32_768;
 
 /// A process that has a port. It is displayed as `nginx (pid 12)`.
@@ -42,25 +43,14 @@ pub fn of(protocol: Protocol, address: SocketAddr) -> Option<Owner> {
     Some(Owner { name, pid })
 }
 
-/// The listening TCP sockets in the network of a process; `None` if this user does not see that process.
-#[cfg(target_os = "linux")]
-pub fn listeners(process: u32) -> Option<Vec<SocketAddr>> {
-    let ipv4 = fs::read_to_string(format!("/proc/{process}/net/tcp")).ok()?;
-    // A kernel without IPv6 has no such table.
-    let ipv6 = fs::read_to_string(format!("/proc/{process}/net/tcp6")).unwrap_or_default();
-    let lines = ipv4.lines().chain(ipv6.lines());
-    let sockets = lines.filter_map(|line| bound_socket(line, Protocol::Tcp));
-    Some(sockets.map(|(address, _)| address).collect())
-}
-
-#[cfg(not(target_os = "linux"))]
-pub fn listeners(_process: u32) -> Option<Vec<SocketAddr>> {
-    None
-}
-
 /// IDs of the processes of this host.
 pub fn processes() -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes_in(Path::new("/proc"))
+}
+
+/// IDs of the processes in a mount of `/proc`.
+pub(crate) fn processes_in(root: &Path) -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir(root).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
@@ -127,7 +117,6 @@ fn bound_socket(line: &str, protocol: Protocol) -> Option<(SocketAddr, u64)> {
 }
 
 /// Parses an address in a table of `/proc/net`.
-#[cfg(target_os = "linux")]
 pub(crate) fn socket_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     // The address is printed as words of 32 bits, in the byte order of this host.

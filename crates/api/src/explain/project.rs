@@ -16,14 +16,12 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
         return Vec::new();
     };
     let what = match instance.named_ports().next() {
-        None => {
-            "it exposes no port; if other services call it, add `expose:` to it in the Compose file"
-                .to_owned()
-        }
+        None => "it declares no port, and its agent has seen none that other containers can reach"
+            .to_owned(),
         Some(_) => {
             let addresses = instance.named_ports().map(|port| address(instance, port));
             format!(
-                "project {} calls it at {}; other ports need `expose:`",
+                "project {} calls it at {}",
                 project.name,
                 some_of(addresses, LISTED_MAX)
             )

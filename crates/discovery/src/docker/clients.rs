@@ -8,13 +8,12 @@ use serde_json::json;
 use super::{
     bridges::BRIDGE,
     client::{DockerClient, EngineError, within},
-    control_groups::find_process,
     correction::{Correction, is_of_scheduler},
     endpoint::EngineEndpoint,
     run_line,
     types::Container,
 };
-use net::resolver::Resolver;
+use net::{container_sockets::find_process, resolver::Resolver};
 
 /// Maximum number of containers in a listing. Each needs an inspection.
 const CLIENTS_MAX: usize = 32;
@@ -87,7 +86,7 @@ async fn list(
                 .networks()
                 .map(|(name, _)| name.to_owned())
                 .collect(),
-            process: find_process(&container.id, inspected.process),
+            process: find_process("/proc", &container.id, inspected.process),
             resolv_conf: inspected.resolv_conf,
             is_of_scheduler: is_of_scheduler(container),
         });

@@ -11,36 +11,18 @@ use std::{
     sync::LazyLock,
 };
 
-use net::port_owner::processes;
-
 /// Mount points of control groups. An agent in a container may have those of the host beside its own.
 static ROOTS: LazyLock<Vec<PathBuf>> =
     LazyLock::new(|| host::control_groups::mount_points().unwrap_or_default());
 /// Maximum number of groups that one search visits, and that it returns for one container.
 const VISITED_MAX: usize = 16_384;
 const GROUPS_MAX: usize = 64;
-/// Maximum number of processes that are searched for those of a container.
-const PROCESSES_MAX: usize = 32_768;
 /// Length of a full ID.
 const ID_DIGITS: usize = 64;
 
 /// Returns the groups of these containers with the groups inside them, by full ID. Blocks for about a millisecond.
 pub(super) fn find(ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
     find_below(&ROOTS, ids)
-}
-
-/// Returns a process of the container with this full or short ID, if the caller sees one. Tries the `likely` one first,
-/// and then blocks for a search of all processes.
-pub fn find_process(id: &str, likely: Option<u32>) -> Option<u32> {
-    let is_inside = |process: &u32| {
-        let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).unwrap_or_default();
-        // Podman's monitor has the ID in the name of its group, too, and runs outside of the container.
-        groups.contains(id) && !groups.contains("conmon")
-    };
-    likely
-        .into_iter()
-        .chain(processes().take(PROCESSES_MAX))
-        .find(is_inside)
 }
 
 fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {

@@ -34,5 +34,6 @@ pub(super) fn context() -> MappingContext<'static> {
         has_gossip_key: true,
         private_ip: None,
         unreachable: &[],
+        observed: &[],
     }
 }

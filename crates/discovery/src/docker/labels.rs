@@ -127,6 +127,8 @@ pub(super) struct MappingContext<'a> {
     pub(super) private_ip: Option<IpAddr>,
     /// Private ports that this host cannot reach, which are left out.
     pub(super) unreachable: &'a [u16],
+    /// Ports at which the container of a project listens.
+    pub(super) observed: &'a [(u16, Protocol)],
 }
 
 /// Result of mapping a container.
@@ -236,10 +238,10 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     warnings.extend(balancing::apply(&mut service, |label| {
         container.label(label)
     }));
-    if project::exposed_ports(container).len() > project::PORTS_MAX {
+    if project::all_ports(container, context.observed).len() > project::PORTS_MAX {
         let limit = project::PORTS_MAX;
         warnings.push(Remark::new(format!(
-            "stand-ins lead only to the lowest {limit} of its ports"
+            "stand-ins lead only to {limit} of its ports: the lowest, and declared ones first"
         )));
     }
     warnings.extend(name_remark(container, context.naming, name));
@@ -268,6 +270,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         listener,
         bindings: ports.bindings,
         container_ports: tcp_ports.map(PublishedPort::private).collect(),
+        sockets: Vec::new(),
         own_network: own_network(container, context.advertise_ip),
         is_unlabelled: is_unlabelled(container, context.naming),
         is_leaving: container.is_paused(),

@@ -8,6 +8,7 @@
 //! (`looks`).
 //!
 //! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
+//! `observation` and `watcher::sockets` follow the ports at which the containers of projects listen.
 //! `jobs` follows the jobs of Compose projects, for their locks.
 //! `watcher::callers` and `control_groups` identify the containers that call services.
 //!
@@ -28,6 +29,7 @@ pub mod jobs;
 mod labels;
 mod looks;
 mod names;
+mod observation;
 mod old_mount;
 mod outage;
 pub mod project;
@@ -62,7 +64,6 @@ pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
     client::{EngineError, ping_engine},
     clients::{ClientContainer, Gateway, client_containers},
-    control_groups::find_process,
     diagnose::{ContainerDiagnosis, diagnose_containers},
     endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     labels::LabelRules,
@@ -102,6 +103,7 @@ impl DockerConfig {
             has_gossip_key: self.has_gossip_key,
             private_ip: None,
             unreachable: &[],
+            observed: &[],
         }
     }
 }

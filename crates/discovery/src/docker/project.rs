@@ -55,7 +55,7 @@ pub(super) fn has_named_ports(container: &Container) -> bool {
 }
 
 /// All ports that the container exposes or publishes, the lowest first.
-pub(super) fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
+fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     let ports = container
         .ports()
         .iter()
@@ -65,9 +65,23 @@ pub(super) fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> 
         .collect()
 }
 
+/// The exposed ports, and then the other `observed` ones. So those displace no declared port, neither at the limit nor as
+/// the default of a check.
+pub(super) fn all_ports(
+    container: &Container,
+    observed: &[(u16, Protocol)],
+) -> Vec<(u16, Protocol)> {
+    let exposed = exposed_ports(container);
+    let others = observed.iter().filter(|port| !exposed.contains(port));
+    exposed.iter().chain(others).copied().collect()
+}
+
 /// Those of them to which stand-ins lead.
-pub(super) fn named_ports(container: &Container) -> impl Iterator<Item = (u16, Protocol)> {
-    exposed_ports(container).into_iter().take(PORTS_MAX)
+pub(super) fn named_ports(
+    container: &Container,
+    observed: &[(u16, Protocol)],
+) -> impl Iterator<Item = (u16, Protocol)> {
+    all_ports(container, observed).into_iter().take(PORTS_MAX)
 }
 
 pub(super) fn traits(container: &Container) -> Traits {

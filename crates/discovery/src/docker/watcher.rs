@@ -12,6 +12,7 @@ mod problems;
 mod residence;
 mod restart;
 mod sharing;
+mod sockets;
 mod tracked;
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
@@ -95,6 +96,8 @@ pub(super) struct DockerWatcher {
     /// Containers to refresh later.
     rechecks: Rechecks,
     way_tests: WayTests,
+    /// Time of the next poll of sockets.
+    poll_at: Option<Instant>,
     /// Networks that were inspected since the latest listing, by name.
     networks: BTreeMap<String, Network>,
     /// The latest event of all sessions, by the engine's clock, in nanoseconds since the epoch.
@@ -132,6 +135,7 @@ impl DockerWatcher {
             tracked: TrackedContainers::default(),
             rechecks: Rechecks::default(),
             way_tests: WayTests::default(),
+            poll_at: None,
             networks: BTreeMap::new(),
             latest_event: None,
             replay_until: None,
@@ -241,7 +245,11 @@ impl DockerWatcher {
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
                 () = until(self.rechecks.next_deadline()) => self.run_rechecks().await?,
                 () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
-                // A connection test is no sign of life of the engine, so it does not delay the ping.
+                // Polls and connection tests are no signs of life of the engine, so they do not delay the ping.
+                () = until(self.poll_at) => {
+                    self.poll_sockets().await?;
+                    continue;
+                }
                 step = self.way_tests.next_step() => {
                     self.follow_ways(step);
                     continue;
@@ -310,6 +318,8 @@ impl DockerWatcher {
                 self.schedule_resync();
             }
             EventAction::Health(id) => {
+                // The clients that have waited for this result need all its ports.
+                self.reread_sockets(&id).await;
                 self.tracked.entry(&id).health = KnownHealth::Unknown;
                 self.refresh(&id).await?;
                 let announced = self.announced.get(short_id(&id));

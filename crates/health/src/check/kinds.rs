@@ -85,10 +85,14 @@ pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
     })
 }
 
-/// The default check in a project; `None` for an instance without a TCP port.
+/// The default check in a project; `None` for an instance without a declared TCP port. A worker may open a port
+/// for a moment, and has not failed when it closes it.
 pub(super) fn any_tcp(instance: &Instance) -> Option<Check> {
     let ports = instance.service.port_list().iter();
     let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
+    ports
+        .clone()
+        .find(|port| !port.is_named() || instance.container_ports.contains(&port.port))?;
     let mut addresses = ports.map(|port| Address {
         host: port.ip.clone(),
         port: port.port,

@@ -65,9 +65,12 @@ pub(super) fn ports(
 }
 
 /// The ports that this host reaches at the container's own address.
-pub(in crate::docker) fn private_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
+pub(in crate::docker) fn private_ports(
+    container: &Container,
+    observed: &[(u16, Protocol)],
+) -> BTreeSet<(u16, Protocol)> {
     let mut ports = unpublished_ports(container);
-    ports.extend(project::named_ports(container));
+    ports.extend(project::named_ports(container, observed));
     ports
 }
 
@@ -161,7 +164,8 @@ impl Ports {
         let labelled = unpublished_ports(container).into_iter();
         let labelled =
             labelled.map(|(port, protocol)| (port, protocol, service_port(container, port)));
-        let named = project::named_ports(container).map(|(port, protocol)| (port, protocol, 0));
+        let named = project::named_ports(container, context.observed)
+            .map(|(port, protocol)| (port, protocol, 0));
         for (port, protocol, service_port) in labelled.chain(named) {
             if context.unreachable.contains(&port) {
                 continue;

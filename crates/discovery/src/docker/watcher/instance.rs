@@ -61,6 +61,7 @@ impl DockerWatcher {
         let container = exposed.as_ref().unwrap_or(container);
         let is_stopping = event_override == Some(EventOverride::Stopping);
         let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
+        self.begin_observation(container).await;
         let private = self.find_private(container, is_stopping || is_paused).await;
         let exposing = private
             .as_ref()
@@ -71,6 +72,7 @@ impl DockerWatcher {
             unreachable: private
                 .as_ref()
                 .map_or(&[], |private| &private.way.unreachable),
+            observed: private.as_ref().map_or(&[], |private| &private.observed),
             ..self.config.context()
         };
         let mut mapped = labels::map_container(container, context);
@@ -119,6 +121,9 @@ impl DockerWatcher {
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
+        if let Some(observation) = &self.tracked.entry(id).observation {
+            instance.sockets.clone_from(&observation.listeners);
+        }
         instance.guidance = Guidance {
             inspection: problems::logs(container),
             remedy,

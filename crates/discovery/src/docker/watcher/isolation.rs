@@ -27,6 +27,7 @@ use super::{
     super::{
         client::EngineError,
         labels,
+        observation::{ContainerPort, Observation},
         types::{Container, Inspected, Network, SERVICE_PORT, short_id},
     },
     DockerWatcher, problems,
@@ -74,6 +75,8 @@ pub(super) struct PrivatePorts {
     pub(super) way: ContainerWay,
     pub(super) residence: Residence,
     pub(super) inspected: Inspected,
+    /// The observed ports, for which the way was tested too.
+    pub(super) observed: Vec<ContainerPort>,
     target: WayTarget,
     engine: EnginePlace,
 }
@@ -138,7 +141,7 @@ impl PrivatePorts {
 
     /// The `-p` options that correct its problem.
     pub(super) fn publications(&self, container: &Container) -> Vec<Edit> {
-        let mut ports = labels::private_ports(container);
+        let mut ports = labels::private_ports(container, &[]);
         ports.retain(|(port, _)| {
             self.way.unreachable.contains(port) && self.needs_publication(container)
         });
@@ -284,10 +287,13 @@ impl DockerWatcher {
             .iter()
             .map(|(_, address)| address.addr())
             .collect();
+        let observation = self.tracked.entry(&container.id).observation.as_ref();
+        let observed = observation.map(Observation::ports).unwrap_or_default();
         let inspected = match &previous {
             Some(previous)
                 if previous.way.is_direct()
                     && previous.target.addresses == ips
+                    && previous.observed == observed
                     && !previous.is_residence_due() =>
             {
                 return previous.clone();
@@ -309,7 +315,10 @@ impl DockerWatcher {
             // It has just ended, or the engine does not answer.
             return previous.clone();
         }
-        let ports = labels::private_ports(&labels::with_unlisted(container, &inspected.ports));
+        let ports = labels::private_ports(
+            &labels::with_unlisted(container, &inspected.ports),
+            &observed,
+        );
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
         target.ports.dedup();
         for (network, address) in addresses {
@@ -342,6 +351,7 @@ impl DockerWatcher {
                 .await,
             way,
             inspected,
+            observed,
             target,
             engine,
         }
@@ -376,6 +386,13 @@ impl DockerWatcher {
         };
         let (target, way) = *tested;
         let id = short_id(&target.id);
+        if let Some(private) = &mut self.tracked.entry(id).private
+            && private.way.open_ports != way.open_ports
+        {
+            private.way.open_ports = way.open_ports;
+            // Another port may have replaced one that has closed.
+            self.invalidate_sockets(id);
+        }
         let is_serving = self
             .announced
             .get(id)

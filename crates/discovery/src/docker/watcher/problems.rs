@@ -167,6 +167,7 @@ impl DockerWatcher {
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
         let mut problems = compose::shared_services(containers);
         problems.extend(self.unread_choices());
+        problems.extend(self.hidden_sockets());
         self.projects.set(problems);
         let projects = self.spread.facts();
         let instances = self.announced.values();

@@ -17,7 +17,7 @@ use problem::Problem;
 use tokio::time::Instant;
 
 use super::{
-    super::{labels::variables::Variables, types::short_id},
+    super::{labels::variables::Variables, observation::Observation, types::short_id},
     isolation::PrivatePorts,
 };
 use crate::EngineHealth;
@@ -55,6 +55,8 @@ pub(super) struct Tracked {
     pub(super) connected_at: Option<SystemTime>,
     /// Way to the private ports of its present run.
     pub(super) private: Option<PrivatePorts>,
+    /// Sockets of its present run, if it is part of a project.
+    pub(super) observation: Option<Observation>,
 }
 
 /// Subject and changes of a container, and remedy and command for them.
@@ -171,6 +173,7 @@ impl Tracked {
         self.exit_code = 0;
         self.health = KnownHealth::Unknown;
         self.private = None;
+        self.observation = None;
     }
 
     /// Ends a run, as an event has reported now.
@@ -180,6 +183,7 @@ impl Tracked {
         self.health = KnownHealth::Unknown;
         self.connected_at = None;
         self.private = None;
+        self.observation = None;
     }
 
     /// Applies a listing made now.

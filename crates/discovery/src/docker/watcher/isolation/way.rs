@@ -54,6 +54,8 @@ pub(in crate::docker::watcher) struct ContainerWay {
     pub(super) is_ambiguous: bool,
     /// Its namespace, if connections must start there.
     pub(super) entrance: Option<Namespace>,
+    /// Number of ports that have accepted a direct connection.
+    pub(super) open_ports: usize,
     /// Ports that cannot be reached.
     pub(in crate::docker::watcher) unreachable: Vec<u16>,
     /// Reason why the namespace cannot be entered, if there are such ports.
@@ -113,10 +115,16 @@ impl WayTarget {
                     || source_towards(ip)
                         .is_some_and(|source| source == ip || bridges.contains(&source))),
             entrance: None,
+            open_ports: 0,
             unreachable: Vec::new(),
             obstacle: None,
         };
         let answers = direct.map(|(_, answers)| answers);
+        let accepted = answers
+            .iter()
+            .flatten()
+            .filter(|answer| **answer == ConnectOutcome::Accepted);
+        way.open_ports = accepted.count();
         if answers.as_deref().is_some_and(accepts_all) {
             return way;
         }

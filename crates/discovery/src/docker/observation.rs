@@ -1,0 +1,256 @@
+//! The ports at which the programs of one container listen.
+//!
+//! No event reports a new port, so the container is polled. A poll reads the counters of its sockets, and the costly tables
+//! only if those have changed. Equal counters hide one port that replaces another; the watcher covers that with
+//! [`Observation::invalidate`].
+
+use std::{net::SocketAddr, ops::RangeInclusive, sync::LazyLock, time::Duration};
+
+use catalog::Protocol;
+use host::compact::{CompactSort as _, set_of};
+use net::container_sockets::{BoundSockets, ContainerProcess, SocketCounts};
+use tokio::time::Instant;
+
+use super::project::PORTS_MAX;
+
+/// Time in which a new container is polled often.
+const START_PERIOD: Duration = Duration::from_secs(60);
+/// Intervals of polls in that time and after it. A port has to work within 1 s and 10 s.
+const START_INTERVAL: Duration = Duration::from_millis(200);
+const INTERVAL: Duration = Duration::from_secs(8);
+/// Time in which the engine reports the end of a container that has no process.
+const END_DELAY: Duration = Duration::from_secs(3);
+/// Interval of searches for a hidden container.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(64);
+/// Time for which a closed port stays announced, so that a program that restarts in its container keeps its route.
+const CLOSED_KEPT_FOR: Duration = Duration::from_secs(60);
+/// Ports that Linux assigns to clients in a new network. Nothing else tells a UDP client without a peer from a server.
+const CLIENT_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+
+/// Origin of all intervals, so that the containers share their wake-ups.
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Number and protocol of a port in a container.
+pub(super) type ContainerPort = (u16, Protocol);
+
+/// Whether the agent sees the processes of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Visibility {
+    Visible,
+    /// The last poll has found none. The container may have ended.
+    Lost,
+    /// Neither has the poll before.
+    Hidden,
+}
+
+/// The known sockets of one run of a container.
+#[derive(Debug, Clone)]
+pub(super) struct Observation {
+    /// Full ID of the container.
+    pub(super) id: String,
+    pub(super) visibility: Visibility,
+    pub(super) due_at: Instant,
+    /// Time of the last read of the tables.
+    pub(super) read_at: Option<Instant>,
+    /// Its listening TCP sockets, at any address.
+    pub(super) listeners: Vec<SocketAddr>,
+    process: Option<ContainerProcess>,
+    starting_until: Instant,
+    /// The counters before the last read; `None` if the next poll has to read.
+    counts: Option<SocketCounts>,
+    /// Announced ports, each with the time at which it has closed.
+    ports: Vec<(ContainerPort, Option<Instant>)>,
+    /// UDP ports that only the last read has shown. A resolver binds a port of its own choice for each query.
+    unconfirmed: Vec<ContainerPort>,
+}
+
+impl Observation {
+    /// `process` is the first one of the container, as its engine numbers it.
+    pub(super) fn new(id: &str, process: Option<u32>, is_new: bool, now: Instant) -> Self {
+        Self {
+            id: id.to_owned(),
+            visibility: Visibility::Visible,
+            due_at: now,
+            read_at: None,
+            listeners: Vec::new(),
+            process: process.map(ContainerProcess),
+            starting_until: if is_new { now + START_PERIOD } else { now },
+            counts: None,
+            ports: Vec::new(),
+            unconfirmed: Vec::new(),
+        }
+    }
+
+    /// The ports to announce, the lowest first.
+    pub(super) fn ports(&self) -> Vec<ContainerPort> {
+        self.ports.iter().map(|(port, _)| *port).collect()
+    }
+
+    /// Makes a read of the tables due.
+    pub(super) fn invalidate(&mut self, now: Instant) {
+        if self.visibility == Visibility::Visible {
+            self.counts = None;
+            self.due_at = now;
+        }
+    }
+
+    /// Polls the container, and blocks for that. One that cannot be read keeps its ports.
+    pub(super) fn poll(&mut self, now: Instant) {
+        let interval = if now < self.starting_until {
+            START_INTERVAL
+        } else {
+            INTERVAL
+        };
+        self.due_at = next_multiple(interval, now);
+        self.expire(now);
+        if self.counts.is_some() && self.counts == self.process.and_then(ContainerProcess::counts) {
+            return;
+        }
+        self.process = ContainerProcess::find(&self.id, self.process);
+        // The counters come first, so that the next poll notices a port that opens during the read.
+        self.counts = self.process.and_then(ContainerProcess::counts);
+        match self.process.and_then(|process| process.sockets(&self.id)) {
+            Some(sockets) => self.record(sockets, now),
+            None => self.record_failure(now),
+        }
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.ports
+            .retain(|(_, closed_at)| closed_at.is_none_or(|at| now < at + CLOSED_KEPT_FOR));
+    }
+
+    fn record(&mut self, sockets: BoundSockets, now: Instant) {
+        let known = self.ports();
+        // The first read is not repeated: a new agent must not withdraw a port of its predecessor.
+        let is_confirmed = |port: &ContainerPort| {
+            port.1 == Protocol::Tcp
+                || self.read_at.is_none()
+                || known.contains(port)
+                || self.unconfirmed.contains(port)
+        };
+        let (open, unconfirmed): (Vec<_>, Vec<_>) =
+            server_ports(&sockets).into_iter().partition(is_confirmed);
+        if !unconfirmed.is_empty() {
+            self.counts = None;
+            // Only once in a row, since a busy resolver always has such ports.
+            if self.unconfirmed.is_empty() {
+                self.due_at = now + START_INTERVAL;
+            }
+        }
+        let closed = self.ports.iter().filter(|(port, _)| !open.contains(port));
+        let closed = closed.map(|(port, closed_at)| (*port, closed_at.or(Some(now))));
+        let room = PORTS_MAX.saturating_sub(open.len());
+        self.ports = open
+            .iter()
+            .map(|port| (*port, None))
+            .chain(closed.take(room))
+            .collect();
+        self.ports.compact_sort();
+        self.unconfirmed = unconfirmed;
+        self.listeners = sockets.tcp;
+        self.read_at = Some(now);
+        self.visibility = Visibility::Visible;
+    }
+
+    fn record_failure(&mut self, now: Instant) {
+        self.counts = None;
+        (self.visibility, self.due_at) = match self.visibility {
+            Visibility::Visible => (Visibility::Lost, now + END_DELAY),
+            Visibility::Lost | Visibility::Hidden => {
+                (Visibility::Hidden, next_multiple(SEARCH_INTERVAL, now))
+            }
+        };
+    }
+}
+
+/// The lowest ports that other containers can call. One more than the limit shows that it is exceeded.
+fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
+    let tcp = sockets.tcp.iter().map(|address| (address, Protocol::Tcp));
+    let udp = sockets
+        .udp
+        .iter()
+        .filter(|address| !CLIENT_PORTS.contains(&address.port()));
+    let all = tcp.chain(udp.map(|address| (address, Protocol::Udp)));
+    let reachable = all.filter(|(address, _)| {
+        let ip = address.ip().to_canonical();
+        !ip.is_loopback() && !ip.is_multicast()
+    });
+    let ports = set_of(reachable.map(|(address, protocol)| (address.port(), protocol)));
+    ports.into_iter().take(PORTS_MAX + 1).collect()
+}
+
+fn next_multiple(interval: Duration, now: Instant) -> Instant {
+    let past = now.saturating_duration_since(*EPOCH).as_nanos() % interval.as_nanos();
+    now + interval - Duration::from_nanos(u64::try_from(past).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use Protocol::{Tcp, Udp};
+
+    use super::*;
+
+    fn sockets(tcp: &str, udp: &str) -> BoundSockets {
+        let parse =
+            |list: &str| Vec::from_iter(list.split_whitespace().map(|text| text.parse().unwrap()));
+        BoundSockets {
+            tcp: parse(tcp),
+            udp: parse(udp),
+        }
+    }
+
+    fn observed(tcp: &str, udp: &str, now: Instant) -> Observation {
+        let mut observation = Observation::new("a", None, false, now);
+        observation.record(sockets(tcp, udp), now);
+        observation
+    }
+
+    #[test]
+    fn loopback_and_udp_clients_are_left_out() {
+        let tcp =
+            "0.0.0.0:80 [::]:80 172.18.0.2:50051 127.0.0.11:81 [::1]:82 [::ffff:127.0.0.1]:83";
+        let udp = "[::]:53 127.0.0.1:54 224.0.0.251:5353 0.0.0.0:41000";
+        assert_eq!(
+            observed(tcp, udp, Instant::now()).ports(),
+            [(53, Udp), (80, Tcp), (50051, Tcp)]
+        );
+    }
+
+    #[test]
+    fn new_udp_port_needs_a_second_read() {
+        let now = Instant::now();
+        let mut observation = observed("", "", now);
+        observation.record(sockets("", "0.0.0.0:53 0.0.0.0:2001"), now);
+        assert_eq!(observation.ports(), []);
+        assert_eq!(observation.due_at, now + START_INTERVAL);
+        observation.record(sockets("", "0.0.0.0:53 0.0.0.0:2002"), now);
+        assert_eq!(observation.ports(), [(53, Udp)]);
+    }
+
+    #[test]
+    fn closed_port_stays_for_a_while_unless_open_ones_need_its_room() {
+        let now = Instant::now();
+        let mut observation = observed("[::]:80 [::]:81", "", now);
+        observation.record(sockets("[::]:81", ""), now);
+        observation.expire(now + CLOSED_KEPT_FOR / 2);
+        assert_eq!(observation.ports(), [(80, Tcp), (81, Tcp)]);
+        observation.expire(now + CLOSED_KEPT_FOR);
+        assert_eq!(observation.ports(), [(81, Tcp)]);
+        let many = String::from_iter((1000..2000).map(|port| format!("[::]:{port} ")));
+        observation.record(sockets(&many, ""), now);
+        assert_eq!(observation.ports()[0], (1000, Tcp));
+        assert_eq!(observation.ports().len(), PORTS_MAX + 1);
+    }
+
+    #[test]
+    fn unreadable_container_keeps_its_ports_and_is_hidden_at_the_second_poll() {
+        let now = Instant::now();
+        let mut observation = observed("[::]:80", "", now);
+        for expected in [Visibility::Lost, Visibility::Hidden] {
+            observation.record_failure(now);
+            assert_eq!(observation.visibility, expected);
+            assert_eq!(observation.ports(), [(80, Tcp)]);
+        }
+    }
+}

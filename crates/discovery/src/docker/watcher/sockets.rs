@@ -1,0 +1,145 @@
+//! Polls of the sockets of the containers of projects.
+
+use std::time::Duration;
+
+use host::{compact::set_of, text::some_of};
+use net::container_sockets::HOST_PROC;
+use problem::Problem;
+use tokio::{task::spawn_blocking, time::Instant};
+
+use super::{
+    super::{
+        labels,
+        observation::{Observation, Visibility},
+        project,
+        types::Container,
+    },
+    DockerWatcher, SessionEnd,
+};
+
+/// Time for which polls may delay events. The remaining containers stay due.
+const BATCH_TIME: Duration = Duration::from_millis(20);
+/// Maximum number of services in a problem.
+const SERVICES_MAX: usize = 4;
+
+impl DockerWatcher {
+    /// Polls a container before its first announcement, so that a new agent withdraws no port.
+    pub(super) async fn begin_observation(&mut self, container: &Container) {
+        let id = &container.id;
+        let is_wanted = project::has_named_ports(container) && !labels::is_hidden(container);
+        if !is_wanted || self.tracked.entry(id).observation.is_some() {
+            return;
+        }
+        let process = self
+            .client
+            .try_inspect(id)
+            .await
+            .and_then(|inspected| inspected.process);
+        let observation = Observation::new(id, process, container.is_new(), Instant::now());
+        self.tracked.entry(id).observation = poll(vec![observation]).await.pop();
+        self.schedule_poll();
+    }
+
+    /// Polls a container out of turn. The caller announces it.
+    pub(super) async fn reread_sockets(&mut self, id: &str) {
+        let known = &mut self.tracked.entry(id).observation;
+        if let Some(observation) = known.take_if(|known| known.visibility == Visibility::Visible) {
+            *known = poll(vec![observation]).await.pop();
+            self.schedule_poll();
+        }
+    }
+
+    /// Makes a read of a container's sockets due, after another sign of a change.
+    pub(super) fn invalidate_sockets(&mut self, id: &str) {
+        if let Some(observation) = &mut self.tracked.entry(id).observation {
+            observation.invalidate(Instant::now());
+            self.schedule_poll();
+        }
+    }
+
+    fn schedule_poll(&mut self) {
+        self.poll_at = self
+            .observations()
+            .map(|(_, observation)| observation.due_at)
+            .min();
+    }
+
+    /// Polls the containers that are due, and announces their changes.
+    pub(super) async fn poll_sockets(&mut self) -> Result<(), SessionEnd> {
+        let now = Instant::now();
+        let all = self.observations().map(|(_, observation)| observation);
+        let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
+        // Counters may hide a change, so the containers take turns at one read.
+        if let Some(oldest) = due.iter_mut().min_by_key(|observation| observation.read_at) {
+            oldest.invalidate(now);
+        }
+        for polled in poll(due).await {
+            let Some(known) = &mut self.tracked.entry(&polled.id).observation else {
+                continue;
+            };
+            let before = std::mem::replace(known, polled);
+            if before.ports() != known.ports() || before.listeners != known.listeners {
+                self.refresh(&before.id).await?;
+            } else if before.visibility != known.visibility {
+                self.publish_projects();
+            }
+        }
+        self.schedule_poll();
+        Ok(())
+    }
+
+    /// The problem of containers whose processes the agent does not see.
+    pub(super) fn hidden_sockets(&self) -> Option<Problem> {
+        let hidden = self
+            .observations()
+            .filter(|(_, observation)| observation.visibility == Visibility::Hidden);
+        let instances = hidden.filter_map(|(id, _)| self.announced.get(id));
+        // A container that was killed may take long to end.
+        let running = instances.filter(|instance| !instance.is_leaving);
+        let services = set_of(running.map(|instance| instance.service.name.as_str()));
+        if services.is_empty() {
+            return None;
+        }
+        let remedy = match host::container::own_id() {
+            Some(_) => format!("start the agent's container with -v /proc:{HOST_PROC}:ro"),
+            None => {
+                "run the agent where /proc shows the engine's processes and their control groups"
+                    .to_owned()
+            }
+        };
+        let problem = Problem::warning(
+            "docker",
+            "only the declared ports of Compose services can be called",
+        )
+        .because(format!(
+            "the agent does not see the processes of {}",
+            some_of(&services, SERVICES_MAX)
+        ))
+        .fix(format!("{remedy}, or list all other ports under `expose:`"));
+        Some(problem)
+    }
+
+    /// All observations, with the short IDs of their containers.
+    fn observations(&self) -> impl Iterator<Item = (&str, &Observation)> {
+        self.tracked
+            .iter()
+            .filter_map(|(id, tracked)| Some((id, tracked.observation.as_ref()?)))
+    }
+}
+
+/// Polls at least the first container.
+async fn poll(mut observations: Vec<Observation>) -> Vec<Observation> {
+    let now = Instant::now();
+    let polled = spawn_blocking(move || {
+        let start = std::time::Instant::now();
+        for observation in &mut observations {
+            observation.poll(now);
+            if start.elapsed() > BATCH_TIME {
+                break;
+            }
+        }
+        observations
+    });
+    // Fails only when the runtime ends.
+    polled.await.unwrap_or_default()
+}

@@ -1,0 +1,190 @@
+//! The sockets of a container, from `/proc/PID/net` of one of its processes. That needs no privilege. All functions block.
+//!
+//! For a table of TCP sockets the kernel searches the hash table of the whole machine, which takes 2 ms with 24 GB of memory.
+//! The counters of a network take a hundredth of that.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufRead as _, BufReader, Read as _},
+    net::SocketAddr,
+    path::Path,
+    sync::LazyLock,
+};
+
+use host::compact::CompactSort as _;
+
+use crate::port_owner::{PROCESSES_MAX, processes_in, socket_address};
+
+/// Place of the host's `/proc` in the container of an agent.
+pub const HOST_PROC: &str = "/host/proc";
+/// Maximum number of lines that are read of one table.
+const LINES_MAX: usize = 4096;
+/// Room for a file of counters. The longest has about 1,500 bytes.
+const COUNTERS_BYTES_MAX: usize = 4096;
+/// States of a listening TCP socket, and of a UDP socket without a peer.
+const LISTENING: &str = "0A";
+const UNCONNECTED: &str = "07";
+
+static ROOT: LazyLock<&str> = LazyLock::new(|| match Path::new(HOST_PROC).join("self").exists() {
+    true => HOST_PROC,
+    false => "/proc",
+});
+
+/// A process of a container. Its number may be one of another PID namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ContainerProcess(pub u32);
+
+/// Numbers that change when a program opens or closes a port, and seldom with its connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SocketCounts {
+    /// TCP sockets other than established connections.
+    tcp: i64,
+    udp: i64,
+}
+
+/// Sorted addresses of the sockets without a peer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BoundSockets {
+    pub tcp: Vec<SocketAddr>,
+    /// Includes those of clients.
+    pub udp: Vec<SocketAddr>,
+}
+
+/// Returns a process of the container with this full or short ID, in the mount `root` of `/proc`. Tries the `likely` one
+/// first, and then searches all.
+pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
+    let is_inside = |process: &u32| is_in_container(root, *process, id);
+    likely.filter(is_inside).or_else(|| {
+        processes_in(Path::new(root))
+            .take(PROCESSES_MAX)
+            .find(is_inside)
+    })
+}
+
+fn is_in_container(root: &str, process: u32, id: &str) -> bool {
+    let groups = fs::read_to_string(format!("{root}/{process}/cgroup")).unwrap_or_default();
+    // Podman's monitor has the ID in the name of its group, too, and runs outside of the container.
+    groups.contains(id) && !groups.contains("conmon")
+}
+
+impl ContainerProcess {
+    /// See [`find_process`].
+    pub fn find(id: &str, likely: Option<Self>) -> Option<Self> {
+        find_process(&ROOT, id, likely.map(|likely| likely.0)).map(Self)
+    }
+
+    /// Returns `None` if the process has ended.
+    pub fn counts(self) -> Option<SocketCounts> {
+        let ipv4 = self.counters("sockstat")?;
+        // A kernel may lack IPv6.
+        let ipv6 = self.counters("sockstat6").unwrap_or_default();
+        Some(SocketCounts::parse(&ipv4, &ipv6, &self.counters("snmp")?))
+    }
+
+    /// Returns `None` unless the process still belongs to the container with this ID.
+    pub fn sockets(self, id: &str) -> Option<BoundSockets> {
+        let mut sockets = BoundSockets::default();
+        let ipv6 = self.counters("sockstat6").unwrap_or_default();
+        for (addresses, table, state, ipv6_title) in [
+            (&mut sockets.tcp, "tcp", LISTENING, "TCP6:"),
+            (&mut sockets.udp, "udp", UNCONNECTED, "UDP6:"),
+        ] {
+            addresses.extend(self.table(table, state).ok()?);
+            if in_use(&ipv6, ipv6_title) > 0 {
+                addresses.extend(self.table(&format!("{table}6"), state).ok()?);
+            }
+            addresses.compact_sort();
+            addresses.dedup();
+        }
+        // This comes last: if the process belongs to the container now, the tables were those of its network.
+        is_in_container(&ROOT, self.0, id).then_some(sockets)
+    }
+
+    fn open(self, name: &str) -> io::Result<File> {
+        File::open(format!("{}/{}/net/{name}", *ROOT, self.0))
+    }
+
+    /// The kernel returns such a file in one read.
+    fn counters(self, name: &str) -> Option<String> {
+        let mut buffer = [0; COUNTERS_BYTES_MAX];
+        let length = self.open(name).ok()?.read(&mut buffer).ok()?;
+        str::from_utf8(&buffer[..length]).ok().map(str::to_owned)
+    }
+
+    /// Local addresses of the sockets in one state: columns 2 and 4.
+    fn table(self, name: &str, state: &str) -> io::Result<Vec<SocketAddr>> {
+        let mut addresses = Vec::new();
+        for line in BufReader::new(self.open(name)?)
+            .lines()
+            .skip(1)
+            .take(LINES_MAX)
+        {
+            let line = line?;
+            let mut columns = line.split_ascii_whitespace();
+            let local = columns.nth(1);
+            if columns.nth(1) == Some(state) {
+                addresses.extend(local.and_then(socket_address));
+            } else if state == LISTENING {
+                // Listeners precede all connections.
+                break;
+            }
+        }
+        Ok(addresses)
+    }
+}
+
+impl SocketCounts {
+    fn parse(ipv4: &str, ipv6: &str, snmp: &str) -> Self {
+        // `CurrEstab` is the ninth value of RFC 1213, and counts both families.
+        let established = value(snmp, "Tcp:", 9);
+        Self {
+            tcp: in_use(ipv4, "TCP:") + in_use(ipv6, "TCP6:") - established,
+            udp: in_use(ipv4, "UDP:") + in_use(ipv6, "UDP6:"),
+        }
+    }
+}
+
+/// Reads a line such as `TCP: inuse 3`.
+fn in_use(counters: &str, title: &str) -> i64 {
+    value(counters, title, 2)
+}
+
+/// The number in a column of the last line with this title; 0 without one.
+fn value(counters: &str, title: &str, column: usize) -> i64 {
+    let line = counters.lines().rfind(|line| line.starts_with(title));
+    line.and_then(|line| line.split(' ').nth(column)?.parse().ok())
+        .unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn established_connections_are_not_counted() {
+        let counts = SocketCounts::parse(
+            "sockets: used 30\nTCP: inuse 21 orphan 0 tw 9 alloc 70 mem 48\nUDP: inuse 1 mem 0\n",
+            "TCP6: inuse 4\nUDP6: inuse 2\n",
+            "Tcp: RtoAlgorithm RtoMin\nTcp: 1 200 120000 -1 50 60 70 80 23 90\nUdp: 0 0\n",
+        );
+        assert_eq!(counts, SocketCounts { tcp: 2, udp: 3 });
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn only_sockets_without_a_peer_are_listed() {
+        use std::net::{TcpListener, TcpStream, UdpSocket};
+
+        let listener = TcpListener::bind("[::1]:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let [server, client] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        client.connect(server.local_addr().unwrap()).unwrap();
+        let process = ContainerProcess(std::process::id());
+        let sockets = process.sockets("").unwrap();
+        assert!(sockets.tcp.contains(&listener.local_addr().unwrap()));
+        assert!(!sockets.tcp.contains(&stream.local_addr().unwrap()));
+        assert!(sockets.udp.contains(&server.local_addr().unwrap()));
+        assert!(!sockets.udp.contains(&client.local_addr().unwrap()));
+        assert_eq!(process.sockets("another-container"), None);
+    }
+}
