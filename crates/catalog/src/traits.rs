@@ -18,6 +18,7 @@ const STICKY: &str = "sticky";
 const BACKUP: &str = "backup";
 const CLOSE: &str = "close";
 const ANYWHERE: &str = "anywhere";
+const REFUSES: &str = "refuses";
 
 /// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -112,6 +113,22 @@ impl Traits {
     /// See [`Self::is_used_anywhere`].
     pub fn set_used_anywhere(&mut self) {
         self.add(ANYWHERE, "");
+    }
+
+    /// Whether this named TCP port refuses connections: it is declared, but no program listens there yet.
+    pub fn refuses(&self, port: u16) -> bool {
+        let mut ports = self.value(REFUSES).unwrap_or_default().split(',');
+        ports.any(|other| other.parse() == Ok(port))
+    }
+
+    /// See [`Self::refuses`].
+    pub fn set_refusing(&mut self, ports: &[u16]) {
+        if !ports.is_empty() {
+            self.add(
+                REFUSES,
+                &Vec::from_iter(ports.iter().map(u16::to_string)).join(","),
+            );
+        }
     }
 
     /// Whether other hosts must see a failed check during a drain, because it ends connections or sessions.

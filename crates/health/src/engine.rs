@@ -7,27 +7,25 @@
 
 mod evidence;
 mod problems;
+mod task;
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use catalog::{Service, Status};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep_until},
-};
+use tokio::{sync::mpsc, time::Instant};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::evidence::evidence;
+use self::task::{CheckOutcome, CheckTask, TaskReport};
 use super::{
     HealthConfig, LocalUpdate,
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
     flap_damping::{CheckState, RULE},
     inventory::{Inventory, InventoryChange},
     listening::{self, Examined, Fault},
+    named_ports::NamedPorts,
     nat::NatPorts,
     probe::{Probe, ProbeFailure, ProbeSuccess},
-    schedule::Schedule,
-    trial::Verdict,
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
@@ -38,16 +36,6 @@ use problem::{Problem, Reporter};
 const OUTCOMES_MAX: usize = 256;
 /// Time in which a new container may fail its checks without a line in the log.
 const START_PERIOD: Duration = Duration::from_secs(30);
-
-/// Outcome of one run of a check.
-struct CheckOutcome {
-    id: String,
-    generation: u64,
-    result: Result<ProbeSuccess, ProbeFailure>,
-    took: Duration,
-    /// Whether the fallback of the plan's trial has replaced its check with this run.
-    has_fallen_back: bool,
-}
 
 /// An instance under observation.
 struct MonitoredInstance {
@@ -66,6 +54,8 @@ struct MonitoredInstance {
     starting_until: Option<Instant>,
     /// Has its failure until then.
     start_reporter: Reporter,
+    /// Named ports that refuse connections; `None` before their first test.
+    refusing: Option<Vec<u16>>,
     /// Reason why its container refuses connections.
     fault: Option<Fault>,
     /// The task that finds this reason, until a check has connected.
@@ -105,7 +95,7 @@ struct HealthChecker<P> {
     /// Checks that could not run for lack of file descriptors.
     shortage: RepeatedFailure,
     shortage_reporter: Reporter,
-    outcomes_tx: mpsc::Sender<CheckOutcome>,
+    reports_tx: mpsc::Sender<TaskReport>,
     examined_tx: mpsc::Sender<Examined>,
     examined_rx: mpsc::Receiver<Examined>,
     updates_tx: mpsc::Sender<LocalUpdate>,
@@ -119,10 +109,10 @@ pub(super) async fn run(
     updates_tx: mpsc::Sender<LocalUpdate>,
     shutdown: CancellationToken,
 ) {
-    let (outcomes_tx, outcomes_rx) = mpsc::channel(OUTCOMES_MAX);
-    let mut checker = HealthChecker::new(config, probe, outcomes_tx, updates_tx);
+    let (reports_tx, reports_rx) = mpsc::channel(OUTCOMES_MAX);
+    let mut checker = HealthChecker::new(config, probe, reports_tx, updates_tx);
     let _ = shutdown
-        .run_until_cancelled(checker.serve(events_rx, outcomes_rx))
+        .run_until_cancelled(checker.serve(events_rx, reports_rx))
         .await;
     for monitored in checker.monitored.into_values() {
         let Some(task) = monitored.task else { continue };
@@ -137,7 +127,7 @@ impl<P: Probe> HealthChecker<P> {
     fn new(
         config: HealthConfig,
         probe: P,
-        outcomes_tx: mpsc::Sender<CheckOutcome>,
+        reports_tx: mpsc::Sender<TaskReport>,
         updates_tx: mpsc::Sender<LocalUpdate>,
     ) -> Self {
         let defaults = check_defaults(&config);
@@ -154,7 +144,7 @@ impl<P: Probe> HealthChecker<P> {
             generation: 0,
             shortage: RepeatedFailure::default(),
             shortage_reporter: Reporter::default(),
-            outcomes_tx,
+            reports_tx,
             examined_tx,
             examined_rx,
             updates_tx,
@@ -164,7 +154,7 @@ impl<P: Probe> HealthChecker<P> {
     async fn serve(
         &mut self,
         mut events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
-        mut outcomes_rx: mpsc::Receiver<CheckOutcome>,
+        mut reports_rx: mpsc::Receiver<TaskReport>,
     ) {
         let mut has_sources = true;
         let mut advertise_rx = self.config.advertise_rx.clone();
@@ -179,7 +169,7 @@ impl<P: Probe> HealthChecker<P> {
                         Vec::new()
                     }
                 },
-                Some(outcome) = outcomes_rx.recv() => Vec::from_iter(self.handle_outcome(outcome)),
+                Some(report) = reports_rx.recv() => Vec::from_iter(self.handle_report(report)),
                 Some(examined) = self.examined_rx.recv() => {
                     self.handle_examined(examined);
                     Vec::new()
@@ -331,8 +321,15 @@ impl<P: Probe> HealthChecker<P> {
                 .then(|| Instant::now() + START_PERIOD),
         };
         // This drops the rest of the previous instance, which aborts its tasks before the new ones start.
-        let (last, reporter, fault) = previous
-            .map(|previous| (previous.last, previous.reporter, previous.fault))
+        let (last, reporter, fault, refusing) = previous
+            .map(|previous| {
+                (
+                    previous.last,
+                    previous.reporter,
+                    previous.fault,
+                    previous.refusing,
+                )
+            })
             .unwrap_or_default();
         let (fault, examination) = match container.filter(|_| plan.crash().is_none()) {
             Some(container) if service.traits.is_in_project() => {
@@ -348,13 +345,14 @@ impl<P: Probe> HealthChecker<P> {
             None => (None, None),
         };
         let mut monitored = MonitoredInstance {
-            task: self.start(&service.id, &plan),
+            task: self.start(&service, &plan),
             plan,
             state,
             guidance: instance.guidance,
             reporter,
             starting_until,
             start_reporter: Reporter::default(),
+            refusing,
             fault,
             examination,
             generation: self.generation,
@@ -396,55 +394,38 @@ impl<P: Probe> HealthChecker<P> {
         state
     }
 
-    /// The task of one instance: the first check at once, then by its schedule.
-    fn start(&self, id: &str, plan: &CheckPlan) -> Option<AbortOnDropHandle<()>> {
-        match &plan.check {
-            // The engine's check has no result yet. The source sends the instance again when it has one.
-            Check::Docker { health } if health.healthy.is_none() => return None,
-            Check::Crashed(_) => return None,
-            _ if plan.is_deferred => return None,
-            _ => {}
+    fn start(&self, service: &Service, plan: &CheckPlan) -> Option<AbortOnDropHandle<()>> {
+        if plan.crash().is_some() || plan.is_deferred {
+            return None;
         }
-        let mut schedule = Schedule::new(plan.policy.interval, id);
-        let id = id.to_owned();
-        let generation = self.generation;
-        let mut check = plan.check.clone();
-        let mut trial = plan.trial.clone();
-        let mut probe = self.probe.clone();
-        let outcomes_tx = self.outcomes_tx.clone();
-        let limit = plan.policy.timeout;
-        Some(AbortOnDropHandle::new(tokio::spawn(boxed(async move {
-            loop {
-                let started = Instant::now();
-                // Boxed, so that the tasks of a thousand instances do not hold this memory between two
-                // checks.
-                let (verdict, result) = match &trial {
-                    Some(trial) => Box::pin(trial.run(&mut probe, &check, limit)).await,
-                    None => (Verdict::Undecided, Box::pin(probe.run(&check, limit)).await),
-                };
-                let has_fallen_back = verdict == Verdict::Fallback;
-                if has_fallen_back && let Some(trial) = &trial {
-                    check = trial.fallback.clone();
+        let task = CheckTask {
+            id: service.id.clone(),
+            generation: self.generation,
+            probe: self.probe.clone(),
+            ports: NamedPorts::of(service),
+            reports_tx: self.reports_tx.clone(),
+        };
+        let run = task.run(plan.check.clone(), plan.trial.clone(), plan.policy);
+        Some(AbortOnDropHandle::new(tokio::spawn(boxed(run))))
+    }
+
+    fn handle_report(&mut self, report: TaskReport) -> Option<LocalUpdate> {
+        match report {
+            TaskReport::Checked(outcome) => self.handle_outcome(*outcome),
+            TaskReport::Refusing {
+                id,
+                generation,
+                ports,
+            } => {
+                let monitored = self.monitored.get_mut(&id)?;
+                if monitored.generation != generation || monitored.refusing.as_ref() == Some(&ports)
+                {
+                    return None;
                 }
-                if verdict != Verdict::Undecided {
-                    trial = None;
-                }
-                let ended = Instant::now();
-                let due = schedule.due(started, ended, result.is_ok());
-                let outcome = CheckOutcome {
-                    id: id.clone(),
-                    generation,
-                    result,
-                    took: ended - started,
-                    has_fallen_back,
-                };
-                let is_closed = outcomes_tx.send(outcome).await.is_err();
-                if is_closed || check.is_constant() {
-                    return;
-                }
-                sleep_until(due).await;
+                monitored.refusing = Some(ports);
+                Some(monitored.update())
             }
-        }))))
+        }
     }
 
     fn handle_outcome(&mut self, outcome: CheckOutcome) -> Option<LocalUpdate> {
@@ -572,6 +553,7 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
         reporter: Reporter::default(),
         starting_until: None,
         start_reporter: Reporter::default(),
+        refusing: None,
         fault: None,
         examination: None,
         generation: 0,
@@ -621,10 +603,13 @@ impl MonitoredInstance {
             Status::Alive if self.is_leaving => Status::Draining,
             status => status,
         };
-        let service = Service {
+        let mut service = Service {
             status,
             ..self.service.clone()
         };
+        service
+            .traits
+            .set_refusing(self.refusing.as_deref().unwrap_or_default());
         LocalUpdate::Present {
             service,
             checked: self.state.is_decided(),

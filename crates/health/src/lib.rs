@@ -6,6 +6,7 @@
 //! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
 //! status from the results, and `engine` sends changes to the catalog's writer.
 //! On a host behind NAT, `nat` finds the way to each port, for checks and routes.
+//! `named_ports` tests which ports of a service of a project are open.
 //! Draining, and the cluster's use of a status, are not decided here.
 
 mod arguments;
@@ -15,6 +16,7 @@ mod flap_damping;
 mod grpc;
 mod inventory;
 mod listening;
+mod named_ports;
 mod nat;
 mod policy;
 mod probe;

@@ -23,6 +23,9 @@ pub struct NamedService {
     pub availability: Availability,
     /// Routes by the port inside the containers, sorted. Those without an endpoint are included, in every mode.
     pub ports: Vec<(PortKey, Route)>,
+    /// Those of them that all their endpoints refuse.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<PortKey>,
     /// The host whose instances with data get the callers: the recorded home, or else that of the oldest one. `None` without
     /// such an instance on any host. Proxies have it in the routes.
     #[serde(skip)]
@@ -56,6 +59,11 @@ impl Availability {
 }
 
 impl NamedService {
+    /// Whether an instance takes the clients of a port.
+    pub fn serves(&self, port: PortKey) -> bool {
+        self.route(port).is_some_and(|route| !route.is_vacant()) && !self.refused.contains(&port)
+    }
+
     /// Returns the route of a port.
     pub fn route(&self, port: PortKey) -> Option<&Route> {
         let (_, route) = self.ports.iter().find(|(key, _)| *key == port)?;

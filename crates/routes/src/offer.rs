@@ -222,6 +222,13 @@ impl ServiceInstances {
         for (port, claims) in ports {
             let mut route = self.route(name, port.0, &claims);
             arrange(port, &mut route, &claims);
+            let mut alive = claims.iter().filter(|claim| claim.service.is_alive());
+            if port.0 == Protocol::Tcp
+                && !route.is_vacant()
+                && alive.all(|claim| claim.service.traits.refuses(port.1))
+            {
+                named.refused.push(port);
+            }
             named.ports.push((port, route));
         }
         Some(named)

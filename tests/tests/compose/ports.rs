@@ -83,3 +83,15 @@ fn agent_in_a_container_needs_the_proc_of_its_host() {
         )
     });
 }
+
+#[test]
+fn each_port_is_refused_until_the_service_listens_there() {
+    let (lab, engine, _agent) = host();
+    let project = shop(&lab, &engine, "expose: ['5432']");
+    for port in [80, 5432] {
+        let test = format!("docker exec shop-web-1 /bin/busybox nc db {port} -e /bin/busybox true");
+        assert_says(&project.attempts(&test).unwrap_err(), &["refused"]);
+        listen(&project, &port.to_string());
+        await_answer(&project, port);
+    }
+}

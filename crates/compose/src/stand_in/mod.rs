@@ -116,6 +116,10 @@ impl StandIn<'_> {
     async fn follow_proxies(&mut self) -> io::Error {
         let mut pauses = Backoff::new(RETRY_MIN, RETRY_MAX);
         self.log("waiting for a healthy instance");
+        if StandInChannel::connect(Path::new(PROXY_DIRECTORY)).is_err() {
+            // No proxy tells whether the service is there, so the last known state applies.
+            self.sockets.restore();
+        }
         loop {
             if let Err(error) = self.follow_proxy(&mut pauses).await {
                 self.log(&format!("waiting for the proxy of this host: {error}"));
@@ -135,6 +139,7 @@ impl StandIn<'_> {
             version: VERSION,
             service: self.service.to_owned(),
             ports: self.sockets.ports(),
+            can_close: true,
         };
         channel.send(&hello, None).await?;
         self.channel = Some(channel);
@@ -143,13 +148,20 @@ impl StandIn<'_> {
         {
             match message {
                 Message::Open(port) => match self.sockets.get(port) {
-                    Ok(socket) => channel.send(&Message::Socket, Some(socket)).await?,
+                    Ok(socket) => {
+                        channel.send(&Message::Socket, Some(socket)).await?;
+                        self.sockets.store();
+                    }
                     Err(error) => {
                         channel
                             .send(&Message::Refused(error.to_string()), None)
                             .await?;
                     }
                 },
+                Message::Close(port) => {
+                    self.sockets.close(port);
+                    self.sockets.store();
+                }
                 Message::Routed => {
                     pauses.reset();
                     self.is_routed_tx.send_replace(true);

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr},
     os::fd::{AsFd as _, BorrowedFd},
 };
 
@@ -19,18 +19,39 @@ const BACKLOG: i32 = 4096;
 pub(super) struct Sockets(Vec<(PortKey, Socket)>);
 
 impl Sockets {
-    /// Opens these ports, and those that the container had when it last ran.
+    /// Opens those of UDP among these ports. An open TCP port would tell scripts that the service is there.
     pub(super) fn open(ports: Vec<PortKey>) -> io::Result<Self> {
-        let earlier = std::fs::read_to_string(PORTS_FILE).unwrap_or_default();
         let mut sockets = Self(Vec::new());
-        for port in ports {
+        for port in ports.into_iter().filter(|port| port.0 == Protocol::Udp) {
             sockets.get(port)?;
         }
+        Ok(sockets)
+    }
+
+    /// Opens the ports that the container had when it last ran.
+    pub(super) fn restore(&mut self) {
+        let earlier = std::fs::read_to_string(PORTS_FILE).unwrap_or_default();
         for port in earlier.lines().filter_map(parse_port) {
             // The proxy reports a failure if the service still has the port.
-            let _ = sockets.get(port);
+            let _ = self.get(port);
         }
-        Ok(sockets)
+    }
+
+    /// Stores the open ports for [`Self::restore`].
+    pub(super) fn store(&self) {
+        let lines = Vec::from_iter(self.ports().into_iter().map(port_text));
+        // On a full disk, the proxy names the ports again after a restart.
+        let _ = std::fs::write(PORTS_FILE, lines.join("\n"));
+    }
+
+    /// Closes a port, which resets the clients that wait there.
+    pub(super) fn close(&mut self, port: PortKey) {
+        for (_, socket) in self.0.extract_if(.., |(open, _)| *open == port) {
+            if port.0 == Protocol::Tcp {
+                // An earlier proxy may still have the socket. This fails only if it no longer listens.
+                let _ = socket.shutdown(Shutdown::Both);
+            }
+        }
     }
 
     pub(super) fn ports(&self) -> Vec<PortKey> {
@@ -57,9 +78,6 @@ impl Sockets {
                 io::Error::other(format!("cannot open {}: {error}", port_text(port)))
             })?;
             self.0.push((port, socket));
-            let lines = Vec::from_iter(self.ports().into_iter().map(port_text));
-            // On a full disk, the proxy names the port again after a restart.
-            let _ = std::fs::write(PORTS_FILE, lines.join("\n"));
         }
         Ok(self.0[index].1.as_fd())
     }
@@ -75,6 +93,8 @@ fn bind((protocol, number): PortKey, ip: IpAddr) -> io::Result<Socket> {
     if ip.is_ipv6() {
         socket.set_only_v6(false)?;
     }
+    // Connections and sessions of an earlier socket may still have the port.
+    socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     if protocol == Protocol::Tcp {
         socket.listen(BACKLOG)?;

@@ -27,6 +27,8 @@ pub const VERSION: u32 = 1;
 pub const SOCKET_NAME: &str = "proxy.sock";
 /// Maximum number of ports of a stand-in, including those of earlier instances.
 pub const PORTS_MAX: usize = 256;
+/// Word of a hello, which earlier proxies skip like an unknown port.
+const CAN_CLOSE: &str = "can-close";
 /// Maximum length of a message: a hello with the longest name and all ports.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// All stand-ins of a host connect at once when a proxy starts.
@@ -40,14 +42,18 @@ pub enum Message {
         version: u32,
         service: String,
         ports: Vec<(Protocol, u16)>,
+        /// Whether it knows [`Self::Close`], unlike a stand-in of 0.4.0.
+        can_close: bool,
     },
     /// Request of the proxy for the socket of a port.
     Open((Protocol, u16)),
+    /// Request of the proxy to close a port, without a reply.
+    Close((Protocol, u16)),
     /// Reply to [`Self::Open`], with the socket as its descriptor.
     Socket,
     /// Reply to [`Self::Open`] or [`Self::Hello`], with the reason.
     Refused(String),
-    /// The service has a healthy instance, and the proxy serves all its ports.
+    /// The service has a healthy instance, and the proxy serves all its open ports.
     Routed,
     /// The service has had none for some time, and its clients no longer wait.
     Down,
@@ -73,9 +79,11 @@ impl Message {
             "stand-in" => Self::Hello {
                 version: words.next()?.parse().ok()?,
                 service: words.next()?.to_owned(),
+                can_close: words.clone().any(|word| word == CAN_CLOSE),
                 ports: words.filter_map(parse_port).take(PORTS_MAX).collect(),
             },
             "open" => Self::Open(parse_port(words.next()?)?),
+            "close" => Self::Close(parse_port(words.next()?)?),
             "socket" => Self::Socket,
             "refused" => Self::Refused(rest.to_owned()),
             "routed" => Self::Routed,
@@ -92,13 +100,18 @@ impl fmt::Display for Message {
                 version,
                 service,
                 ports,
+                can_close,
             } => {
                 write!(f, "stand-in {version} {service}")?;
+                if *can_close {
+                    write!(f, " {CAN_CLOSE}")?;
+                }
                 ports
                     .iter()
                     .try_for_each(|port| write!(f, " {}", port_text(*port)))
             }
             Self::Open(port) => write!(f, "open {}", port_text(*port)),
+            Self::Close(port) => write!(f, "close {}", port_text(*port)),
             Self::Socket => f.write_str("socket"),
             Self::Refused(reason) => write!(f, "refused {reason}"),
             Self::Routed => f.write_str("routed"),
@@ -194,12 +207,12 @@ mod tests {
             assert_eq!(message.to_string(), text);
             kinds.insert(std::mem::discriminant(&message));
         }
-        assert_eq!(kinds.len(), 6);
+        assert_eq!(kinds.len(), 7);
     }
 
     #[test]
     fn additions_of_later_versions_are_skipped() {
-        assert_eq!(Message::parse("close 80/tcp"), None);
+        assert_eq!(Message::parse("pause 80/tcp"), None);
         assert_eq!(Message::parse("routed 3"), Some(Message::Routed));
         let hello = Message::parse("stand-in 1 shop/db 9/sctp 0/tcp 53/udp").unwrap();
         assert_eq!(hello.to_string(), "stand-in 1 shop/db 53/udp");

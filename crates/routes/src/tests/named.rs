@@ -189,3 +189,16 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
     assert!(stopped.routed_tokens().is_empty());
     assert_eq!(stopped.homes, moved.homes);
 }
+
+#[test]
+fn port_is_served_once_a_healthy_instance_has_opened_it() {
+    let mut refusing = member("here", "shop/db");
+    refusing.traits.set_refusing(&[80, PORT.1]);
+    for (status, is_served) in [(Status::Unhealthy, false), (Status::Alive, true)] {
+        let routes = routes_here(&[
+            refusing.clone(),
+            with_status(status, member("there", "shop/db")),
+        ]);
+        assert_eq!(routes.named["shop/db"].serves(PORT), is_served);
+    }
+}

@@ -12,7 +12,7 @@ use routes::{NamedServices, PortKey, Route};
 use tokio::sync::watch;
 
 use crate::{
-    builtin::{ListenState, PortStatus, StandInStatus, patience::Outlook, port::ServedPort},
+    builtin::{ListenState, PortStatus, StandInStatus, port::ServedPort},
     lock,
 };
 
@@ -105,14 +105,17 @@ impl StandInServices {
 }
 
 impl Registration {
-    pub(super) fn set_outlook(&self, outlook: Outlook) {
-        let by_name = lock(&self.services.by_name);
-        for (_, port) in by_name
-            .get(&self.name)
-            .iter()
-            .flat_map(|service| &service.ports)
+    /// Removes the ports without a socket or a connection. A program may listen at another port after each start.
+    pub(super) fn remove_unused_ports(&self) {
+        let mut by_name = lock(&self.services.by_name);
+        let Some(service) = by_name.get_mut(&self.name) else {
+            return;
+        };
+        for (_, port) in service
+            .ports
+            .extract_if(.., |(_, port)| Arc::strong_count(port) == 1)
         {
-            port.patience.set(outlook);
+            port.retire();
         }
     }
 

@@ -1,14 +1,17 @@
 //! Connection to one stand-in: gets its sockets, and accepts their clients unless these are to wait for an instance.
+//!
+//! A port opens when an instance first serves it, so `nc -z db 5432` waits as it does on one host. It stays open through a
+//! deploy or a move, and closes when its clients have waited in vain.
 
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 
-use catalog::Protocol;
+use catalog::{Protocol, ProxyMode};
 use host::{compact::boxed, task::until};
 use net::linux::{
     stand_in::{Message, PORTS_MAX, StandInChannel, VERSION},
     unix_socket::is_trusted,
 };
-use routes::{Availability, PortKey};
+use routes::{Availability, NamedService, PortKey};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +20,7 @@ use crate::builtin::{
     datagrams::{IDLE_TIMEOUT_SINGLE, ServiceSocket},
     listener::{self, Listener, OpenSocket, Tether},
     patience::Outlook,
+    port::ServedPort,
     shared::Shared,
 };
 
@@ -31,10 +35,21 @@ struct StandInSession {
     channel: StandInChannel,
     service: Registration,
     shared: Arc<Shared>,
-    /// Ports that the stand-in was asked for, successfully or not.
-    requested: Vec<PortKey>,
-    listeners: Vec<Listener>,
+    /// See [`Message::Hello`].
+    can_close: bool,
+    ports: Vec<LentPort>,
+    /// Announced ports that the stand-in could not open.
+    failed: Vec<PortKey>,
     tether: Tether,
+}
+
+/// An open port of a stand-in.
+struct LentPort {
+    key: PortKey,
+    served: Arc<ServedPort>,
+    listener: Listener,
+    /// End of the wait of its clients, while no instance serves it or starts.
+    patience_end: Option<Instant>,
 }
 
 /// Serves a stand-in until it ends, or until `stop`.
@@ -45,15 +60,16 @@ pub(super) async fn serve(
     stop: CancellationToken,
 ) {
     let hello = stop.run_until_cancelled(timeout(HELLO_TIMEOUT, greet(&channel)));
-    let Some(Ok(Some((name, open_ports)))) = hello.await else {
+    let Some(Ok(Some((name, open_ports, can_close)))) = hello.await else {
         return;
     };
     let mut session = StandInSession {
         channel,
         service: services.register(name),
         shared,
-        requested: Vec::new(),
-        listeners: Vec::new(),
+        can_close,
+        ports: Vec::new(),
+        failed: Vec::new(),
         tether: Tether::default(),
     };
     let outcome = stop.run_until_cancelled(session.follow(&open_ports)).await;
@@ -62,26 +78,27 @@ pub(super) async fn serve(
         // Its network ends with it. After that, no client would learn that its connection is dead.
         session.tether.cut_after(LAST_RESPONSES).await;
     }
-    for listener in &mut session.listeners {
-        listener.pause().await;
+    for port in &mut session.ports {
+        port.listener.pause().await;
     }
     if outcome.is_none() {
         // The last replies of UDP sessions still need their sockets.
-        let listeners = session.listeners;
+        let ports = session.ports;
         tokio::spawn(boxed(async move {
             tokio::time::sleep(IDLE_TIMEOUT_SINGLE).await;
-            drop(listeners);
+            drop(ports);
         }));
     }
 }
 
-/// Returns the service and the open ports of an acceptable stand-in.
-async fn greet(channel: &StandInChannel) -> Option<(String, Vec<PortKey>)> {
+/// Returns the service and the open ports of an acceptable stand-in, and whether it can close them.
+async fn greet(channel: &StandInChannel) -> Option<(String, Vec<PortKey>, bool)> {
     let (
         Message::Hello {
             version,
             service,
             ports,
+            can_close,
         },
         _,
     ) = channel.receive().await.ok()?
@@ -96,7 +113,7 @@ async fn greet(channel: &StandInChannel) -> Option<(String, Vec<PortKey>)> {
             "its messages have version {version}, expected {VERSION}; run `sidecar compose` again"
         )
     } else {
-        return Some((service, ports));
+        return Some((service, ports, can_close));
     };
     channel.send(&Message::Refused(reason), None).await.ok()?;
     None
@@ -105,77 +122,128 @@ async fn greet(channel: &StandInChannel) -> Option<(String, Vec<PortKey>)> {
 impl StandInSession {
     /// Follows the routes of the service until the connection ends.
     async fn follow(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
+        for port in open_ports {
+            self.request(*port).await?;
+        }
         let mut reported = None;
         let mut patience_end = None;
         loop {
             let routes = self.service.routes_rx.borrow_and_update().clone();
             let service = routes.get(&self.service.name).cloned().unwrap_or_default();
-            for port in service.ports.iter().map(|(port, _)| port).chain(open_ports) {
-                self.request(*port).await?;
+            self.failed.retain(|port| service.route(*port).is_some());
+            for (port, _) in &service.ports {
+                if port.0 == Protocol::Udp || service.serves(*port) {
+                    self.request(*port).await?;
+                }
             }
             let now = Instant::now();
+            for port in &mut self.ports {
+                port.follow(&service, now).await;
+            }
+            if self.can_close {
+                self.close_expired(&service, now).await?;
+            }
             patience_end = (service.availability == Availability::Down)
                 .then(|| patience_end.unwrap_or(now + PATIENCE));
-            // Without a verdict, clients wait.
+            // Without a verdict, the health of the stand-in stays.
             let verdict = match service.availability {
                 Availability::Routed => Some(Message::Routed),
                 _ => patience_end
                     .filter(|end| *end <= now)
                     .map(|_| Message::Down),
             };
-            for listener in &mut self.listeners {
-                match verdict {
-                    Some(_) => listener.resume(),
-                    None => listener.pause().await,
-                }
-            }
-            self.service.set_outlook(match verdict {
-                Some(Message::Routed) => Outlook::Routed,
-                Some(_) => Outlook::None,
-                None => Outlook::Expected,
-            });
             if let Some(verdict) = verdict.filter(|verdict| reported.as_ref() != Some(verdict)) {
                 self.channel.send(&verdict, None).await?;
                 reported = Some(verdict);
                 self.shared.news.notify_one();
             }
+            let ends = self.ports.iter().filter_map(|port| port.patience_end);
+            let next_end = ends.chain(patience_end).filter(|end| *end > now).min();
             tokio::select! {
                 _ = self.service.routes_rx.changed() => {}
-                () = until(patience_end.filter(|end| *end > now)) => {}
+                () = until(next_end) => {}
                 received = self.channel.receive() => drop(received?),
             }
         }
     }
 
+    /// Closes the ports whose clients have waited in vain. An announced one stays if it can answer 503, or is one of UDP.
+    async fn close_expired(&mut self, service: &NamedService, now: Instant) -> io::Result<()> {
+        let is_expired = |port: &LentPort| {
+            let stays = service
+                .route(port.key)
+                .is_some_and(|route| route.mode != ProxyMode::Tcp || port.key.0 == Protocol::Udp);
+            !stays && port.patience_end.is_some_and(|end| end <= now)
+        };
+        while let Some(index) = self.ports.iter().position(is_expired) {
+            self.ports[index].listener.pause().await;
+            let LentPort { key, listener, .. } = self.ports.remove(index);
+            if key.0 == Protocol::Tcp {
+                // This accepts the waiting clients, which so count as failed calls.
+                listener::close([listener]).await;
+            }
+            self.channel.send(&Message::Close(key), None).await?;
+            // A full stand-in has room again.
+            self.failed.clear();
+        }
+        self.service.remove_unused_ports();
+        Ok(())
+    }
+
     /// Gets the socket of a port, once.
     async fn request(&mut self, port: PortKey) -> io::Result<()> {
-        if self.requested.contains(&port) || self.requested.len() >= PORTS_MAX {
+        let is_known =
+            self.failed.contains(&port) || self.ports.iter().any(|lent| lent.key == port);
+        // A full stand-in is still asked, so that its refusal is logged.
+        if is_known || self.ports.len() > PORTS_MAX {
             return Ok(());
         }
-        self.requested.push(port);
         self.channel.send(&Message::Open(port), None).await?;
         match self.channel.receive().await? {
             (Message::Socket, Some(socket)) => {
                 let socket = adopt(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
-                let listener = Listener::of_stand_in(
-                    socket,
-                    &self.service.port(port),
-                    &self.shared,
-                    &self.tether,
-                );
-                self.listeners.push(listener);
+                let served = self.service.port(port);
+                let listener = Listener::of_stand_in(socket, &served, &self.shared, &self.tether);
+                self.ports.push(LentPort {
+                    key: port,
+                    served,
+                    listener,
+                    patience_end: None,
+                });
             }
-            (Message::Refused(reason), _) => tracing::warn!(
-                service = self.service.name,
-                port = port.1,
-                reason,
-                remedy = "recreate its container",
-                "a stand-in cannot open a port"
-            ),
+            (Message::Refused(reason), _) => {
+                self.failed.push(port);
+                tracing::warn!(
+                    service = self.service.name,
+                    port = port.1,
+                    reason,
+                    remedy = "recreate its container",
+                    "a stand-in cannot open a port"
+                );
+            }
             // Also if this process has no free descriptor. The stand-in connects again.
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
         Ok(())
+    }
+}
+
+impl LentPort {
+    /// Accepts its clients, or lets them wait.
+    async fn follow(&mut self, service: &NamedService, now: Instant) {
+        let is_served = service.serves(self.key);
+        let is_down = !is_served && service.availability != Availability::Starting;
+        self.patience_end = is_down.then(|| self.patience_end.unwrap_or(now + PATIENCE));
+        let outlook = match self.patience_end {
+            _ if is_served => Outlook::Routed,
+            Some(end) if end <= now => Outlook::None,
+            _ => Outlook::Expected,
+        };
+        self.served.patience.set(outlook);
+        match outlook {
+            Outlook::Expected => self.listener.pause().await,
+            Outlook::Routed | Outlook::None => self.listener.resume(),
+        }
     }
 }
 

@@ -35,12 +35,23 @@ async fn route_database(rig: &mut Rig, endpoints: &[SocketAddr]) {
         .await;
 }
 
+/// Connects as a stand-in of 0.4.0, whose port is open from its start.
 async fn hello(directory: &TempDir, version: u32) -> StandInChannel {
+    connect(directory, version, vec![PORT], false).await
+}
+
+async fn connect(
+    directory: &TempDir,
+    version: u32,
+    ports: Vec<(Protocol, u16)>,
+    can_close: bool,
+) -> StandInChannel {
     let channel = StandInChannel::connect(directory.path()).unwrap();
     let hello = Message::Hello {
         version,
         service: "shop/db".to_owned(),
-        ports: Vec::new(),
+        ports,
+        can_close,
     };
     channel.send(&hello, None).await.unwrap();
     channel
@@ -66,6 +77,40 @@ async fn lend(rig: &mut Rig, directory: &TempDir, socket: &TcpListener) -> Stand
     })
     .await;
     channel
+}
+
+async fn exhaust_patience() {
+    tokio::time::pause();
+    // A paused clock advances only when all tasks have seen the latest routes.
+    tokio::time::sleep(Duration::from_secs(31)).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn port_opens_with_an_instance_and_closes_when_the_service_stays_down() {
+    let directory = TempDir::new().unwrap();
+    let mut rig = proxy(&directory, &[]).await;
+    let channel = connect(&directory, 1, Vec::new(), true).await;
+    rig.until("the stand-in", |status| {
+        !status.stand_ins.services.is_empty()
+    })
+    .await;
+    exhaust_patience().await;
+    assert_eq!(next(&channel).await, Message::Down);
+    for _ in 0..2 {
+        let (socket, _) = listen().await;
+        route_database(&mut rig, &[free_address()]).await;
+        assert_eq!(next(&channel).await, Message::Open(PORT));
+        channel
+            .send(&Message::Socket, Some(socket.as_fd()))
+            .await
+            .unwrap();
+        assert_eq!(next(&channel).await, Message::Routed);
+        route_database(&mut rig, &[]).await;
+        exhaust_patience().await;
+        assert_eq!(next(&channel).await, Message::Close(PORT));
+        assert_eq!(next(&channel).await, Message::Down);
+    }
 }
 
 #[tokio::test]
@@ -97,9 +142,7 @@ async fn clients_of_a_service_that_stays_down_get_a_reset() {
     let mut rig = proxy(&directory, &[]).await;
     let channel = lend(&mut rig, &directory, &socket).await;
     let mut client = TcpStream::connect(address).await.unwrap();
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(30)).await;
-    tokio::time::resume();
+    exhaust_patience().await;
     assert_eq!(next(&channel).await, Message::Down);
     assert_eq!(read_to_end(&mut client).await, RESET);
 }

@@ -1,0 +1,119 @@
+//! The task of one instance: the first check at once, then by its schedule. It ends when no result can change.
+
+use std::time::Duration;
+
+use host::backoff::Backoff;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+
+use crate::{
+    check::{Check, Trial},
+    named_ports::NamedPorts,
+    policy::CheckPolicy,
+    probe::{Probe, ProbeFailure, ProbeSuccess},
+    schedule::Schedule,
+    trial::Verdict,
+};
+
+/// First and longest pause between tests of named ports that are not open yet.
+const PORT_PAUSE_FIRST: Duration = Duration::from_millis(100);
+const PORT_PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Message of a task.
+pub(super) enum TaskReport {
+    Checked(Box<CheckOutcome>),
+    /// The named ports that refuse connections.
+    Refusing {
+        id: String,
+        generation: u64,
+        ports: Vec<u16>,
+    },
+}
+
+/// Outcome of one run of a check.
+pub(super) struct CheckOutcome {
+    pub(super) id: String,
+    pub(super) generation: u64,
+    pub(super) result: Result<ProbeSuccess, ProbeFailure>,
+    pub(super) took: Duration,
+    /// Whether the fallback of the plan's trial has replaced its check with this run.
+    pub(super) has_fallen_back: bool,
+}
+
+pub(super) struct CheckTask<P> {
+    pub(super) id: String,
+    pub(super) generation: u64,
+    pub(super) probe: P,
+    pub(super) ports: NamedPorts,
+    pub(super) reports_tx: mpsc::Sender<TaskReport>,
+}
+
+impl<P: Probe> CheckTask<P> {
+    pub(super) async fn run(
+        mut self,
+        mut check: Check,
+        mut trial: Option<Trial>,
+        policy: CheckPolicy,
+    ) {
+        let mut schedule = Schedule::new(policy.interval, &self.id);
+        let mut pauses = Backoff::new(PORT_PAUSE_FIRST, PORT_PAUSE_MAX);
+        // The source sends the instance again when the engine's check has a result.
+        let has_result = !matches!(&check, Check::Docker { health } if health.healthy.is_none());
+        let mut check_at = has_result.then(Instant::now);
+        loop {
+            let started = Instant::now();
+            let mut outcome = None;
+            if check_at.is_some_and(|at| at <= started) {
+                // Boxed, so that the tasks of a thousand instances do not hold this memory between two checks.
+                let checked = Box::pin(self.check(&mut check, &mut trial, policy.timeout)).await;
+                let due = schedule.due(started, Instant::now(), checked.result.is_ok());
+                check_at = (!check.is_constant()).then_some(due);
+                outcome = Some(TaskReport::Checked(Box::new(checked)));
+            }
+            // Tested after the check and reported before it, so that a client that has waited for health is not refused.
+            let refusing = self.ports.test(&mut self.probe).await;
+            let refusing = refusing.map(|ports| TaskReport::Refusing {
+                id: self.id.clone(),
+                generation: self.generation,
+                ports,
+            });
+            for report in refusing.into_iter().chain(outcome) {
+                if self.reports_tx.send(report).await.is_err() {
+                    return;
+                }
+            }
+            let test_at = (!self.ports.are_open()).then(|| Instant::now() + pauses.next_pause());
+            let Some(next) = check_at.into_iter().chain(test_at).min() else {
+                return;
+            };
+            sleep_until(next).await;
+        }
+    }
+
+    async fn check(
+        &mut self,
+        check: &mut Check,
+        trial: &mut Option<Trial>,
+        limit: Duration,
+    ) -> CheckOutcome {
+        let started = Instant::now();
+        let (verdict, result) = match trial {
+            Some(trial) => Box::pin(trial.run(&mut self.probe, check, limit)).await,
+            None => (Verdict::Undecided, self.probe.run(check, limit).await),
+        };
+        let has_fallen_back = verdict == Verdict::Fallback;
+        let decided = trial.take_if(|_| verdict != Verdict::Undecided);
+        if has_fallen_back && let Some(trial) = decided {
+            *check = trial.fallback;
+        }
+        CheckOutcome {
+            id: self.id.clone(),
+            generation: self.generation,
+            result,
+            took: started.elapsed(),
+            has_fallen_back,
+        }
+    }
+}
