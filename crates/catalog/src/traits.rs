@@ -19,6 +19,8 @@ const BACKUP: &str = "backup";
 const CLOSE: &str = "close";
 const ANYWHERE: &str = "anywhere";
 const REFUSES: &str = "refuses";
+const UNPROVEN: &str = "unproven";
+const PROVEN: &str = "proven";
 
 /// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -128,6 +130,39 @@ impl Traits {
                 REFUSES,
                 &Vec::from_iter(ports.iter().map(u16::to_string)).join(","),
             );
+        }
+    }
+
+    /// Whether its only check is a `healthcheck` that has not passed in this run of its container. Compose alone would let
+    /// it have calls.
+    pub fn is_unproven(&self) -> bool {
+        self.value(UNPROVEN).is_some()
+    }
+
+    /// See [`Self::is_unproven`].
+    pub fn set_unproven(&mut self) {
+        self.add(UNPROVEN, "");
+    }
+
+    /// Removes [`Self::is_unproven`] and [`Self::is_proven`], so that only its status counts.
+    pub fn clear_proof(&mut self) {
+        let words = self
+            .0
+            .split(' ')
+            .filter(|word| ![UNPROVEN, PROVEN].contains(word));
+        self.0 = Vec::from_iter(words).join(" ").into();
+    }
+
+    /// Whether such a check has passed.
+    pub fn is_proven(&self) -> bool {
+        self.value(PROVEN).is_some()
+    }
+
+    /// See [`Self::is_proven`].
+    pub fn set_proven(&mut self) {
+        if !self.is_proven() {
+            self.clear_proof();
+            self.add(PROVEN, "");
         }
     }
 

@@ -610,6 +610,10 @@ impl MonitoredInstance {
         service
             .traits
             .set_refusing(self.refusing.as_deref().unwrap_or_default());
+        // It gets calls without a passed check only while its ports are known to accept them.
+        if service.traits.is_unproven() && (self.is_leaving || self.refusing.is_none()) {
+            service.traits.clear_proof();
+        }
         LocalUpdate::Present {
             service,
             checked: self.state.is_decided(),

@@ -27,10 +27,13 @@ pub(super) fn guest_targets(
         let instance = &offer.service;
         let is_here = instance.hostname == hostname;
         // The published port of any other instance may belong to another service by now.
-        if !is_here && !matches!(instance.status, Status::Alive | Status::Draining) {
-            continue;
-        }
+        let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
         for ((protocol, _), offered) in offer.ports() {
+            // The end of a tunnel knows the service of a port.
+            let is_unproven = instance.traits.is_unproven() && offered.destination.tunnel.is_some();
+            if !is_usable && !is_unproven {
+                continue;
+            }
             let Destination {
                 address, tunnel, ..
             } = offered.destination;

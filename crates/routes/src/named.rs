@@ -1,13 +1,16 @@
 //! Routes of the services of projects, which clients reach by name through a stand-in.
 //!
 //! Their ports belong to one service each, so they have no owner and no placement. Only the built-in proxy serves them.
+//!
+//! Compose alone ignores a `healthcheck` that nothing waits for, so many are broken or rare. Until one instance has passed
+//! its own, the unproven ones get calls. Their status and the availability stay, and with them every wait for health.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use catalog::{Service, Status};
+use catalog::{Protocol, Service, Status};
 use serde::{Deserialize, Serialize};
 
 use super::{PortKey, Route};
@@ -33,6 +36,9 @@ pub struct NamedService {
     /// Hosts on which its callers store data. Proxies have no use for them.
     #[serde(skip)]
     pub data_hosts: BTreeSet<String>,
+    /// Hosts whose unproven instances get calls.
+    #[serde(skip)]
+    pub unproven_hosts: BTreeSet<String>,
 }
 
 /// State of a service, which is that of its best instance.
@@ -56,6 +62,21 @@ impl Availability {
             Status::Unhealthy | Status::Draining | Status::Tombstone => Self::Down,
         }
     }
+}
+
+/// Whether the unproven ones among the instances of a service get calls. Never where a check selects the primary.
+pub(super) fn uses_unproven<'a>(mut instances: impl Iterator<Item = &'a Service>) -> bool {
+    !instances.any(|instance| {
+        let traits = &instance.traits;
+        instance.is_alive() || traits.is_proven() || traits.is_backup() || traits.closes()
+    })
+}
+
+/// Whether an instance is unproven, is not drained, and accepts clients at a port.
+pub(super) fn accepts_unproven(instance: &Service, (protocol, number): PortKey) -> bool {
+    instance.traits.is_unproven()
+        && matches!(instance.status, Status::Unknown | Status::Unhealthy)
+        && (protocol == Protocol::Udp || !instance.traits.refuses(number))
 }
 
 impl NamedService {

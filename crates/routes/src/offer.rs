@@ -15,6 +15,7 @@ use super::{
     Target,
     address::target,
     balancing::{Balancing, instance_token, keeps_connections, share_a_port, stands_by},
+    named::{accepts_unproven, uses_unproven},
     ownership::{self, Rank},
 };
 
@@ -202,6 +203,7 @@ impl ServiceInstances {
             ..NamedService::default()
         };
         let mut ports = BTreeMap::<PortKey, Vec<Claim>>::new();
+        let uses_unproven = uses_unproven(self.records());
         for offer in self.served().filter(is_in_project) {
             let service = &offer.service;
             if service.traits.has_data() {
@@ -212,7 +214,12 @@ impl ServiceInstances {
                 named.availability = named.availability.max(Availability::of(service));
             }
             for &(port, offered) in &offer.named {
-                let service = service.clone();
+                let mut service = service.clone();
+                if uses_unproven && accepts_unproven(&service, port) {
+                    named.unproven_hosts.insert(service.hostname.clone());
+                    // Only this claim has the copy.
+                    Arc::make_mut(&mut service).status = Status::Alive;
+                }
                 ports
                     .entry(port)
                     .or_default()

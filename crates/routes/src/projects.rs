@@ -52,7 +52,22 @@ pub(super) fn problems(
         })?;
         Some(other_project(name, &other.name, &other.hostname))
     });
-    uncovered.chain(unshared).chain(misnamed).collect()
+    let unproven = named
+        .iter()
+        .filter(|(_, service)| service.unproven_hosts.contains(&*snapshot.hostname));
+    let unproven = unproven.map(|(name, _)| self::unproven(name));
+    uncovered
+        .chain(unshared)
+        .chain(misnamed)
+        .chain(unproven)
+        .collect()
+}
+
+fn unproven(name: &str) -> Problem {
+    Problem::warning("compose", format!("{name} gets calls although its healthcheck has not passed"))
+.about(name)
+.because("no instance has passed it yet, so all that accept connections are used")
+.fix("if this lasts, repair the check or shorten its interval; with the label HealthCheck=Docker, calls need a passed check")
 }
 
 /// A service of a project that this host has never spread. It is only a warning, since the project may be an unrelated one.

@@ -95,3 +95,33 @@ fn each_port_is_refused_until_the_service_listens_there() {
         await_answer(&project, port);
     }
 }
+
+#[test]
+fn failing_healthcheck_keeps_calls_away_only_after_it_has_passed() {
+    let (lab, engine, _agent) = host();
+    let project = shop(
+        &lab,
+        &engine,
+        "healthcheck: { test: test -e /well, interval: 500ms, retries: 1 }",
+    );
+    listen(&project, "80");
+    await_answer(&project, 80);
+    await_doctor(&project, "shop/db gets calls although");
+    assert_says(
+        &project.types("sidecar explain shop/db"),
+        &["gets calls by name"],
+    );
+    assert_says(
+        &project
+            .attempts("sidecar wait shop/db --timeout 1s")
+            .unwrap_err(),
+        &["shop/db"],
+    );
+
+    project.types("docker exec shop-db-1 /bin/busybox touch /well && sidecar wait shop/db");
+    project.types("docker exec shop-db-1 /bin/busybox rm /well");
+    wait("db is not routed", || {
+        let explanation = project.attempts("sidecar explain shop/db");
+        ensure(explanation.is_err(), explanation)
+    });
+}

@@ -35,7 +35,25 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         Some(&instance.hostname),
         world,
     ));
-    if !has_failed(&steps) {
+    if project::serves_unproven(instance, world) {
+        for step in steps
+            .iter_mut()
+            .filter(|step| ["check", "record"].contains(&&*step.step))
+        {
+            step.state = step.state.min(Mark::Warning);
+        }
+        steps.push(Finding::ok(
+            "route",
+            "it gets calls by name until an instance has passed its healthcheck",
+        ));
+        steps.extend(instance.claims().map(|claim| {
+            Problem::failed(
+                "route",
+                format!("{} leads only to healthy instances", claim.service_port),
+            )
+            .into()
+        }));
+    } else if !has_failed(&steps) {
         let claims = instance.claims();
         steps.extend(claims.flat_map(|claim| route(instance, claim, world)));
         steps.extend(project::routes(instance, world));

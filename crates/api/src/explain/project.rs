@@ -60,6 +60,15 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
     steps
 }
 
+/// Whether a named port leads to an instance whose check has not passed.
+pub(super) fn serves_unproven(instance: &Instance, world: &World) -> bool {
+    let routes = world.routes.named_routes.iter();
+    let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
+    ["Unknown", "Unhealthy"].contains(&&*instance.status)
+        && endpoints
+            .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
+}
+
 /// Reports whether this host routes the named ports to an instance.
 pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
     let ports = instance.named_ports().take(LISTED_MAX);

@@ -475,11 +475,20 @@ impl Replica {
             }
             status => status,
         };
-        let record = Service {
+        let mut record = Service {
             status,
             created: own.first_created,
             ..own.service.clone()
         };
+        // An engine forgets that a check has passed. The record knows it until the container ends, also for the next agent.
+        if own.crash.is_some() {
+            record.traits.clear_proof();
+        } else if stored
+            .as_ref()
+            .is_some_and(|stored| stored.traits.is_proven())
+        {
+            record.traits.set_proven();
+        }
         self.decide_claims_of(key, now);
         let record = self.with_standings(record);
         let is_news = stored.is_none_or(|stored| {

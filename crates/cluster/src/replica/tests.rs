@@ -868,3 +868,32 @@ fn restarted_agent_distinguishes_crash_from_stop() {
     assert_eq!(status_of(&next, "me", "1"), Some(Tombstone));
     assert_eq!(status_of(&next, "me", "2"), Some(Unhealthy));
 }
+
+#[test]
+fn instance_stays_proven_until_its_container_ends() {
+    let mut replica = settled();
+    let mut earlier = service("me", "1", 0, Alive);
+    earlier.traits.set_proven();
+    let mut failing = service("me", "1", 0, Unhealthy);
+    failing.traits.set_unproven();
+    let running = |service| LocalUpdate::Present {
+        service,
+        checked: true,
+        can_serve: false,
+        container_names: Vec::new(),
+    };
+    let crashed = LocalUpdate::Crashed {
+        service: failing.clone(),
+        ended: now(101).wall,
+    };
+    for (update, expected) in [
+        (running(earlier), (true, false)),
+        (running(failing.clone()), (true, false)),
+        (crashed, (false, false)),
+        (running(failing), (false, true)),
+    ] {
+        replica.local(update, now(101));
+        let traits = &replica.snapshot().service("me", "1").unwrap().traits;
+        assert_eq!((traits.is_proven(), traits.is_unproven()), expected);
+    }
+}

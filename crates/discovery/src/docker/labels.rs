@@ -251,6 +251,18 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         warnings.push(ignored(DISCOVER, value, reason));
     }
     let check = check(container, &mut warnings);
+    let has_check_label = container
+        .labels()
+        .any(|(label, _)| label.starts_with(CHECK_KIND));
+    match container
+        .health()
+        .filter(|_| service.traits.is_in_project() && !has_check_label)
+    {
+        Some(Some(true)) => service.traits.set_proven(),
+        // The catalog's writer knows whether it has passed earlier.
+        Some(_) => service.traits.set_unproven(),
+        None => {}
+    }
     let listener = listener(container, &service, &mut warnings);
     let refused = refusal(&service).map(|reason| {
         let remark = Remark::new(format!("it is ignored: {reason}"));

@@ -1,6 +1,6 @@
 //! Routes of the services of projects.
 
-use catalog::{HomeReason, Homes, LocalityPolicy, Occasion, TunnelHost, TunnelKey};
+use catalog::{HomeReason, Homes, LocalityPolicy, Occasion, Traits, TunnelHost, TunnelKey};
 use problem::Severity;
 
 use super::*;
@@ -200,5 +200,40 @@ fn port_is_served_once_a_healthy_instance_has_opened_it() {
             with_status(status, member("there", "shop/db")),
         ]);
         assert_eq!(routes.named["shop/db"].serves(PORT), is_served);
+    }
+}
+
+#[test]
+fn unproven_instance_gets_calls_until_one_has_passed() {
+    let marked = |host, status, mark: fn(&mut Traits)| {
+        let mut instance = with_status(status, member(host, "shop/db"));
+        mark(&mut instance.traits);
+        instance
+    };
+    let other = |status, mark| marked("there", status, mark);
+    let mut refusing = other(Status::Unknown, Traits::set_unproven);
+    refusing.traits.set_refusing(&[PORT.1]);
+    for (other, expected) in [
+        (
+            other(Status::Unknown, Traits::set_unproven),
+            &["here", "there"][..],
+        ),
+        (other(Status::Draining, Traits::set_unproven), &["here"]),
+        (refusing, &["here"]),
+        (other(Status::Unhealthy, Traits::clear_proof), &["here"]),
+        (other(Status::Alive, Traits::clear_proof), &["there"]),
+        (other(Status::Unhealthy, Traits::set_proven), &[]),
+        (other(Status::Unhealthy, Traits::set_backup), &[]),
+        (other(Status::Unhealthy, Traits::set_closing), &[]),
+    ] {
+        let routes = routes_here(&[
+            marked("here", Status::Unhealthy, Traits::set_unproven),
+            other.clone(),
+        ]);
+        assert_eq!(hosts(&routes, "shop/db"), expected, "{other:?}");
+        assert_eq!(
+            routes.named["shop/db"].availability == Availability::Routed,
+            other.is_alive()
+        );
     }
 }
