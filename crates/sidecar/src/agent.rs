@@ -19,6 +19,7 @@ mod instance_lock;
 mod locks;
 mod route_acks;
 mod services;
+mod stand_ins;
 mod startup_log;
 mod stored_state;
 #[cfg(target_os = "linux")]

@@ -1,9 +1,15 @@
 //! The ports of a project's services, as their callers see them.
 
+use std::{
+    io::{ErrorKind, Read as _, Write as _},
+    net::{SocketAddr, TcpStream},
+};
+
 use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, sidecar, stripped};
+use rustix::process::Signal;
 
 use super::{agents, assert_says};
-use crate::{check::*, plane_fixtures::*};
+use crate::{agent_fixtures::stop, check::*, plane_fixtures::*, upgrade::replace};
 
 /// Starts `web`, and a `db` with these further settings. Both are idle.
 fn shop<'lab>(lab: &'lab Lab, engine: &Engine, settings: &str) -> ProjectDirectory<'lab> {
@@ -124,4 +130,78 @@ fn failing_healthcheck_keeps_calls_away_only_after_it_has_passed() {
         let explanation = project.attempts("sidecar explain shop/db");
         ensure(explanation.is_err(), explanation)
     });
+}
+
+/// ID and address of the stand-in for `db`.
+fn stand_in(engine: &Engine) -> (String, SocketAddr) {
+    let id = engine.cli("ps -q --filter label=SidecarStandIn=shop/db");
+    let networks = &engine.inspect(&id)["NetworkSettings"]["Networks"];
+    let ip = networks["shop_default"]["IPAddress"].as_str().unwrap();
+    (id, SocketAddr::new(ip.parse().unwrap(), 80))
+}
+
+fn waiting_client(lab: &Lab, address: SocketAddr) -> TcpStream {
+    let mut client = lab.host(0).connect(address).unwrap();
+    client.write_all(b"GET / HTTP/1.0\r\n").unwrap();
+    client.set_read_timeout(Some(SETTLED)).unwrap();
+    client
+}
+
+#[track_caller]
+fn assert_ends(mut client: TcpStream) {
+    let read = client.read(&mut [0]).map_err(|error| error.kind());
+    assert!(
+        matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset)),
+        "{read:?}"
+    );
+}
+
+#[test]
+fn killed_stand_in_ends_the_connections_of_this_proxy_and_the_one_before() {
+    let (lab, engine, mut agent) = host();
+    let project = shop(&lab, &engine, "");
+    listen(&project, "80");
+    await_answer(&project, 80);
+    let (id, address) = stand_in(&engine);
+    let accepted_client = || {
+        let client = waiting_client(&lab, address);
+        // Clients are accepted in their order.
+        await_answer(&project, 80);
+        client
+    };
+    let earlier = accepted_client();
+    agent.set("SIDECAR_PROXY_THREADS", "3");
+    replace(&mut agent, &sidecar());
+    let later = accepted_client();
+    assert_eq!(lab.host(0).processes("proxy-worker").len(), 2);
+    engine.cli(&format!("kill {id}"));
+    assert_ends(later);
+    assert_ends(earlier);
+}
+
+#[test]
+fn stand_in_without_a_proxy_is_reported_and_refuses_its_clients() {
+    let (lab, engine, mut agent) = host();
+    let project = shop(&lab, &engine, "");
+    listen(&project, "80");
+    await_answer(&project, 80);
+    let (_, address) = stand_in(&engine);
+    stop(&mut agent, Signal::TERM);
+    let moved = lab.dir().join("moved");
+    agent.set("SIDECAR_STATE_DIR", moved.to_str().unwrap());
+    start_again(&mut agent);
+    let client = waiting_client(&lab, address);
+    let remedy = "sidecar compose && docker compose up -d";
+    await_doctor(&project, "a stand-in has no proxy");
+    await_doctor(&project, remedy);
+    assert_ends(client);
+    assert_eq!(
+        lab.host(0).connect(address).unwrap_err().kind(),
+        ErrorKind::ConnectionRefused
+    );
+    project.types(remedy);
+    // Compose may have restarted it with its stand-in.
+    project.types("docker restart shop-db-1");
+    listen(&project, "80");
+    await_answer(&project, 80);
 }

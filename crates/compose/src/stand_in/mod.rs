@@ -38,6 +38,8 @@ pub(crate) const PROXY_DIRECTORY: &str = "proxy";
 /// Pauses between attempts to connect to the proxy.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(500);
+/// Time for which clients wait without a proxy. None may ever come, as after a move of the state directory.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close the connections of clients, before the network of the container ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -86,6 +88,8 @@ async fn serve(service: &str, ports: &[String]) -> io::Result<()> {
         service,
         sockets: Sockets::open(ports)?,
         channel: None,
+        former_channels: Vec::new(),
+        waited: Duration::ZERO,
         is_routed_tx,
         last_line: String::new(),
     };
@@ -106,7 +110,11 @@ struct StandIn<'a> {
     sockets: Sockets,
     /// Connection to the latest proxy.
     channel: Option<StandInChannel>,
-    /// The last report of any proxy. It stands while there is none, since clients only wait then.
+    /// Connections to earlier proxies that still run. They close their clients when these end.
+    former_channels: Vec<StandInChannel>,
+    /// Time without a proxy.
+    waited: Duration,
+    /// The last report of any proxy. It stands while clients wait for the next one.
     is_routed_tx: watch::Sender<bool>,
     last_line: String,
 }
@@ -122,14 +130,31 @@ impl StandIn<'_> {
         }
         loop {
             if let Err(error) = self.follow_proxy(&mut pauses).await {
-                self.log(&format!("waiting for the proxy of this host: {error}"));
+                self.log(&match self.waited < PROXY_TIMEOUT {
+                    true => format!("waiting for the proxy of this host: {error}"),
+                    false => {
+                        format!("refusing clients without a proxy: {error}; try: sidecar doctor")
+                    }
+                });
             }
             if std::fs::metadata(PROXY_DIRECTORY).is_ok_and(|directory| directory.nlink() == 0) {
                 // The engine starts the container again, and mounts the new directory.
                 return io::Error::other("the agent's state directory was removed");
             }
-            sleep(pauses.next_pause()).await;
+            if self.waited >= PROXY_TIMEOUT {
+                self.refuse_clients();
+            }
+            let pause = pauses.next_pause();
+            sleep(pause).await;
+            self.waited += pause;
         }
+    }
+
+    fn refuse_clients(&mut self) {
+        for port in self.sockets.ports() {
+            self.sockets.close(port);
+        }
+        self.is_routed_tx.send_replace(false);
     }
 
     /// Serves one proxy until it hangs up.
@@ -142,10 +167,15 @@ impl StandIn<'_> {
             can_close: true,
         };
         channel.send(&hello, None).await?;
-        self.channel = Some(channel);
+        let former = self.channel.replace(channel);
+        self.former_channels.extend(former);
+        self.former_channels.retain(|former| !former.is_closed());
         while let Some(channel) = &self.channel
             && let Ok((message, _)) = channel.receive().await
         {
+            if !matches!(message, Message::Refused(_)) {
+                self.waited = Duration::ZERO;
+            }
             match message {
                 Message::Open(port) => match self.sockets.get(port) {
                     Ok(socket) => {

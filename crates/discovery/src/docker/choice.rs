@@ -156,6 +156,9 @@ impl Projects {
             for container in containers {
                 facts.uncovered.extend(project.uncovered(container));
                 facts.awaited.extend(project.awaited(container));
+                facts
+                    .stand_ins
+                    .extend(project::stood_in_for(container).map(str::to_owned));
             }
         }
         facts

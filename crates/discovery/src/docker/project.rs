@@ -46,6 +46,12 @@ pub(super) fn name(container: &Container) -> Option<&str> {
     container.label(NAME).filter(|name| name.contains('/'))
 }
 
+/// The service of a running stand-in. Lock containers have the same label, and another command.
+pub(super) fn stood_in_for(container: &Container) -> Option<&str> {
+    let service = container.label(STAND_IN)?;
+    (container.is_running() && container.first_argument() == Some("stand-in")).then_some(service)
+}
+
 /// Whether the ports of the container are named ones. Without a network of its own, it has no name in Docker's DNS either.
 pub(super) fn has_named_ports(container: &Container) -> bool {
     name(container).is_some()

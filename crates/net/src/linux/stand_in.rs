@@ -42,7 +42,8 @@ pub enum Message {
         version: u32,
         service: String,
         ports: Vec<(Protocol, u16)>,
-        /// Whether it knows [`Self::Close`], unlike a stand-in of 0.4.0.
+        /// Whether it knows [`Self::Close`], and keeps its side open after the proxy has ended its own. A stand-in of 0.4.0
+        /// does neither.
         can_close: bool,
     },
     /// Request of the proxy for the socket of a port.
@@ -181,6 +182,12 @@ impl StandInChannel {
         let (length, mut descriptors) = receive_descriptors(self.0.as_fd(), &mut buffer)?;
         let message = Message::parse(&String::from_utf8_lossy(&buffer[..length]));
         Ok(message.map(|message| (message, descriptors.pop())))
+    }
+
+    /// Whether the peer has closed its socket, and not only ended its direction. It skips the message of this test.
+    pub fn is_closed(&self) -> bool {
+        let sent = SockRef::from(&self.0).send(b"ping");
+        sent.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
     }
 
     /// Tells the peer that this side ends, and waits until the peer has ended too.

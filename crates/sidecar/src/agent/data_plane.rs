@@ -91,6 +91,10 @@ impl Agent {
                 predecessor_rx,
             );
         }
+        self.spawn(super::stand_ins::watch(
+            self.host_tx.subscribe(),
+            planes.clone(),
+        ));
         self.start_xds(&others, bind_ip.filter(|_| kind == Kind::Envoy));
         self.start_succession(planes.clone(), bind_ip, predecessor_tx);
         let plane = kind.name().to_owned();

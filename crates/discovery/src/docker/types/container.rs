@@ -102,6 +102,11 @@ impl Container {
         self.image.as_deref().unwrap_or_default()
     }
 
+    /// The word after the program in its command line.
+    pub(crate) fn first_argument(&self) -> Option<&str> {
+        self.command.as_deref()?.split(' ').nth(1)
+    }
+
     /// Whether it only holds the network of a Podman pod. Podman 5 lists no image for such a container, older versions one
     /// for pauses. With a ServicePort among the labels of the pod, it stands for the pod's service.
     fn is_infra(&self) -> bool {

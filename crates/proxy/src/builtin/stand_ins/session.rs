@@ -76,7 +76,12 @@ pub(super) async fn serve(
     if let Some(Err(error)) = &outcome {
         tracing::debug!(service = session.service.name, %error, "a stand-in has ended");
         // Its network ends with it. After that, no client would learn that its connection is dead.
-        session.tether.cut_after(LAST_RESPONSES).await;
+        // A stand-in that stops waits for this proxy. After a kill, the engine takes only some milliseconds.
+        let grace = match session.channel.is_closed() {
+            true => Duration::ZERO,
+            false => LAST_RESPONSES,
+        };
+        session.tether.cut_after(grace).await;
     }
     for port in &mut session.ports {
         port.listener.pause().await;
@@ -88,6 +93,14 @@ pub(super) async fn serve(
             tokio::time::sleep(IDLE_TIMEOUT_SINGLE).await;
             drop(ports);
         }));
+        if can_close {
+            // Open connections stay with this proxy, so it still has to learn of the stand-in's end.
+            let (channel, tether) = (session.channel, session.tether);
+            tokio::spawn(boxed(async move {
+                channel.finish().await;
+                tether.cut_after(Duration::ZERO).await;
+            }));
+        }
     }
 }
 

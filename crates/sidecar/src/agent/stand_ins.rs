@@ -1,0 +1,53 @@
+//! The problem of stand-ins that run, but are not connected to the proxy of this agent.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use catalog::LocalHost;
+use host::text::some_of;
+use problem::{Problem, Reporter};
+use proxy::plane::Planes;
+use tokio::{sync::watch, time::sleep};
+
+/// Interval of the comparisons. A stand-in connects within a second, and has to be missing in two of them.
+const INTERVAL: Duration = Duration::from_secs(4);
+/// Maximum number of services in the problem.
+const SERVICES_MAX: usize = 4;
+
+/// Compares the stand-ins of the engine with those of the proxy. Sleeps on a host without any.
+pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Planes) {
+    let mut reporter = Reporter::default();
+    let mut before = BTreeSet::new();
+    loop {
+        let running = host_rx.borrow_and_update().projects.stand_ins.clone();
+        let is_idle = running.is_empty();
+        let missing = unconnected(running, &planes);
+        let lasting = Vec::from_iter(missing.iter().filter(|name| before.contains(*name)));
+        reporter.set((!lasting.is_empty()).then(|| problem(&some_of(&lasting, SERVICES_MAX))));
+        before = missing;
+        if !is_idle {
+            sleep(INTERVAL).await;
+        } else if host_rx.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn unconnected(mut services: BTreeSet<String>, planes: &Planes) -> BTreeSet<String> {
+    // The proxy may start only with its first route. Other stand-ins may also be those of a guest of another cluster.
+    let view = planes.views_rx.borrow().clone();
+    services.retain(|name| view.is_routing && view.routes.named.contains_key(name));
+    let status = planes.reports.builtin();
+    for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
+        services.remove(&connected.service);
+    }
+    services
+}
+
+fn problem(services: &str) -> Problem {
+    Problem::failed("compose", "a stand-in has no proxy, so its callers fail")
+        .because(format!(
+            "none for {services} is connected; its log has the reason"
+        ))
+        .fix("if the agent's state directory has moved, run in the project's directory")
+        .run("sidecar compose && docker compose up -d")
+}
