@@ -18,6 +18,7 @@ const STICKY: &str = "sticky";
 const BACKUP: &str = "backup";
 const CLOSE: &str = "close";
 const ANYWHERE: &str = "anywhere";
+const OBSERVED: &str = "observed";
 const REFUSES: &str = "refuses";
 const UNPROVEN: &str = "unproven";
 const PROVEN: &str = "proven";
@@ -115,6 +116,20 @@ impl Traits {
     /// See [`Self::is_used_anywhere`].
     pub fn set_used_anywhere(&mut self) {
         self.add(ANYWHERE, "");
+    }
+
+    /// Number of its last ports, which are named ones that its container does not declare.
+    pub fn observed_ports(&self) -> usize {
+        self.value(OBSERVED)
+            .and_then(|count| count.parse().ok())
+            .unwrap_or(0)
+    }
+
+    /// See [`Self::observed_ports`].
+    pub fn set_observed_ports(&mut self, count: usize) {
+        if count > 0 {
+            self.add(OBSERVED, &count.to_string());
+        }
     }
 
     /// Whether this named TCP port refuses connections: it is declared, but no program listens there yet.

@@ -281,6 +281,7 @@ impl<'a> Plan<'a> {
         if is_running && service.has_proxy_settings() && project.ports(name).is_empty() {
             let ports = self.elsewhere(name).flat_map(Instance::named_ports);
             stand_in.image_ports = ports
+                .filter(|port| !port.observed)
                 .map(|port| format!("{}/{}", port.port, port.kind))
                 .collect();
         }

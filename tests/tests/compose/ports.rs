@@ -9,7 +9,12 @@ use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, sidecar, stripped};
 use rustix::process::Signal;
 
 use super::{agents, assert_says};
-use crate::{agent_fixtures::stop, check::*, plane_fixtures::*, upgrade::replace};
+use crate::{
+    agent_fixtures::{document, stop},
+    check::*,
+    plane_fixtures::*,
+    upgrade::replace,
+};
 
 /// Starts `web`, and a `db` with these further settings. Both are idle.
 fn shop<'lab>(lab: &'lab Lab, engine: &Engine, settings: &str) -> ProjectDirectory<'lab> {
@@ -51,7 +56,7 @@ fn await_doctor(project: &ProjectDirectory<'_>, text: &str) {
 
 #[test]
 fn undeclared_port_is_announced_unless_it_is_on_loopback() {
-    let (lab, engine, _agent) = host();
+    let (lab, engine, agent) = host();
     let project = shop(&lab, &engine, "");
     listen(&project, "127.0.0.1:3001");
     listen(&project, "3000");
@@ -59,6 +64,10 @@ fn undeclared_port_is_announced_unless_it_is_on_loopback() {
     let explanation = project.types("sidecar explain shop/db");
     assert_says(&explanation, &["db:3000 leads to"]);
     assert!(!explanation.contains("db:3001"), "{explanation}");
+    let service = document(&agent, "/api/v2/services/shop%2Fdb").unwrap();
+    let ports = service["instances"][0]["ports"].as_array().unwrap().iter();
+    let ports = ports.map(|port| format!("{} {}", port["port"], port["observed"]));
+    assert_eq!(Vec::from_iter(ports), ["80 null", "3000 true"]);
 }
 
 #[test]

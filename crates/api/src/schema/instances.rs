@@ -197,21 +197,33 @@ pub struct Port {
     /// tunnel, `local` if its host has no gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub private: Option<String>,
+    /// True for a named port that its container does not declare; otherwise missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub observed: bool,
 }
 
 impl From<&Service> for Instance {
     fn from(service: &Service) -> Self {
-        let ports = service.port_list().iter().map(|port| Port {
-            kind: port.kind.clone(),
-            port: port.port,
-            service_port: port.service_port,
-            ip: port.ip.clone(),
-            private: match port.access {
-                Access::Public => None,
-                Access::Tunnel => Some("tunnel".to_owned()),
-                Access::Local => Some("local".to_owned()),
-            },
-        });
+        let declared = service
+            .port_list()
+            .len()
+            .saturating_sub(service.traits.observed_ports());
+        let ports = service
+            .port_list()
+            .iter()
+            .enumerate()
+            .map(|(index, port)| Port {
+                observed: index >= declared,
+                kind: port.kind.clone(),
+                port: port.port,
+                service_port: port.service_port,
+                ip: port.ip.clone(),
+                private: match port.access {
+                    Access::Public => None,
+                    Access::Tunnel => Some("tunnel".to_owned()),
+                    Access::Local => Some("local".to_owned()),
+                },
+            });
         Self {
             id: service.id.clone(),
             name: service.name.clone(),

@@ -216,6 +216,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     }
     ports.add_private(container, context);
     warnings.extend(remedy::port_labels(container, context).take(WARNINGS_MAX));
+    let traits = project::traits(container, &ports.announced);
     let mut service = Service {
         id: short_id(&container.id).to_owned(),
         name: name.to_owned(),
@@ -228,7 +229,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         status: Status::Unknown,
         weight: weight(container, &mut warnings),
         locality: locality(container, &mut warnings),
-        traits: project::traits(container),
+        traits,
     };
     let locality = container.label(LOCALITY).unwrap_or_default();
     let mut announced = service.port_list().iter();

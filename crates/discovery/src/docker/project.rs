@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use catalog::{Protocol, Traits};
+use catalog::{Port, Protocol, Traits};
 
 use super::types::Container;
 use crate::parse_switch;
@@ -90,12 +90,19 @@ pub(super) fn named_ports(
     all_ports(container, observed).into_iter().take(PORTS_MAX)
 }
 
-pub(super) fn traits(container: &Container) -> Traits {
+/// `ports` are those of its record.
+pub(super) fn traits(container: &Container, ports: &[Port]) -> Traits {
     let mut traits = Traits::default();
     if name(container).is_none() {
         return traits;
     }
     traits.set_project(container.label(SERVICES).unwrap_or_default());
+    let exposed = exposed_ports(container);
+    let named = ports
+        .iter()
+        .filter(|port| port.is_named())
+        .filter_map(|port| Some((port.port, port.protocol()?)));
+    traits.set_observed_ports(named.filter(|port| !exposed.contains(port)).count());
     let labelled = container.label(DATA).and_then(parse_switch);
     if container.label(DATA) == Some(ACCEPTED_COPY) {
         traits.set_accepted_copy();

@@ -70,7 +70,10 @@ impl DockerWatcher {
         let all = self.observations().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
         // Counters may hide a change, so the containers take turns at one read.
-        if let Some(oldest) = due.iter_mut().min_by_key(|observation| observation.read_at) {
+        let visible = due
+            .iter_mut()
+            .filter(|observation| observation.visibility == Visibility::Visible);
+        if let Some(oldest) = visible.min_by_key(|observation| observation.read_at) {
             oldest.invalidate(now);
         }
         for polled in poll(due).await {
