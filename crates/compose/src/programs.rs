@@ -97,7 +97,12 @@ impl Compose {
     /// Reads the project, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
         let project = self.config(files).await;
-        project.map_err(|cause| failure("Compose cannot read the project", &cause))
+        let mut project =
+            project.map_err(|cause| failure("Compose cannot read the project", &cause))?;
+        if let Some(directory) = files.first().and_then(|first| first.parent()) {
+            project.find_sources(directory);
+        }
+        Ok(project)
     }
 
     /// Asks for the variables that Compose has for a project in this directory. It is given an empty project, since

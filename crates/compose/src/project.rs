@@ -67,6 +67,9 @@ pub struct Mount {
     /// Whether a program may store data in it.
     #[serde(skip)]
     holds_data: bool,
+    /// Whether it is a directory with source code: that of the project, or of its service's build.
+    #[serde(skip)]
+    is_source: bool,
     /// Whether this host may have such data already.
     #[serde(skip)]
     pub is_filled: bool,
@@ -91,6 +94,22 @@ impl Project {
             };
         }
         Ok(project)
+    }
+
+    /// Notes the mounts of source code. `directory` is that of the project.
+    pub(crate) fn find_sources(&mut self, directory: &Path) {
+        let directory = Path::new(".").join(directory).canonicalize().ok();
+        for service in self.services.values_mut() {
+            for mount in service
+                .volumes
+                .iter_mut()
+                .filter(|mount| mount.kind == "bind")
+            {
+                let path = Path::new(&mount.source).canonicalize().ok();
+                mount.is_source = service.build["context"] == mount.source
+                    || (path.is_some() && path == directory);
+            }
+        }
     }
 
     /// Name of a service in the cluster.
@@ -258,11 +277,8 @@ impl Project {
                 volume["driver_opts"]["type"].as_str(),
                 Some("nfs" | "nfs4" | "cifs" | "ceph" | "glusterfs")
             );
-        let contains = |outer: &Mount, inner: &Mount| {
-            outer.source.len() > 1
-                && inner.holds_data
-                && Path::new(&inner.source).starts_with(&outer.source)
-        };
+        // A program that mounts its source code has no use for the data of other services below it.
+        let contains = |outer: &Mount, inner: &Mount| !outer.is_source && outer.contains(inner);
         !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))
     }
 }
@@ -295,6 +311,14 @@ impl ComposeService {
     /// The first mount in which it may store data.
     pub fn data_mount(&self) -> Option<&Mount> {
         self.volumes.iter().find(|mount| mount.holds_data)
+    }
+
+    /// The first mount with data that lies below the source code of another service.
+    pub fn data_in_source_of(&self, other: &Self) -> Option<&Mount> {
+        self.volumes.iter().find(|inner| {
+            let mut outer = other.volumes.iter();
+            !inner.is_source && outer.any(|outer| outer.is_source && outer.contains(inner))
+        })
     }
 
     /// The variables of nginx-proxy.
@@ -381,6 +405,13 @@ impl ComposeService {
 impl Mount {
     pub fn is_named_volume(&self) -> bool {
         self.kind == "volume" && !self.source.is_empty()
+    }
+
+    /// Whether it shows the data of another mount.
+    fn contains(&self, inner: &Self) -> bool {
+        self.source.len() > 1
+            && inner.holds_data
+            && Path::new(&inner.source).starts_with(&self.source)
     }
 
     /// Names it in a message.

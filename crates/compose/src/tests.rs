@@ -209,6 +209,20 @@ fn services_that_share_files_or_namespaces_stay_together() {
 }
 
 #[test]
+fn source_directory_does_not_share_the_data_below_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let mounts = |path: &str| json!({ "volumes": [{ "type": "bind", "source": directory.path().join(path) }] });
+    for (path, is_refused) in [("", false), ("data", true)] {
+        let mut project = project(json!({ "web": mounts(path), "db": mounts("data/db") }));
+        project.find_sources(directory.path());
+        for chosen in ["web", "db"] {
+            let objections = objections(&project, chosen, &cluster(&[]), &[]);
+            assert_eq!(objections.contains("not a host"), is_refused, "{path}");
+        }
+    }
+}
+
+#[test]
 fn volume_of_an_image_counts_as_data_unless_a_label_denies_it() {
     let plain = project(json!({ "db": {} }));
     let cache = project(json!({ "db": { "labels": { "SidecarData": "false" } } }));

@@ -59,6 +59,7 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
             "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
         ));
     }
+    notes.extend(notes_on_sources(plan));
     notes.extend(notes_on_homes(plan));
     if plan.lock_image == image::SECOND {
         notes.push(format!(
@@ -102,6 +103,24 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
         notes.push(format!("No host runs {awaited} yet{unseen}. Until one does, `up --wait` and `condition: service_healthy` wait."));
     }
     notes.iter().map(|note| printable_message(note)).collect()
+}
+
+fn notes_on_sources(plan: &Plan<'_>) -> Vec<String> {
+    let (services, mut notes) = (&plan.project.services, Vec::new());
+    for name in plan.local.union(&plan.tools) {
+        for (other, owner) in services {
+            if let Some(mount) = owner.data_in_source_of(&services[*name])
+                && !plan.local.contains(other.as_str())
+                && plan.is_active(other)
+            {
+                notes.push(format!(
+                    "{name} does not share {} with {other}. If it uses those files, run both on one host.",
+                    mount.title()
+                ));
+            }
+        }
+    }
+    notes
 }
 
 fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
