@@ -8,6 +8,7 @@
 
 #![cfg(target_os = "linux")]
 
+mod builds;
 pub mod choice;
 mod contents;
 pub mod coverage;

@@ -10,6 +10,7 @@ use net::linux::stand_in::port_text;
 use serde_json::{Value, json};
 
 use crate::{
+    builds,
     choice::StandInChoice,
     image, jobs,
     plan::Plan,
@@ -25,7 +26,7 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     let mut text = plan.choice.head() + "services:\n";
     let base = |name| stand_in(plan.project, name, directory);
     for (name, service) in &plan.project.services {
-        if plan.local.contains(name.as_str()) || plan.tools.contains(name.as_str()) {
+        if plan.is_here(name) {
             let mut settings = local(plan, name);
             if plan.takes_lock(name) {
                 let lock = jobs::add_lock(plan, name, &mut settings, base(name), cluster_name);
@@ -53,6 +54,9 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             };
             text += &entry(&plan.double_of(name), "", &settings);
         }
+    }
+    for (name, settings) in builds::builders(plan) {
+        text += &entry(&name, "", &settings);
     }
     text
 }
@@ -125,16 +129,7 @@ fn local(plan: &Plan<'_>, name: &str) -> Value {
         };
         settings["depends_on"][stand_in] = json!({ "condition": "service_started" });
     }
-    // Its image may be one that only a service of another host builds.
-    let builders = project
-        .services
-        .iter()
-        .filter(|(_, other)| other.image == service.image && !other.build.is_null());
-    let (local, remote): (Vec<_>, Vec<_>) =
-        builders.partition(|(other, _)| plan.local.contains(other.as_str()));
-    if let ([], [(_, builder), ..]) = (&local[..], &remote[..]) {
-        settings["build"] = builder.build.clone();
-    }
+    settings["build"] = builds::additions(plan, name);
     settings
 }
 

@@ -96,6 +96,11 @@ impl<'a> Plan<'a> {
         plan
     }
 
+    /// Whether a service has its own program on this host, as a local service or as a tool.
+    pub(crate) fn is_here(&self, name: &str) -> bool {
+        self.local.contains(name) || self.tools.contains(name)
+    }
+
     /// Whether a service of this host can call this one.
     pub fn has_caller(&self, name: &str) -> bool {
         let mut callees = self

@@ -33,6 +33,7 @@ pub struct Project {
 pub struct ComposeService {
     pub image: Value,
     pub build: Value,
+    pub platform: Value,
     pub command: Value,
     pub healthcheck: Value,
     pub container_name: Option<String>,

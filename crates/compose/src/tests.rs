@@ -223,6 +223,22 @@ fn source_directory_does_not_share_the_data_below_it() {
 }
 
 #[test]
+fn builds_of_other_hosts_serve_only_their_images_and_contexts() {
+    let on = |base: &str| json!({ "additional_contexts": { "base": format!("service:{base}") } });
+    let project = project(json!({
+        "api": { "build": { "context": "/api" } }, "base": { "build": on("api") }, "web": { "build": on("base") },
+        "worker": { "image": "shop-api" }, "tool": { "build": { "context": "/tool" }, "profiles": ["x"] },
+    }));
+    let lone = file(&project, "worker", "");
+    assert!(settings(&lone, "worker").contains(r#""context":"/api""#));
+    assert!(!settings(&lone, "tool").contains("build"));
+    let chain = file(&project, "web", "");
+    assert!(settings(&chain, "web").contains("service:base-build"));
+    assert!(settings(&chain, "base-build").contains("service:api-build"));
+    assert!(settings(&chain, "api-build").contains(r#""context":"/api""#));
+}
+
+#[test]
 fn volume_of_an_image_counts_as_data_unless_a_label_denies_it() {
     let plain = project(json!({ "db": {} }));
     let cache = project(json!({ "db": { "labels": { "SidecarData": "false" } } }));

@@ -1,0 +1,86 @@
+//! The builds that local services need from services of other hosts, whose stand-ins have none. Pure.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::plan::Plan;
+
+/// Key of a build with further contexts.
+const CONTEXTS: &str = "additional_contexts";
+
+/// Additions to the `build` of a local service or tool; null without any.
+pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
+    match borrowed(plan, name) {
+        Some(build) => with_builders(plan, build, build.clone()),
+        None => with_builders(plan, &plan.project.services[name].build, Value::Null),
+    }
+}
+
+/// Services without containers, each of which builds the image of another host's service for a context `service:NAME`.
+pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
+    let (services, mut builders) = (&plan.project.services, BTreeMap::new());
+    let here = plan.local.union(&plan.tools);
+    let mut open =
+        Vec::from_iter(here.map(|name| borrowed(plan, name).unwrap_or(&services[*name].build)));
+    while let Some(build) = open.pop() {
+        for (_, name) in remote_contexts(plan, build) {
+            let base = &services[name];
+            let settings = json!({
+                "build": with_builders(plan, &base.build, base.build.clone()),
+                "image": base.image,
+                "platform": base.platform,
+                "profiles": base.profiles,
+                "network_mode": "none",
+                "deploy": { "replicas": 0 },
+            });
+            if builders.insert(builder_of(plan, name), settings).is_none() {
+                open.push(&base.build);
+            }
+        }
+    }
+    builders
+}
+
+/// The build of a service's image, if only a service of another host has it.
+fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Value> {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    let image = service.image.as_str().filter(|_| service.build.is_null())?;
+    let builders = project.services.iter().filter(|(name, other)| {
+        let default = format!("{}-{name}", project.name);
+        let built = other.image.as_str().unwrap_or(&default);
+        !other.build.is_null()
+            && built.trim_end_matches(":latest") == image.trim_end_matches(":latest")
+    });
+    if builders
+        .clone()
+        .any(|(name, _)| plan.local.contains(name.as_str()))
+    {
+        return None;
+    }
+    let (_, builder) = builders.min_by_key(|(name, _)| !plan.is_active(name))?;
+    Some(&builder.build)
+}
+
+/// Adds those contexts of `build` to `settings` that lead to [`builders`].
+fn with_builders(plan: &Plan<'_>, build: &Value, mut settings: Value) -> Value {
+    for (context, name) in remote_contexts(plan, build) {
+        settings[CONTEXTS][context] = json!(format!("service:{}", builder_of(plan, name)));
+    }
+    settings
+}
+
+/// The contexts that name a service of another host, each with that service.
+fn remote_contexts<'a>(plan: &Plan<'_>, build: &'a Value) -> Vec<(&'a str, &'a str)> {
+    let contexts = build[CONTEXTS].as_object().into_iter().flatten();
+    contexts
+        .filter_map(|(context, source)| {
+            Some((context.as_str(), source.as_str()?.strip_prefix("service:")?))
+        })
+        .filter(|(_, name)| plan.project.services.contains_key(*name) && !plan.is_here(name))
+        .collect()
+}
+
+fn builder_of(plan: &Plan<'_>, name: &str) -> String {
+    plan.added_name(name, "build")
+}
