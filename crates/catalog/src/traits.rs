@@ -46,8 +46,16 @@ impl Traits {
 
     /// Removes the names of [`Self::project_services`].
     pub fn hide_project_services(&mut self) {
+        self.retain_project_services(|_| false);
+    }
+
+    /// Removes some of them.
+    pub fn retain_project_services(&mut self, is_kept: impl Fn(&str) -> bool) {
+        let names = Vec::from_iter(self.project_services().filter(|name| is_kept(name))).join(",");
+        let kept = format!("{PROJECT}={names}");
         let words = self.0.split(' ').map(|word| match word.split_once('=') {
-            Some((PROJECT, _)) => PROJECT,
+            Some((PROJECT, _)) if names.is_empty() => PROJECT,
+            Some((PROJECT, _)) => &kept,
             _ => word,
         });
         self.0 = Vec::from_iter(words).join(" ").into();

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Coverage, LocalProjects, Uncovered};
+use catalog::{Coverage, LocalProjects, Traits, Uncovered};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -123,6 +123,15 @@ impl Projects {
 
     pub(super) fn ended(&mut self, id: &str) {
         self.containers.remove(id);
+    }
+
+    /// Removes the services that the project no longer has from those that a container announces. The container keeps its
+    /// label, by which a new host would take the project for another one.
+    pub(super) fn drop_removed_services(&self, container: &Container, traits: &mut Traits) {
+        let stored = compose::name_in_compose(container).and_then(|name| self.choices.get(name));
+        if let Some(choice) = stored.and_then(|stored| stored.body.as_ref()) {
+            traits.retain_project_services(|name| choice.has_data.contains_key(name));
+        }
     }
 
     pub(super) fn has_containers(&self) -> bool {

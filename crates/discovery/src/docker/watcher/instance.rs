@@ -76,6 +76,10 @@ impl DockerWatcher {
             ..self.config.context()
         };
         let mut mapped = labels::map_container(container, context);
+        if let Some(instance) = &mut mapped.instance {
+            self.spread
+                .drop_removed_services(container, &mut instance.service.traits);
+        }
         if let Some(instance) = &mut mapped.instance
             && has_docker_check(instance)
         {
