@@ -18,10 +18,12 @@ pub struct Choice {
     pub services: BTreeSet<String>,
     /// Services by which other hosts recognise the project.
     pub announced: BTreeSet<String>,
-    /// Services with a stand-in beside them: those that run here or did so, and had a caller here.
+    /// Services with a stand-in beside them: those that have a caller here, or had one.
     pub doubled: BTreeSet<String>,
     /// Services that a stand-in replaces.
     pub stand_ins: BTreeMap<String, StandInChoice>,
+    /// Guesses in the settings of the local services and tools. A container does not tell them from those of its image.
+    pub(crate) guesses: BTreeMap<String, Guesses>,
     /// Services with data that the user wants here although another host runs them.
     pub copies: BTreeSet<String>,
     /// Profiles that the user has given with `--profile`. Version 0.4.0 lacks the key.
@@ -56,6 +58,18 @@ pub struct StandInChoice {
     /// Ports that the image of its service exposes, if a reverse proxy may look for them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub image_ports: BTreeSet<String>,
+}
+
+/// Settings of a service that follow from the other services.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Guesses {
+    /// See `Project::implied_ports`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ports: Vec<String>,
+    /// See `Project::is_worker`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_worker: bool,
 }
 
 impl Choice {

@@ -13,7 +13,7 @@ use crate::{image, plan::Plan, project::Project, stand_in::LOCK_COMMAND};
 impl Plan<'_> {
     /// Whether a service is a job that runs here, and takes its lock first.
     pub fn takes_lock(&self, name: &str) -> bool {
-        self.cluster.has_locks && self.local.contains(name) && self.project.is_job(name)
+        self.cluster.has_locks && self.is_here(name) && self.project.is_job(name)
     }
 
     /// Name of the service that waits for the lock of a job.
@@ -103,7 +103,10 @@ mod tests {
             ..ClusterFacts::default()
         };
         let chosen = ["web", "admin"].map(str::to_owned).into();
-        let text = render(&Plan::new(&project(), chosen, None, &cluster), "/state");
+        let text = render(
+            &Plan::new(&project(), chosen, None, &cluster, &[]),
+            "/state",
+        );
         text.replace("${COMPOSE_PROJECT_NAME}", "shop")
     }
 

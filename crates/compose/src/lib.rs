@@ -2,12 +2,14 @@
 //! host, and the stand-ins for the others.
 //!
 //! `files`, `variables`, `programs` and `volumes` gather the facts, and `store` keeps the last choice in the engine. The
-//! decisions are pure: `plan` gives each service its role, `guards` refuses what would lose or split data, `override_file`
-//! writes the result, and `coverage` compares it with the services that Compose starts.
+//! decisions are pure: `plan` gives each service its role, `guards` refuses what would lose or split data, `recreation`
+//! decides which containers keep their settings, `override_file` writes the result, and `coverage` compares it with the
+//! services that Compose starts.
 //! Flags and output are in `sidecar/client/compose/`.
 
 #![cfg(target_os = "linux")]
 
+pub mod addresses;
 mod builds;
 pub mod choice;
 mod contents;
@@ -18,11 +20,14 @@ pub mod guards;
 mod homes;
 pub mod image;
 mod jobs;
+mod links;
 pub mod objection;
 pub mod override_file;
 pub mod plan;
+mod profiles;
 pub mod programs;
 pub mod project;
+pub mod recreation;
 pub mod stand_in;
 pub mod store;
 #[cfg(test)]

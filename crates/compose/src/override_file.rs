@@ -1,15 +1,14 @@
 //! The text of the override file. Pure.
 //!
-//! Compose recreates a container when a setting other than `depends_on` changes. So the settings of a local service follow
-//! from the project alone, wherever the others run: it links their names to aliases, which the stand-ins of this host have.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Compose recreates a container when a setting other than `depends_on`, `build` or `profiles` changes. So the other settings
+//! of a local service and of a double do not depend on the hosts on which services run.
 
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::port_text;
 use serde_json::{Value, json};
 
 use crate::{
+    addresses::Addresses,
     builds,
     choice::StandInChoice,
     image, jobs,
@@ -19,11 +18,14 @@ use crate::{
 };
 
 /// Compose fills this in, so that a project under another name is a stranger even with this file.
-const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
+pub(crate) const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
+/// Program, command and service, in the entry point of a stand-in.
+const WORDS_BEFORE_PORTS: usize = 3;
 
 /// `directory` is the host's path of the directory with the proxy's socket.
 pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     let mut text = plan.choice.head() + "services:\n";
+    let addresses = Addresses::of(plan);
     let base = |name| stand_in(plan.project, name, directory);
     for (name, service) in &plan.project.services {
         if plan.is_here(name) {
@@ -38,9 +40,9 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             }
         } else {
             let settings = match plan.choice.stand_ins.get(name) {
-                Some(choice) => replacement(base(name), plan, name, choice),
+                Some(choice) => addresses.apply(name, replacement(base(name), plan, name, choice)),
                 None if plan.is_skipped_job(name) => completed(base(name), name),
-                None => absent(base(name)),
+                None => absent(refusal(base(name), plan, name)),
             };
             text += &entry(name, " !override", &settings);
             if plan.cluster.has_locks && plan.project.is_job(name) {
@@ -48,11 +50,12 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             }
         }
         if plan.choice.doubled.contains(name) {
-            let settings = match plan.has_caller(name) {
-                true => double(base(name), plan.project, name),
+            let added = plan.double_of(name);
+            let settings = match plan.doubles.contains(name.as_str()) {
+                true => addresses.apply(&added, double(base(name), plan, name)),
                 false => absent(base(name)),
             };
-            text += &entry(&plan.double_of(name), "", &settings);
+            text += &entry(&added, "", &settings);
         }
     }
     for (name, settings) in builds::builders(plan) {
@@ -82,15 +85,14 @@ fn cluster_name(project: &Project, name: &str) -> String {
     )
 }
 
-/// The name of a service's stand-ins in Docker's DNS. Projects may share a network.
-fn alias(name: &str) -> String {
-    format!("{name}.{PROJECT_VARIABLE}.stand-in")
-}
-
 /// Additions to a service that runs here.
-fn local(plan: &Plan<'_>, name: &str) -> Value {
+fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Value {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let announced = Vec::from_iter(plan.choice.announced.iter().map(String::as_str));
+    let guesses = &plan.choice.guesses[name];
+    let announced = match plan.lasting(name) {
+        Some(container) => container.announced.clone(),
+        None => plan.choice.announced.iter().cloned().collect(),
+    };
     let mut labels = json!({ NAME: cluster_name(project, name), SERVICES: announced.join(",") });
     if plan.choice.copies.contains(name) {
         labels[DATA] = json!(ACCEPTED_COPY);
@@ -99,66 +101,45 @@ fn local(plan: &Plan<'_>, name: &str) -> Value {
     }
     if project.is_job(name) || plan.cluster.is_guest {
         labels["SidecarDiscover"] = json!("false");
-    } else if project.is_worker(name) {
+    } else if guesses.is_worker {
         labels["HealthCheck"] = json!("AlwaysSuccessful");
     }
-    let mut settings = json!({ "labels": labels, "external_links": links(plan, name) });
-    if !service.networks.is_empty() {
-        settings["expose"] = project
-            .implied_ports(name)
-            .into_iter()
-            .map(port_text)
-            .collect();
-    }
+    let mut settings = json!({
+        "labels": labels,
+        "external_links": plan.links(name),
+        "expose": guesses.ports,
+        "build": builds::additions(plan, name),
+    });
     if plan.tools.contains(name) {
         // It has no stand-in, but the others link its name.
         for network in service.networks.keys() {
-            settings["networks"][network] = json!({ "aliases": [alias(name)] });
+            settings["networks"][network] = json!({ "aliases": plan.link_aliases(name, network) });
         }
-    } else if plan.choice.doubled.contains(name) && plan.has_caller(name) {
-        settings["depends_on"][plan.double_of(name)] = json!({ "condition": "service_started" });
     }
     // The names resolve from its first moment, also if it is started alone.
-    for callee in project.callees(name) {
-        let stand_in = match plan.choice.stand_ins.get(callee) {
-            _ if plan.choice.doubled.contains(callee) => plan.double_of(callee),
-            Some(choice) if choice.is_active && !service.depends_on.contains_key(callee) => {
-                callee.to_owned()
-            }
-            _ => continue,
-        };
-        settings["depends_on"][stand_in] = json!({ "condition": "service_started" });
+    for callee in project
+        .callees(name)
+        .chain([name])
+        .filter(|callee| plan.is_active(callee))
+    {
+        if plan.doubles.contains(callee) {
+            start_after(&mut settings, &plan.double_of(callee));
+        }
+        if plan.choice.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee) {
+            start_after(&mut settings, callee);
+        }
     }
-    settings["build"] = builds::additions(plan, name);
+    // Compose then removes the container that has its name first.
+    for other in project.namesakes(name) {
+        if !plan.is_here(other) && (plan.is_active(other) || plan.successor(other).is_some()) {
+            start_after(&mut settings, other);
+        }
+    }
     settings
 }
 
-/// Links all names by which a service can call others to their stand-ins.
-fn links(plan: &Plan<'_>, caller: &str) -> Vec<String> {
-    let project = plan.project;
-    let mut meanings = BTreeMap::<&str, BTreeSet<&str>>::new();
-    let own_links = Vec::from_iter(
-        project.services[caller]
-            .links
-            .iter()
-            .filter_map(|link| link.split_once(':')),
-    );
-    for callee in project.callees(caller).chain([caller]) {
-        let linked = own_links
-            .iter()
-            .filter(|(service, _)| *service == callee)
-            .map(|(_, name)| *name);
-        for name in project.host_names(callee).into_iter().chain(linked) {
-            meanings.entry(name).or_default().insert(callee);
-        }
-    }
-    // A link has one target. Docker resolves a name of several services to all of them.
-    meanings.retain(|_, services| services.len() == 1 && !services.contains(caller));
-    meanings.retain(|_, services| !services.iter().any(|name| plan.is_called_directly(name)));
-    let links = meanings
-        .iter()
-        .filter_map(|(name, services)| Some(format!("{}:{name}", alias(services.first()?))));
-    links.collect()
+fn start_after(settings: &mut Value, service: &str) {
+    settings["depends_on"][service] = json!({ "condition": "service_started" });
 }
 
 /// Settings that all stand-ins have.
@@ -194,15 +175,20 @@ fn stand_in(project: &Project, name: &str, directory: &str) -> Value {
 /// A stand-in in the place of its service, for all containers and reverse proxies of this host.
 fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Value {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    // Linked callers stay with the double. Docker resolves a new container's names before its program listens.
-    let link_target = (!plan.choice.doubled.contains(name)).then(|| alias(name));
     for (label, value) in &service.labels {
         if settings["labels"][label].is_null() {
             settings["labels"][label] = value.clone();
         }
     }
     settings["environment"] = service.virtual_variables().into();
-    settings["container_name"] = json!(service.container_name);
+    // Only one container can have a name, but several an alias.
+    let shared_name = project
+        .namesakes(name)
+        .next()
+        .and(service.container_name.as_deref());
+    if shared_name.is_none() {
+        settings["container_name"] = json!(service.container_name);
+    }
     settings["hostname"] = json!(service.hostname);
     let ports = project.ports(name).into_iter().map(port_text);
     settings["expose"] = ports.chain(choice.image_ports.iter().cloned()).collect();
@@ -212,10 +198,14 @@ fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandI
         if project.is_own_network(network) {
             *own = attachment.clone();
         }
-        own["aliases"] = aliases(attachment)
-            .map(str::to_owned)
-            .chain(link_target.clone())
-            .collect();
+        let mut names = Vec::from_iter(aliases(attachment).chain(shared_name).map(str::to_owned));
+        if plan.is_linked_in_place(name) {
+            names.extend(plan.link_aliases(name, network));
+        }
+        own["aliases"] = names.into();
+    }
+    if plan.doubles.contains(name) {
+        start_after(&mut settings, &plan.double_of(name));
     }
     if service.networks.is_empty() {
         settings["network_mode"] = json!("none");
@@ -231,9 +221,22 @@ fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandI
 }
 
 /// A stand-in beside its service, for the linked callers alone.
-fn double(mut settings: Value, project: &Project, name: &str) -> Value {
-    for network in project.services[name].networks.keys() {
-        settings["networks"][network] = json!({ "aliases": [alias(name)] });
+fn double(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
+    let service = &plan.project.services[name];
+    for network in service.networks.keys() {
+        settings["networks"][network] = json!({ "aliases": plan.link_aliases(name, network) });
+    }
+    // It opens further ports when the proxy asks for them.
+    if let Some(kept) = plan
+        .lasting(&plan.double_of(name))
+        .and_then(|container| container.entrypoint.as_array())
+        && let Some(words) = settings["entrypoint"].as_array_mut()
+    {
+        words.truncate(WORDS_BEFORE_PORTS);
+        words.extend(kept.iter().skip(WORDS_BEFORE_PORTS).cloned());
+    }
+    if !plan.is_active(name) {
+        settings["profiles"] = json!(service.profiles);
     }
     // Traefik publishes every container by default.
     settings["labels"]["traefik.enable"] = json!("false");
@@ -244,6 +247,15 @@ fn double(mut settings: Value, project: &Project, name: &str) -> Value {
 fn completed(mut settings: Value, job: &str) -> Value {
     settings["network_mode"] = json!("none");
     settings["entrypoint"] = json!([image::PROGRAM, JOB_COMMAND, job]);
+    settings["restart"] = json!("no");
+    settings
+}
+
+/// A container that fails at once and names the right host, for `docker compose run`. The program does so for an argument that
+/// is no port, also in an image of 0.4.0.
+fn refusal(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
+    let place = plan.place_of(name).replace('$', "$$");
+    settings["entrypoint"] = json!([image::PROGRAM, COMMAND, place, "run"]);
     settings["restart"] = json!("no");
     settings
 }

@@ -1,19 +1,21 @@
 //! The role of each service of a project on this host. Pure.
 //!
-//! Callers always go through a stand-in, so that they reach the instances of all hosts. For a service that runs elsewhere,
-//! the stand-in takes its place. A service that runs here is *doubled*: it gets a stand-in beside it. That one stays when the
-//! service moves away, so its callers notice nothing.
+//! Callers go through a stand-in, so that they reach the instances of all hosts. Each service with a caller here is *doubled*:
+//! it has a stand-in beside it, which stays in every move, and so keeps its address. If the service runs elsewhere, a second
+//! stand-in takes its place, for `depends_on`, reverse proxies and containers without links.
 //!
 //! The services of a guest are no part of the cluster. They call each other directly, and leave the cluster's jobs to it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::schema::{AgentStatus, Homes, Instance};
 
 use crate::{
     choice::{Choice, StandInChoice},
     image,
+    programs::LocalContainer,
     project::Project,
+    recreation::Drawback,
 };
 
 /// Maximum length of all names in [`Choice::announced`]. Every record of the project carries them.
@@ -37,10 +39,19 @@ pub struct ClusterFacts {
 pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
+    pub(crate) containers: &'a [LocalContainer],
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.
     pub tools: BTreeSet<&'a str>,
+    /// Services that would be tools on the host of another service, each with that one.
+    pub remote_tools: BTreeMap<&'a str, &'a str>,
+    /// Doubled services whose stand-in has a container.
+    pub(crate) doubles: BTreeSet<&'a str>,
+    /// Services of the override file whose containers `up` recreates, each with the reason if this command causes that.
+    pub recreated: BTreeMap<&'a str, Option<Drawback>>,
+    /// Drawbacks of the containers that stay.
+    pub drawbacks: Vec<(&'a str, Drawback)>,
     /// See [`image::of_locks`].
     pub lock_image: &'static str,
     pub choice: Choice,
@@ -54,6 +65,7 @@ impl<'a> Plan<'a> {
         services: BTreeSet<String>,
         previous: Option<&Choice>,
         cluster: &'a ClusterFacts,
+        containers: &'a [LocalContainer],
     ) -> Self {
         let previous = previous.cloned().unwrap_or_default();
         let names = || project.services.keys().map(String::as_str);
@@ -65,7 +77,12 @@ impl<'a> Plan<'a> {
                 true => chosen.collect(),
                 false => with_jobs(project, chosen.collect()),
             },
+            containers,
             tools: BTreeSet::new(),
+            remote_tools: BTreeMap::new(),
+            doubles: BTreeSet::new(),
+            recreated: BTreeMap::new(),
+            drawbacks: Vec::new(),
             lock_image: image::NAME,
             choice: Choice {
                 project: project.name.clone(),
@@ -75,25 +92,38 @@ impl<'a> Plan<'a> {
             },
             previous,
         };
-        plan.tools = names().filter(|name| plan.is_tool(name)).collect();
+        plan.find_tools();
         for name in names() {
-            let is_local = plan.local.contains(name);
-            let needs_double =
-                plan.previous.doubled.contains(name) || (is_local && plan.has_caller(name));
-            if needs_double && !cluster.is_guest {
-                plan.choice.doubled.insert(name.to_owned());
-            }
-            if is_local && plan.previous.copies.contains(name) {
+            if plan.local.contains(name) && plan.previous.copies.contains(name) {
                 plan.choice.copies.insert(name.to_owned());
             }
-            if !is_local
-                && !plan.tools.contains(name)
+            if !plan.is_here(name)
+                && !plan.remote_tools.contains_key(name)
+                && plan.successor(name).is_none()
                 && let Some(stand_in) = plan.stand_in(name)
             {
                 plan.choice.stand_ins.insert(name.to_owned(), stand_in);
             }
         }
+        plan.choose_doubles();
+        plan.choose_guesses();
         plan
+    }
+
+    pub(crate) fn choose_doubles(&mut self) {
+        if self.cluster.is_guest {
+            return;
+        }
+        for name in self.project.services.keys().map(String::as_str) {
+            let has_container =
+                self.local.contains(name) || self.choice.stand_ins.contains_key(name);
+            if has_container && !self.is_linked_in_place(name) && self.has_caller(name) {
+                self.doubles.insert(name);
+            }
+            if self.doubles.contains(name) || self.previous.doubled.contains(name) {
+                self.choice.doubled.insert(name.to_owned());
+            }
+        }
     }
 
     /// Whether a service has its own program on this host, as a local service or as a tool.
@@ -102,7 +132,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether a service of this host can call this one.
-    pub fn has_caller(&self, name: &str) -> bool {
+    fn has_caller(&self, name: &str) -> bool {
         let mut callees = self
             .local
             .union(&self.tools)
@@ -204,52 +234,6 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether a service counts as part of the running project. One in a profile may never run.
-    pub fn is_active(&self, name: &str) -> bool {
-        let (services, previous) = (&self.project.services, &self.previous);
-        let mut required = self
-            .local
-            .iter()
-            .flat_map(|local| services[*local].requirements());
-        // Compose replaces only the containers of active services.
-        let was_active = previous.services.contains(name)
-            || previous
-                .stand_ins
-                .get(name)
-                .is_some_and(|stand_in| stand_in.is_active);
-        services[name].profiles.is_empty()
-            || services[name].is_switched_on
-            || was_active
-            || self.elsewhere(name).next().is_some()
-            || required.any(|required| required == name)
-    }
-
-    /// Whether a service is a command in a profile, such as a backup, and this host has all that it uses.
-    fn is_tool(&self, name: &str) -> bool {
-        let (project, service) = (self.project, &self.project.services[name]);
-        let local_mounts = || {
-            self.local
-                .iter()
-                .flat_map(|local| &project.services[*local].volumes)
-        };
-        let mut volumes = service
-            .volumes
-            .iter()
-            .filter(|mount| mount.is_named_volume());
-        let mut others = project
-            .services
-            .keys()
-            .filter(|other| !self.local.contains(other.as_str()) && self.is_active(other));
-        !self.local.contains(name)
-            && !self.is_active(name)
-            && !project.is_called(name)
-            && service
-                .requirements()
-                .all(|required| !project.is_job(required) || self.local.contains(required))
-            && volumes.all(|volume| local_mounts().any(|local| project.are_split(volume, local)))
-            && others.all(|other| project.shared(name, other).is_empty())
-    }
-
     /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
     fn stand_in(&self, name: &'a str) -> Option<StandInChoice> {
         let (project, service) = (self.project, &self.project.services[name]);
@@ -281,7 +265,7 @@ impl<'a> Plan<'a> {
             .cloned()
             .unwrap_or_else(new);
         stand_in.data_host = self.data_host(name).map(str::to_owned);
-        stand_in.has_check |= is_awaited;
+        stand_in.has_check |= is_awaited && (is_running || !service.has_no_replicas());
         stand_in.is_active = self.is_active(name);
         if is_running && service.has_proxy_settings() && project.ports(name).is_empty() {
             let ports = self.elsewhere(name).flat_map(Instance::named_ports);

@@ -1,8 +1,9 @@
 //! Calls of Compose and of `docker`. They find the engine as the user's own commands do.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
+    net::IpAddr,
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -17,7 +18,7 @@ use problem::{Problem, shell_word};
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
-use crate::{Failure, files::Files, project::Project, variables::Variables};
+use crate::{Failure, addresses, files::Files, links, project::Project, variables::Variables};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
@@ -32,7 +33,7 @@ pub struct Compose {
 }
 
 /// A container of the project on this host, running or not.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct LocalContainer {
     pub service: String,
     pub is_stand_in: bool,
@@ -48,6 +49,25 @@ pub struct LocalContainer {
     pub created: String,
     /// The files with which Compose has created it.
     pub files: Vec<PathBuf>,
+    /// Compose recreates it when the settings of its service have another hash.
+    pub(crate) hash: String,
+    pub(crate) entrypoint: Value,
+    /// The names that an override file has linked, each with its [target](links).
+    pub(crate) links: BTreeMap<String, String>,
+    /// The targets among its aliases.
+    pub(crate) targets: BTreeSet<String>,
+    /// Its present addresses.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The addresses in its settings.
+    pub(crate) fixed_addresses: Vec<IpAddr>,
+}
+
+/// A project with its override file.
+#[derive(Debug)]
+pub struct Validated {
+    pub project: Project,
+    /// The output of `config`.
+    document: String,
 }
 
 impl LocalContainer {
@@ -97,7 +117,7 @@ impl Compose {
     /// Reads the project, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
         let project = self.config(files).await;
-        let mut project =
+        let Validated { mut project, .. } =
             project.map_err(|cause| failure("Compose cannot read the project", &cause))?;
         if let Some(directory) = files.first().and_then(|first| first.parent()) {
             project.find_sources(directory);
@@ -159,32 +179,58 @@ impl Compose {
     }
 
     /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
-    pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+    pub async fn validate(&self, files: &[PathBuf]) -> Result<Validated, Failure> {
         let fail = |cause: &str| {
             failure(
                 "Compose rejects the override file, so nothing was changed",
                 cause,
             )
         };
-        let project = self.config(files).await.map_err(|cause| fail(&cause))?;
-        let mut stand_ins = project
+        let validated = self.config(files).await.map_err(|cause| fail(&cause))?;
+        let mut stand_ins = validated
+            .project
             .services
             .values()
             .filter(|service| service.label(STAND_IN).is_some());
         match stand_ins.all(|stand_in| {
             stand_in.volumes.len() == 1 && stand_in.environment == stand_in.virtual_variables()
         }) {
-            true => Ok(project),
+            true => Ok(validated),
             false => Err(fail(
                 "it merges the stand-ins with their services; install a newer version",
             )),
         }
     }
 
-    async fn config(&self, files: &[PathBuf]) -> Result<Project, String> {
+    /// Returns the hash of each service's settings. Compose gets its own output, since version 2.40 would leave out `env_file`.
+    pub async fn hashes(&self, validated: &Validated) -> Result<BTreeMap<String, String>, Failure> {
+        let mut words = self.with(&["-".into()]);
+        words.extend(["--profile=*", "config", "--no-consistency", "--hash=*"].map(str::to_owned));
+        let listed = run(&words, validated.document.as_bytes()).await;
+        let listed = listed
+            .map_err(|cause| failure("cannot tell which containers `up` recreates", &cause))?;
+        let pairs = listed.lines().filter_map(|line| line.split_once(' '));
+        Ok(pairs
+            .map(|(name, hash)| (name.to_owned(), hash.to_owned()))
+            .collect())
+    }
+
+    async fn config(&self, files: &[PathBuf]) -> Result<Validated, String> {
         let mut words = self.with(files);
         words.extend(["--profile=*", "config", "--format=json"].map(str::to_owned));
-        Project::parse(&run(&words, &[]).await?)
+        let document = match run(&words, &[]).await {
+            Ok(document) => document,
+            Err(cause) => {
+                // Profiles may exclude each other. Then the project has to be valid only with the active ones.
+                let mut active = self.with(files);
+                active.extend(["config", "--quiet"].map(str::to_owned));
+                run(&active, &[]).await.map_err(|_| cause)?;
+                words.push("--no-consistency".to_owned());
+                run(&words, &[]).await?
+            }
+        };
+        let project = Project::parse(&document)?;
+        Ok(Validated { project, document })
     }
 
     /// Returns the beginning of a command for the user.
@@ -218,7 +264,29 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
         let labels = &container["Config"]["Labels"];
         let volumes =
             mounts(container).filter(|mount| mount["Type"] == "volume" && mount["RW"] == true);
+        let networks = container["NetworkSettings"]["Networks"].as_object();
+        let networks = || networks.into_iter().flat_map(|networks| networks.values());
+        let listed = |key: &'static str| {
+            networks()
+                .filter_map(move |network| network[key].as_array())
+                .flatten()
+                .map(text)
+        };
+        let addresses = |keys: [&str; 2]| {
+            let values = networks().flat_map(|network| keys.map(|key| network.pointer(key)));
+            Vec::from_iter(values.flatten().filter_map(addresses::parsed::<IpAddr>))
+        };
         LocalContainer {
+            hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
+            entrypoint: container["Config"]["Entrypoint"].clone(),
+            links: listed("Links")
+                .filter_map(|link| links::parse_link(link, project))
+                .collect(),
+            targets: listed("Aliases")
+                .filter_map(|alias| links::parse_alias(alias, project))
+                .collect(),
+            addresses: addresses(["/IPAddress", "/GlobalIPv6Address"]),
+            fixed_addresses: addresses(["/IPAMConfig/IPv4Address", "/IPAMConfig/IPv6Address"]),
             service: text(&labels["com.docker.compose.service"]).to_owned(),
             is_stand_in: labels[STAND_IN].is_string(),
             is_running: container["State"]["Running"] == true,
@@ -236,6 +304,18 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
         }
     });
     Ok(containers.collect())
+}
+
+/// Adds the subnets of the external networks in which a service has a fixed address.
+pub async fn describe_networks(project: &mut Project) {
+    for network in addresses::external_networks(project) {
+        let settings = &mut project.networks[&network];
+        let inspect = ["docker", "network", "inspect", text(&settings["name"])];
+        // `up` reports a missing network.
+        let described = run(&inspect, &[]).await.unwrap_or_default();
+        let described: Value = serde_json::from_str(&described).unwrap_or_default();
+        addresses::add_description(settings, &described[0]);
+    }
 }
 
 /// Returns the names of the engine's volumes, one in each line.

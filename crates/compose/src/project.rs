@@ -24,7 +24,7 @@ use crate::contents::path_has_data;
 pub struct Project {
     pub name: String,
     pub services: BTreeMap<String, ComposeService>,
-    networks: Value,
+    pub(crate) networks: Value,
     volumes: Value,
 }
 
@@ -47,7 +47,11 @@ pub struct ComposeService {
     #[serde(skip)]
     pub is_switched_on: bool,
     pub links: Vec<String>,
+    pub external_links: Vec<String>,
     pub network_mode: String,
+    restart: String,
+    scale: Value,
+    deploy: Value,
     pid: String,
     ipc: String,
     volumes_from: Vec<String>,
@@ -145,12 +149,34 @@ impl Project {
 
     /// All names that Docker's DNS has for a service.
     pub fn host_names<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
+        self.names_in(name, |_| true)
+    }
+
+    /// The same in some of its networks.
+    pub(crate) fn names_in<'a>(
+        &'a self,
+        name: &'a str,
+        is_meant: impl Fn(&str) -> bool,
+    ) -> BTreeSet<&'a str> {
         let service = &self.services[name];
-        let mut names = set_of(service.networks.values().flat_map(aliases));
+        let networks = service
+            .networks
+            .iter()
+            .filter(|(network, _)| is_meant(network));
+        let mut names = set_of(networks.flat_map(|(_, attachment)| aliases(attachment)));
         names.insert(name);
         names.extend(service.container_name.as_deref());
         names.extend(service.hostname.as_deref());
         names
+    }
+
+    /// The other services with the `container_name` of this one. Their profiles exclude each other.
+    pub(crate) fn namesakes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let own = &self.services[name].container_name;
+        let others = self.services.iter().filter(move |(other, service)| {
+            *other != name && own.is_some() && service.container_name == *own
+        });
+        others.map(|(other, _)| other.as_str())
     }
 
     /// Ports of a service that the file shows, declared or not.
@@ -197,9 +223,7 @@ impl Project {
         let has_sibling = others.any(|(_, other)| {
             is_same(&service.image, &other.image) || is_same(&service.build, &other.build)
         });
-        let has_check =
-            service.healthcheck["test"].is_array() || service.label("HealthCheck").is_some();
-        has_sibling && !service.command.is_null() && !has_check && !self.is_called(name)
+        has_sibling && !service.command.is_null() && !service.has_check() && !self.is_called(name)
     }
 
     /// Whether the file shows a port of a service, or another service that depends on it.
@@ -298,6 +322,20 @@ impl ComposeService {
         self.label("SidecarDiscover").and_then(parse_switch) == Some(false)
     }
 
+    pub(crate) fn has_check(&self) -> bool {
+        self.healthcheck["test"].is_array() || self.label("HealthCheck").is_some()
+    }
+
+    /// Whether the engine restarts it even after a successful end, so that it is no single command.
+    pub(crate) fn runs_forever(&self) -> bool {
+        ["always", "unless-stopped"].contains(&&*self.restart)
+    }
+
+    /// Whether the file asks for no container, as for a base image.
+    pub(crate) fn has_no_replicas(&self) -> bool {
+        self.scale == 0 || self.deploy["replicas"] == 0
+    }
+
     /// The owner's statement on whether it stores data.
     pub fn data_label(&self) -> Option<bool> {
         self.label(DATA).and_then(parse_switch)
@@ -362,16 +400,27 @@ impl ComposeService {
         modes.chain(volumes.map(|name| ("volumes_from", name)))
     }
 
-    /// The ports with which its variables and its command name a host.
-    fn ports_of_host(&self, host: &str) -> Vec<u16> {
-        let mut ports = Vec::new();
+    /// Whether its variables or its command name a host.
+    pub(crate) fn mentions(&self, host: &str) -> bool {
+        let mut words = self
+            .texts()
+            .flat_map(|text| text.split(|char| !is_in_host_name(char)));
+        words.any(|word| word == host)
+    }
+
+    /// The values of its variables, and the words of its command.
+    fn texts(&self) -> impl Iterator<Item = &str> {
         let words = self.command.as_array().into_iter().flatten();
-        for text in self
-            .environment
+        self.environment
             .values()
             .chain(words)
             .filter_map(Value::as_str)
-        {
+    }
+
+    /// The ports with which its variables and its command name a host.
+    fn ports_of_host(&self, host: &str) -> Vec<u16> {
+        let mut ports = Vec::new();
+        for text in self.texts() {
             ports.extend(numbers_after(&format!("{host}:"), text));
             if format!("{text}/").contains(&format!("http://{host}/")) {
                 ports.push(80);
@@ -451,12 +500,15 @@ fn port_range(text: &str) -> Option<Vec<PortKey>> {
 /// Finds words that are a prefix and a number, such as `db:5432`. In `db:1234@…`, the number is a password.
 fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16> {
     text.match_indices(prefix).filter_map(move |(at, _)| {
-        let is_inside_word =
-            text[..at].ends_with(|char: char| char.is_alphanumeric() || "-_.".contains(char));
+        let is_inside_word = text[..at].ends_with(is_in_host_name);
         let mut rest =
             text[at + prefix.len()..].split(['/', ' ', ',', ';', '?', ')', '}', '"', '\'']);
         rest.next()?.parse().ok().filter(|_| !is_inside_word)
     })
+}
+
+fn is_in_host_name(char: char) -> bool {
+    char.is_alphanumeric() || "-_.".contains(char)
 }
 
 /// Few users mark settings and sockets as read-only, so the path decides.

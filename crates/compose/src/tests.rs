@@ -2,6 +2,7 @@
 
 mod coverage;
 mod homes;
+mod recreation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +10,7 @@ use api::schema::{Instance, ProjectPart};
 use serde_json::{Value, json};
 
 use crate::{
+    addresses,
     choice::Choice,
     guards,
     objection::{Code, ObjectionId},
@@ -67,7 +69,7 @@ fn objections(
     containers: &[LocalContainer],
 ) -> String {
     let all = guards::objections(
-        &Plan::new(project, names(chosen), None, cluster),
+        &Plan::new(project, names(chosen), None, cluster, &[]),
         containers,
     );
     String::from_iter(all.into_iter().map(|objection| objection.problem.what))
@@ -76,7 +78,7 @@ fn objections(
 fn file(project: &Project, chosen: &str, previous: &str) -> String {
     let (previous, cluster) = (Choice::of_file(previous), cluster(&[]));
     override_file::render(
-        &Plan::new(project, names(chosen), previous.as_ref(), &cluster),
+        &Plan::new(project, names(chosen), previous.as_ref(), &cluster, &[]),
         "/state",
     )
 }
@@ -120,7 +122,7 @@ fn only_needed_jobs_and_reachable_services_get_containers() {
         "db": { "depends_on": after("seed") }, "seed": {}, "vault": { "networks": { "apart": null } },
     }));
     let cluster = cluster(&[]);
-    let plan = Plan::new(&project, names("web"), None, &cluster);
+    let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert_eq!(plan.local, ["keys", "migrate", "web"].into());
     assert!(plan.choice.stand_ins.keys().eq(["db"]));
 }
@@ -295,8 +297,8 @@ fn stopped_database_moves_only_with_its_volume() {
         objections(&project, "db", &stopped, &[]),
         "db has its data on there"
     );
-    let earlier = Plan::new(&project, names("web"), None, &stopped).choice;
-    let later = Plan::new(&project, names("db"), Some(&earlier), &forgotten);
+    let earlier = Plan::new(&project, names("web"), None, &stopped, &[]).choice;
+    let later = Plan::new(&project, names("db"), Some(&earlier), &forgotten, &[]);
     assert_eq!(
         guards::objections(&later, &[])[0].problem.what,
         "db has its data on there"
@@ -313,13 +315,64 @@ fn tool_in_a_profile_stays_usable_where_its_volume_is() {
         "backup": { "profiles": ["x"], "volumes": rows }, "admin": { "profiles": ["x"], "expose": ["80"] },
     }));
     let cluster = cluster(&[]);
-    let tools = |chosen| Plan::new(&project, names(chosen), None, &cluster).tools;
+    let tools = |chosen| Plan::new(&project, names(chosen), None, &cluster, &[]).tools;
     assert_eq!(
         [tools("db"), tools("web")],
         [["backup", "shell"].into(), ["shell"].into()]
     );
     let left_out = file(&project, "web", &file(&project, "web admin", ""));
     assert!(!settings(&left_out, "admin").contains("profiles"));
+}
+
+#[test]
+fn tool_has_its_own_program_or_names_the_right_host() {
+    let mounts = |source: &str| json!([{ "type": "volume", "source": source }]);
+    let after = |job: &str| json!({ job: { "condition": "service_completed_successfully" } });
+    let project = project(json!({
+        "db": { "volumes": mounts("rows") }, "web": {},
+        "dump": { "profiles": ["x"], "volumes": mounts("dumps") }, "upload": { "profiles": ["x"], "depends_on": after("dump") },
+        "repair": { "profiles": ["x"], "volumes": mounts("rows") }, "verify": { "profiles": ["x"], "depends_on": after("repair") },
+        "cache": { "profiles": ["x"], "volumes": mounts("entries"), "restart": "always" },
+    }));
+    let cluster = cluster(&[database("Alive", &[])]);
+    let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
+    assert_eq!(plan.tools, ["dump", "upload"].into());
+    assert!(plan.choice.stand_ins.keys().eq(["cache", "db"]));
+    let file = override_file::render(&plan, "/state");
+    for tool in ["repair", "verify"] {
+        assert!(
+            settings(&file, tool).contains("shop/db, such as there"),
+            "{file}"
+        );
+    }
+}
+
+#[test]
+fn stand_ins_take_no_fixed_address() {
+    let at = |address: &str| json!({ "networks": { "net": { "ipv4_address": address } } });
+    let mut project = project(
+        json!({ "dns": at("10.0.0.2"), "web": at("10.0.0.6"), "db": { "networks": { "net": null } } }),
+    );
+    let pool = json!({ "Subnet": "10.0.0.0/29", "Gateway": "10.0.0.1" });
+    let mut described = json!({ "Driver": "bridge", "IPAM": { "Config": [pool] } });
+    addresses::add_description(&mut project.networks["net"], &described);
+    let file = file(&project, "web", "");
+    for (name, last) in [
+        ("db-stand-in", 5),
+        ("db", 4),
+        ("dns-stand-in", 3),
+        ("dns", 2),
+    ] {
+        assert!(
+            settings(&file, name).contains(&format!("10.0.0.{last}")),
+            "{file}"
+        );
+    }
+    described["Containers"] = json!({ "0a1b": { "IPv4Address": "10.0.0.4/29" } });
+    addresses::add_description(&mut project.networks["net"], &described);
+    let cluster = cluster(&[]);
+    let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
+    assert!(addresses::Addresses::of(&plan).check().is_err());
 }
 
 /// One objection of each code that version 0.4.0 has, with the sentence that it stores.
@@ -338,7 +391,7 @@ fn released_objections() -> impl Iterator<Item = (ObjectionId, &'static str)> {
         ..LocalContainer::default()
     }];
     let ids = |chosen, cluster: &ClusterFacts, containers: &[LocalContainer]| {
-        let plan = Plan::new(&project, names(chosen), None, cluster);
+        let plan = Plan::new(&project, names(chosen), None, cluster, &[]);
         Vec::from_iter(
             guards::objections(&plan, containers)
                 .into_iter()
@@ -405,11 +458,13 @@ fn override_files_of_released_versions_are_read_and_written() {
     for (release, recorded) in host::released::files("compose.override.yaml") {
         let project = Project::parse(&projects[&release]).unwrap();
         let (previous, cluster) = (Choice::of_file(&recorded).unwrap(), cluster(&[]));
+        let containers = recreation::containers_of(&recorded);
         let plan = Plan::new(
             &project,
             previous.services.clone(),
             Some(&previous),
             &cluster,
+            &containers,
         );
         let ours = override_file::render(&plan, "/run/alpha/stand-ins");
 

@@ -75,7 +75,19 @@ fn block_on(program: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     runtime.enable_all().build()?.block_on(program)
 }
 
+/// Whether `docker compose run` has started this container. That opens its input, which `up` leaves at `/dev/null`.
+fn is_one_off() -> bool {
+    let device = |path| std::fs::metadata(path).ok().map(|file| file.rdev());
+    let devices = device("/proc/self/fd/0").zip(device("/dev/null"));
+    std::process::id() == 1 && devices.is_some_and(|(input, null)| input != null)
+}
+
 async fn serve(service: &str, ports: &[String]) -> io::Result<()> {
+    if is_one_off() && ports.iter().all(|port| parse_port(port).is_some()) {
+        return Err(io::Error::other(format!(
+            "this is a stand-in; use a host that `sidecar services {service}` lists, or name the service in `sidecar compose`"
+        )));
+    }
     let Some(ports) = ports.iter().map(|port| parse_port(port)).collect() else {
         return Err(io::Error::other(format!(
             "this is a stand-in, which runs no commands; use a host that runs {service}"

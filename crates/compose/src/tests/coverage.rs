@@ -54,7 +54,7 @@ fn service_of_an_active_profile_needs_a_name_unless_0_4_0_ran_it_here() {
         let containers = Vec::from_iter(container.map(|has_labels| running("cron", has_labels)));
         let (active, chosen, previous) = (names(active), names("web"), previous.as_ref());
         let kept = switch_on(&mut project, &active, &chosen, previous, &containers);
-        let plan = Plan::new(&project, chosen, previous, &cluster);
+        let plan = Plan::new(&project, chosen, previous, &cluster, &[]);
         assert_eq!(plan.tools.contains("cron"), is_tool, "{previous:?}");
         assert_eq!(kept.contains("cron"), is_tool && !active.is_empty());
     }
@@ -71,7 +71,7 @@ fn container_is_a_stray_only_against_a_choice_and_beside_the_data() {
         (None, &home[..], false, false),
     ] {
         let cluster = cluster(others);
-        let plan = Plan::new(&project, names("web"), previous.as_ref(), &cluster);
+        let plan = Plan::new(&project, names("web"), previous.as_ref(), &cluster, &[]);
         assert_eq!(is_stray(&plan, &running("db", has_labels)), expected);
     }
 }
@@ -84,7 +84,7 @@ fn unread_file_matters_for_each_database_that_would_start() {
     }));
     assert!(is_read(&meant, &meant) && !is_read(&plain, &meant));
     for chosen in ["web", "db"] {
-        let plan = Plan::new(&plain, names(chosen), None, &cluster);
+        let plan = Plan::new(&plain, names(chosen), None, &cluster, &[]);
         assert_eq!(unplanned_data(&plan, &plain), ["db"]);
         assert!(unplanned_data(&plan, &meant).is_empty());
     }
@@ -167,7 +167,7 @@ fn project_with_the_same_services_is_named_until_this_one_runs_elsewhere() {
     };
     let warnings = |chosen, instances: &[Instance]| {
         let cluster = cluster(instances);
-        let all = other_projects(&Plan::new(&project, names(chosen), None, &cluster));
+        let all = other_projects(&Plan::new(&project, names(chosen), None, &cluster, &[]));
         String::from_iter(all.into_iter().map(|warning| warning.what))
     };
     for chosen in ["web", "db"] {

@@ -48,7 +48,7 @@ fn outcome(
         services: names(before),
         ..Choice::default()
     };
-    let mut plan = Plan::new(project, names(now), Some(&previous), cluster);
+    let mut plan = Plan::new(project, names(now), Some(&previous), cluster, &[]);
     let objections = guards::objections(&plan, &[]).into_iter();
     let codes = objections.map(|objection| objection.id.code).collect();
     plan.accept_copies();

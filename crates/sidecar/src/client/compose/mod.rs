@@ -6,7 +6,7 @@
 mod report;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -16,14 +16,15 @@ use api::{
 };
 use clap::Args;
 use compose::{
+    addresses::Addresses,
     choice::Choice,
     coverage,
-    files::{Files, OverrideFile},
+    files::{Draft, Files, OverrideFile},
     guards, image,
     objection::Objection,
     override_file,
     plan::{ClusterFacts, Plan},
-    programs::{self, Compose, LocalContainer},
+    programs::{self, Compose, LocalContainer, Validated},
     project::Project,
     store::{self, Store},
     volumes,
@@ -107,14 +108,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let services = chosen(options, &project, previous)?;
     let agent = Agent::of(&options.connection)?;
     let (cluster, directory) = ask_agent(&agent, options.force).await?;
-    let (mut containers, store) = engine?;
+    let (containers, store) = engine?;
+    programs::describe_networks(&mut project).await;
     let directory = programs::host_path(&directory).await?;
     warn(volumes::find_data(&mut project, &services, previous, &containers).await?)?;
     let profiles = profiles(options, previous);
     let active = compose.active(&project, &files, &profiles).await;
     let kept_tools = coverage::switch_on(&mut project, &active, &services, previous, &containers);
 
-    let mut plan = Plan::new(&project, services, previous, &cluster);
+    let mut plan = Plan::new(&project, services, previous, &cluster, &containers);
     plan.choice.profiles = Some(profiles);
     plan.choice.kept_tools = kept_tools;
     plan.choice
@@ -128,19 +130,30 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         let earlier = &plan.previous.services | &plan.previous.missing;
         plan.choice.missing = &earlier - &plan.choice.services;
     }
-    if plan.local.iter().any(|name| plan.takes_lock(name)) {
+    if project.services.keys().any(|name| plan.takes_lock(name)) {
         plan.lock_image = image::of_locks().await;
     }
-    let strays = containers.extract_if(.., |container| coverage::is_stray(&plan, container));
+    let mut planned = containers.clone();
+    let strays = planned.extract_if(.., |container| coverage::is_stray(&plan, container));
     warn(strays.map(|stray| coverage::stray_warning(&plan, &stray)))?;
     warn(coverage::other_projects(&plan))?;
-    weigh_objections(&mut plan, &containers, options.force)?;
-    let draft = target.draft(&override_file::render(&plan, &directory), &files)?;
-    let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
-    let (meant, ()) = tokio::try_join!(
-        compose.validate(&with_draft),
-        image::provide(plan.lock_image)
-    )?;
+    weigh_objections(&mut plan, &planned, options.force)?;
+    let check = async |text: &str| checked_draft(text, &target, &files, &compose).await;
+    let kept = override_file::render(&plan, &directory);
+    let (mut checked, ()) = tokio::try_join!(check(&kept), image::provide(plan.lock_image))?;
+    if !containers.is_empty() {
+        let hashes = compose.hashes(&checked.1).await;
+        plan.foresee(hashes.as_ref().unwrap_or(&BTreeMap::new()));
+        warn_if_failed(hashes.map(drop))?;
+    }
+    Addresses::of(&plan).check()?;
+    let text = override_file::render(&plan, &directory);
+    if text != kept {
+        // Both drafts have the same path.
+        drop(checked);
+        checked = check(&text).await?;
+    }
+    let (draft, meant) = checked;
     // Before the file: with the service in it, a repetition would no longer move the home.
     let decisions = move_homes(&agent, &plan).await?;
     draft.put_in_place()?;
@@ -149,19 +162,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let seen = compose.read(&options.file).await.ok();
     let seen = seen.as_ref().unwrap_or(&project);
     let displacement = files.displacement(&target);
-    let is_read = displacement.is_none() && coverage::is_read(seen, &meant);
+    let is_read = displacement.is_none() && coverage::is_read(seen, &meant.project);
     warn(displacement.clone())?;
 
     output.table(&report::table(&plan))?;
     output.lines(&report::notes(&plan))?;
     output.lines(&decisions)?;
     output.lines(&report::next_steps(
-        &plan,
-        &containers,
-        &target,
-        &files,
-        &compose,
-        is_read,
+        &plan, &target, &files, &compose, is_read,
     ))?;
     let mut services = project.services.keys();
     if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
@@ -179,6 +187,18 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         target.path.display(),
         some_of(unplanned, report::NAMED_MAX)
     )))
+}
+
+/// Writes the text under a temporary name, and has Compose read the project with it.
+async fn checked_draft<'a>(
+    text: &str,
+    target: &'a OverrideFile,
+    files: &Files,
+    compose: &Compose,
+) -> Result<(Draft<'a>, Validated), compose::Failure> {
+    let draft = target.draft(text, files)?;
+    let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
+    Ok((draft, compose.validate(&with_draft).await?))
 }
 
 fn warn(problems: impl IntoIterator<Item = Problem>) -> Result<(), Failure> {

@@ -6,7 +6,8 @@ use compose::{
     files::{Files, OverrideFile, Selection},
     image,
     plan::Plan,
-    programs::{Compose, LocalContainer},
+    programs::Compose,
+    recreation::Drawback,
 };
 use host::{compact::set_of, text::some_of};
 use problem::shell_word;
@@ -59,6 +60,7 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
             "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
         ));
     }
+    notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan));
     notes.extend(notes_on_homes(plan));
     if plan.lock_image == image::SECOND {
@@ -102,7 +104,71 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
         };
         notes.push(format!("No host runs {awaited} yet{unseen}. Until one does, `up --wait` and `condition: service_healthy` wait."));
     }
+    notes.extend(notes_on_recreation(plan));
     notes.iter().map(|note| printable_message(note)).collect()
+}
+
+fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
+    let explained = |drawback: &Drawback| match drawback {
+        Drawback::WrongLink(host) => format!("the name {host} has another meaning now"),
+        Drawback::NewAddress(callee) => format!("{callee} gets another address"),
+        Drawback::NoLink(callee) => {
+            format!("it would call only this host's {callee}, without the stand-in")
+        }
+        Drawback::UnknownPort(port) => format!("the cluster does not know its port {port}"),
+    };
+    let mut notes = Vec::new();
+    for (name, drawback) in &plan.recreated {
+        let reason = drawback.as_ref().map(explained);
+        if plan.has_data_here(name) {
+            let reason = reason.as_deref().unwrap_or("its settings have changed");
+            notes.push(format!(
+                "Warning: `up` recreates {name}, which has data: {reason}. Its volumes stay."
+            ));
+        } else if let Some(reason) = reason {
+            notes.push(format!("`up` recreates {name}: {reason}."));
+        }
+    }
+    for (name, drawback) in &plan.drawbacks {
+        let remedy = match drawback {
+            Drawback::NewAddress(_) => {
+                "If it caches addresses, as nginx does, restart it after `up`"
+            }
+            _ => {
+                "If that matters, change any of its settings, such as a label, and repeat this command"
+            }
+        };
+        notes.push(format!(
+            "{name} keeps its container, although {}. {remedy}.",
+            explained(drawback)
+        ));
+    }
+    notes
+}
+
+fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
+    let note = |name: &str| {
+        if plan.remote_tools.contains_key(name) {
+            return Some(format!(
+                "{name} needs a host that runs {}.",
+                plan.place_of(name)
+            ));
+        }
+        if plan.tools.contains(name) && plan.has_other_volume(name) {
+            return Some(format!(
+                "{name} has volumes of its own on each host, so always run it on the same one."
+            ));
+        }
+        let successor = plan.successor(name)?;
+        Some(format!(
+            "{successor} has taken over a name of {name}. Repeat this command once a host runs {name} again."
+        ))
+    };
+    plan.project
+        .services
+        .keys()
+        .filter_map(|name| note(name))
+        .collect()
 }
 
 fn notes_on_sources(plan: &Plan<'_>) -> Vec<String> {
@@ -205,7 +271,6 @@ fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
 /// Says how to apply the file.
 pub(super) fn next_steps(
     plan: &Plan<'_>,
-    containers: &[LocalContainer],
     target: &OverrideFile,
     files: &Files,
     compose: &Compose,
@@ -229,25 +294,6 @@ pub(super) fn next_steps(
         ]);
     }
     let command = compose.command_line(&flagged);
-    // Compose stops all outdated containers before it starts a new one, and callers would not find the name in between.
-    let is_replaced = |name: &&String| {
-        let runs = |service: &str| {
-            containers.iter().any(|container| {
-                container.service == service && container.is_stand_in && container.is_running
-            })
-        };
-        plan.has_caller(name) && runs(name) && !runs(&plan.double_of(name))
-    };
-    let first = Vec::from_iter(
-        plan.choice
-            .doubled
-            .iter()
-            .filter(is_replaced)
-            .map(|name| plan.double_of(name)),
-    );
-    if !first.is_empty() {
-        lines.push(format!("  {command} up -d {}", first.join(" ")));
-    }
     let mut earlier = plan
         .previous
         .services

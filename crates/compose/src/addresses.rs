@@ -1,0 +1,200 @@
+//! The addresses of stand-ins in networks with fixed addresses. Pure.
+//!
+//! The engine gives out the lowest free address, and stand-ins start first. So where that could be the fixed address of a
+//! service, they get fixed ones too, from the end of the range.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    str::FromStr,
+};
+
+use ipnet::IpNet;
+use problem::Problem;
+use serde_json::{Value, json};
+
+use crate::{Failure, plan::Plan, project::Project};
+
+const IPV4: &str = "ipv4_address";
+const IPV6: &str = "ipv6_address";
+/// Our key in an external network, with the addresses of its containers.
+const USED: &str = "x-used";
+
+/// The fixed addresses of the stand-ins.
+#[derive(Debug, Default)]
+pub struct Addresses {
+    /// Network and address, by the stand-in's name in the override file.
+    given: BTreeMap<String, Vec<(String, IpAddr)>>,
+    /// A network without room for all.
+    full: Option<String>,
+}
+
+impl Addresses {
+    pub fn of(plan: &Plan<'_>) -> Self {
+        let mut addresses = Self::default();
+        for (network, settings) in networks(plan.project) {
+            // Other hosts would choose the same addresses in a network that spans hosts.
+            if settings["driver"]
+                .as_str()
+                .is_none_or(|driver| driver == "bridge")
+            {
+                for pool in items(&settings["ipam"]["config"]) {
+                    addresses.add_pool(plan, network, pool);
+                }
+            }
+        }
+        addresses
+    }
+
+    /// Fails if a stand-in has got no address.
+    pub fn check(&self) -> Result<(), Failure> {
+        let Some(network) = &self.full else {
+            return Ok(());
+        };
+        let problem = Problem::failed(
+            "compose",
+            format!("the network {network} has too few free addresses"),
+        )
+        .because("each service needs up to two, with its stand-in")
+        .fix("give it a larger subnet");
+        Err(Failure::of(problem))
+    }
+
+    /// Adds the addresses of a stand-in to its settings.
+    pub(crate) fn apply(&self, name: &str, mut settings: Value) -> Value {
+        for (network, address) in self.given.get(name).into_iter().flatten() {
+            settings["networks"][network][key(*address)] = json!(address);
+        }
+        settings
+    }
+
+    fn add_pool(&mut self, plan: &Plan<'_>, network: &str, pool: &Value) {
+        let Some(subnet) = parsed::<IpNet>(&pool["subnet"]) else {
+            return;
+        };
+        let range = parsed(&pool["ip_range"]).unwrap_or(subnet);
+        let fixed = fixed_in(plan.project, network);
+        let is_contested = fixed.iter().any(|address| range.contains(address));
+        let taken = &taken_in(plan, network, pool, subnet) | &fixed;
+        let mut free = range
+            .hosts()
+            .rev()
+            .filter(|address| !taken.contains(address));
+        let usable = |addresses: &[IpAddr]| {
+            let mut addresses = addresses.iter().copied();
+            addresses.find(|address| subnet.contains(address) && !fixed.contains(address))
+        };
+        for name in stand_ins_in(plan, network, key(subnet.addr())) {
+            let container = plan
+                .container(&name)
+                .filter(|container| container.is_stand_in);
+            let is_in_place = plan
+                .lasting(&name)
+                .is_some_and(|container| usable(&container.addresses).is_some());
+            let address = match container.and_then(|container| usable(&container.fixed_addresses)) {
+                Some(address) => Some(address),
+                None if is_in_place || !is_contested => continue,
+                None => free.next(),
+            };
+            match address {
+                Some(address) => self
+                    .given
+                    .entry(name)
+                    .or_default()
+                    .push((network.to_owned(), address)),
+                None => self.full = Some(network.to_owned()),
+            }
+        }
+    }
+}
+
+/// The networks with a fixed address whose subnets only the engine knows.
+pub(crate) fn external_networks(project: &Project) -> Vec<String> {
+    networks(project)
+        .filter(|(name, settings)| {
+            settings["external"] == true && !fixed_in(project, name).is_empty()
+        })
+        .map(|(name, _)| name.clone())
+        .collect()
+}
+
+/// Adds the engine's description to the settings of an external network.
+pub(crate) fn add_description(settings: &mut Value, described: &Value) {
+    let pool = |pool: &Value| {
+        json!({
+            "subnet": pool["Subnet"],
+            "ip_range": pool["IPRange"],
+            "gateway": pool["Gateway"],
+            "aux_addresses": pool["AuxiliaryAddresses"],
+        })
+    };
+    settings["driver"] = described["Driver"].clone();
+    settings["ipam"]["config"] = items(&described["IPAM"]["Config"]).map(pool).collect();
+    let used = items(&described["Containers"])
+        .flat_map(|container| [&container["IPv4Address"], &container["IPv6Address"]]);
+    settings[USED] = used
+        .filter_map(parsed::<IpNet>)
+        .map(|used| json!(used.addr()))
+        .collect();
+}
+
+pub(crate) fn parsed<T: FromStr>(value: &Value) -> Option<T> {
+    value.as_str()?.parse().ok()
+}
+
+/// The stand-ins in a network, without those that have the fixed address of the service that they replace.
+fn stand_ins_in(plan: &Plan<'_>, network: &str, key: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for (name, service) in &plan.project.services {
+        let Some(attachment) = service.networks.get(network) else {
+            continue;
+        };
+        if plan.doubles.contains(name.as_str()) {
+            names.push(plan.double_of(name));
+        }
+        let has_address = plan.project.is_own_network(network) && attachment[key].is_string();
+        if plan.choice.stand_ins.contains_key(name) && !has_address {
+            names.push(name.clone());
+        }
+    }
+    names
+}
+
+/// The fixed addresses of all services, wherever they run.
+fn fixed_in(project: &Project, network: &str) -> BTreeSet<IpAddr> {
+    let attachments = project
+        .services
+        .values()
+        .filter_map(|service| service.networks.get(network));
+    attachments
+        .flat_map(|attachment| [&attachment[IPV4], &attachment[IPV6]])
+        .filter_map(parsed)
+        .collect()
+}
+
+/// The addresses of the network itself, and those of existing containers.
+fn taken_in(plan: &Plan<'_>, network: &str, pool: &Value, subnet: IpNet) -> BTreeSet<IpAddr> {
+    let listed = items(&pool["aux_addresses"]).chain(items(&plan.project.networks[network][USED]));
+    let mut taken: BTreeSet<IpAddr> = listed.filter_map(parsed).collect();
+    taken.extend([subnet.network(), subnet.broadcast()]);
+    let first = subnet.hosts().find(|address| *address != subnet.network());
+    taken.extend(parsed(&pool["gateway"]).or(first));
+    for container in plan.containers {
+        taken.extend(container.addresses.iter().chain(&container.fixed_addresses));
+    }
+    taken
+}
+
+fn key(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { IPV4 } else { IPV6 }
+}
+
+fn networks(project: &Project) -> impl Iterator<Item = (&String, &Value)> {
+    project.networks.as_object().into_iter().flatten()
+}
+
+/// The values of a list or a map.
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    let mapped = value.as_object().into_iter().flat_map(|map| map.values());
+    value.as_array().into_iter().flatten().chain(mapped)
+}

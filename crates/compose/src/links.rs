@@ -1,0 +1,134 @@
+//! The links by which the names of services lead to their stand-ins. Pure.
+//!
+//! Compose gives a local container the name of its service, and only a link takes precedence over that. A link leads to a
+//! *target*: an alias of stand-ins, here without the suffix of the project.
+//!
+//! | target | alias of | used for |
+//! |---|---|---|
+//! | `NAME.by-name` | the stand-ins of all services with this name in a network | all names, so a name can pass to another service |
+//! | `SERVICE` | the stand-in of one service | the user's `links`, and stand-ins of 0.4.0, which have no other |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{override_file::PROJECT_VARIABLE, plan::Plan};
+
+/// The meaning of a host name for one caller.
+#[derive(Debug, Default)]
+pub(crate) struct Meaning<'a> {
+    /// The services that have the name.
+    pub(crate) services: BTreeSet<&'a str>,
+    /// The target in a new container; `None` if the name is left to Docker.
+    pub(crate) target: Option<String>,
+}
+
+impl<'a> Plan<'a> {
+    /// The names by which a service can call services other than jobs.
+    pub(crate) fn meanings(&self, caller: &'a str) -> BTreeMap<&'a str, Meaning<'a>> {
+        let (project, service) = (self.project, &self.project.services[caller]);
+        let is_shared = |network: &str| service.networks.contains_key(network);
+        let mut meanings = BTreeMap::<&str, Meaning<'_>>::new();
+        for (callee, other) in &project.services {
+            if other.networks.keys().any(|network| is_shared(network)) && !project.is_job(callee) {
+                for name in project.names_in(callee, is_shared) {
+                    meanings.entry(name).or_default().services.insert(callee);
+                }
+            }
+        }
+        let mut callees = BTreeSet::from_iter(project.callees(caller));
+        callees.retain(|callee| !self.is_called_directly(callee));
+        for (name, Meaning { services, target }) in &mut meanings {
+            *target = match services.first() {
+                _ if !services.is_subset(&callees) => None,
+                _ if services.iter().all(|callee| self.has_named_targets(callee)) => {
+                    Some(by_name(name))
+                }
+                Some(only) if services.len() == 1 => Some((*only).to_owned()),
+                _ => None,
+            };
+        }
+        for (callee, name) in service.links.iter().map(|link| sides(link)) {
+            if callees.contains(callee) {
+                let (services, target) = ([callee].into(), Some(callee.to_owned()));
+                meanings.insert(name, Meaning { services, target });
+            }
+        }
+        for (_, name) in service.external_links.iter().map(|link| sides(link)) {
+            meanings.remove(name);
+        }
+        meanings
+    }
+
+    /// The `external_links` of a local service or tool.
+    pub(crate) fn links(&self, caller: &'a str) -> Vec<String> {
+        let link = |name: &str, target: &str| format!("{}:{name}", alias(target));
+        if let Some(container) = self.lasting(caller) {
+            return container
+                .links
+                .iter()
+                .map(|(name, target)| link(name, target))
+                .collect();
+        }
+        let meanings = self.meanings(caller).into_iter();
+        meanings
+            .filter_map(|(name, meaning)| Some(link(name, &meaning.target?)))
+            .collect()
+    }
+
+    /// The aliases in one network by which links find a service.
+    pub(crate) fn link_aliases(&self, name: &str, network: &str) -> Vec<String> {
+        let mut aliases = vec![alias(name)];
+        if self.has_named_targets(name) {
+            let names = self.project.names_in(name, |other| other == network);
+            aliases.extend(names.into_iter().map(|name| alias(&by_name(name))));
+        }
+        aliases
+    }
+
+    /// Whether links lead to the stand-in in the place of a service. So it is on a guest, and with a container of 0.4.0, whose
+    /// address the callers may have cached.
+    pub(crate) fn is_linked_in_place(&self, name: &str) -> bool {
+        let has_target = self
+            .lasting(name)
+            .is_some_and(|container| container.targets.contains(name));
+        self.choice.stand_ins.contains_key(name)
+            && (self.cluster.is_guest || (has_target && !self.previous.doubled.contains(name)))
+    }
+
+    /// A container of 0.4.0 is not recreated for them.
+    fn has_named_targets(&self, name: &str) -> bool {
+        let container = match self.doubles.contains(name) {
+            true => self.lasting(&self.double_of(name)),
+            false => self.lasting(name),
+        };
+        container.is_none_or(|container| container.targets.contains(&by_name(name)))
+    }
+}
+
+/// Returns the name and the target of a container's link; `None` for a link of the user.
+pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> {
+    let (alias, name) = sides(link);
+    Some((name.to_owned(), parse_alias(alias, project)?))
+}
+
+/// Returns the target that an alias is; `None` for an alias of the user.
+pub(crate) fn parse_alias(alias: &str, project: &str) -> Option<String> {
+    alias.strip_suffix(&suffix(project)).map(str::to_owned)
+}
+
+fn alias(target: &str) -> String {
+    target.to_owned() + &suffix(PROJECT_VARIABLE)
+}
+
+/// Projects may share a network.
+fn suffix(project: &str) -> String {
+    format!(".{project}.stand-in")
+}
+
+fn by_name(name: &str) -> String {
+    format!("{name}.by-name")
+}
+
+/// Splits `OTHER:NAME` or `OTHER`.
+fn sides(link: &str) -> (&str, &str) {
+    link.split_once(':').unwrap_or((link, link))
+}

@@ -1,0 +1,150 @@
+//! The services in profiles. Pure.
+//!
+//! | service | on a host that has not named it |
+//! |---|---|
+//! | active: switched on, required, or seen running | a stand-in, like any other |
+//! | superseded by another service with its name | no container |
+//! | a command, such as a backup | a tool, with its own program; or a message, if it needs something of another host |
+//! | any other | a stand-in in the same profiles |
+
+use std::collections::BTreeSet;
+
+use crate::plan::Plan;
+
+impl<'a> Plan<'a> {
+    /// Whether a service counts as part of the running project. One in a profile may never run.
+    pub fn is_active(&self, name: &str) -> bool {
+        self.is_in_use(name) || (self.was_active(name) && self.successor(name).is_none())
+    }
+
+    /// The service that has taken over a name of this one, as after a change from the profile `cpu` to `gpu`. A stand-in of
+    /// the former would get half of the calls.
+    pub fn successor(&self, name: &str) -> Option<&'a str> {
+        if self.is_in_use(name) || !self.was_active(name) {
+            return None;
+        }
+        let (project, names) = (self.project, self.project.host_names(name));
+        let mut others = project.services.keys().map(String::as_str);
+        others.find(|other| !project.host_names(other).is_disjoint(&names) && self.is_in_use(other))
+    }
+
+    /// Divides the commands into tools, and those that need another host.
+    pub(crate) fn find_tools(&mut self) {
+        let commands = self.commands();
+        self.tools.clone_from(&commands);
+        while let Some((name, needed)) = self
+            .tools
+            .iter()
+            .find_map(|name| Some((*name, self.missing_for(name, &commands)?)))
+        {
+            self.tools.remove(name);
+            self.remote_tools.insert(name, needed);
+        }
+    }
+
+    /// Completes the advice "use a host that runs" for a service without a container here.
+    pub fn place_of(&self, name: &str) -> String {
+        let project = self.project;
+        let needed = self.remote_tools.get(name).copied().unwrap_or(name);
+        // The cluster knows no jobs, but the services that wait for them.
+        let waiting = project
+            .services
+            .iter()
+            .filter(|(_, other)| other.depends_on.contains_key(needed) && project.is_job(needed));
+        let instances = self
+            .elsewhere(needed)
+            .chain(waiting.flat_map(|(other, _)| self.elsewhere(other)));
+        let running = instances
+            .filter(|instance| !instance.down)
+            .map(|instance| &*instance.hostname)
+            .min();
+        match self.data_host(needed).or(running) {
+            Some(host) => format!("{}, such as {host}", project.qualified(needed)),
+            None => project.qualified(needed),
+        }
+    }
+
+    fn is_in_use(&self, name: &str) -> bool {
+        let service = &self.project.services[name];
+        service.profiles.is_empty()
+            || service.is_switched_on
+            || self.is_wanted(name)
+            || self.elsewhere(name).next().is_some()
+    }
+
+    /// Compose replaces only the containers of active services, so a service stays active.
+    fn was_active(&self, name: &str) -> bool {
+        let stand_in = self.previous.stand_ins.get(name);
+        // A tool has targets, and may run.
+        let has_container = self.container(name).is_some_and(|container| {
+            container.is_running
+                && (container.is_stand_in
+                    || (container.targets.is_empty() && self.previous.doubled.contains(name)))
+        });
+        self.previous.services.contains(name)
+            || stand_in.is_some_and(|stand_in| stand_in.is_active)
+            || has_container
+    }
+
+    /// The inactive services without ports, on which only other commands depend.
+    fn commands(&self) -> BTreeSet<&'a str> {
+        let project = self.project;
+        let mut commands = BTreeSet::from_iter(project.services.keys().map(String::as_str));
+        commands.retain(|name| {
+            let is_server = || {
+                project.services[*name].runs_forever()
+                    && (project.is_called(name) || self.has_other_volume(name))
+            };
+            !self.local.contains(name)
+                && !self.is_in_use(name)
+                && !self.was_active(name)
+                && project.ports(name).is_empty()
+                && !is_server()
+        });
+        let mut open = Vec::from_iter(
+            project
+                .services
+                .keys()
+                .filter(|name| !commands.contains(name.as_str())),
+        );
+        while let Some(name) = open.pop() {
+            let dependencies = project.services[name].depends_on.keys();
+            open.extend(dependencies.filter(|dependency| commands.remove(dependency.as_str())));
+        }
+        commands
+    }
+
+    /// The service on whose host a command has to run; `None` if this host has all that it uses.
+    fn missing_for(&self, name: &'a str, commands: &BTreeSet<&str>) -> Option<&'a str> {
+        let (project, has_other_volume) = (self.project, self.has_other_volume(name));
+        let is_missing = |other: &&str| {
+            let is_required = project.services[name]
+                .requirements()
+                .any(|required| required == *other);
+            let may_own_files =
+                self.is_active(other) || (has_other_volume && !commands.contains(other));
+            (is_required && (project.is_job(other) || !self.is_active(other)))
+                || (may_own_files && !project.shared(name, other).is_empty())
+        };
+        let others = project.services.keys().map(String::as_str);
+        match others.filter(|other| !self.is_here(other)).find(is_missing) {
+            Some(other) => Some(self.remote_tools.get(other).copied().unwrap_or(other)),
+            None => (has_other_volume && self.data_host(name).is_some()).then_some(name),
+        }
+    }
+
+    /// Whether a service has a named volume that no local service mounts.
+    pub fn has_other_volume(&self, name: &str) -> bool {
+        let project = self.project;
+        let local = || {
+            self.local
+                .iter()
+                .flat_map(|local| &project.services[*local].volumes)
+        };
+        let mut volumes = project.services[name]
+            .volumes
+            .iter()
+            .filter(|mount| mount.is_named_volume());
+        volumes.any(|volume| !local().any(|local| project.are_split(volume, local)))
+    }
+}

@@ -1,0 +1,183 @@
+//! The containers that stay through changes of the project and of the choice.
+
+use super::*;
+use crate::{links, override_file::PROJECT_VARIABLE, recreation::Drawback};
+
+/// The containers that `up` makes of an override file. Their settings stand for their hash.
+pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
+    let services = file
+        .lines()
+        .filter_map(|line| line.strip_prefix("  \"")?.split('"').next());
+    let containers = services.map(|service| {
+        let hash = settings(file, service);
+        let value = |key: &str| -> Value {
+            let line = hash.split("    ").find_map(|line| line.strip_prefix(key));
+            line.map_or(Value::Null, |line| serde_json::from_str(line).unwrap())
+        };
+        let (labels, texts) = (value("labels:"), hash.split('"'));
+        let announced = labels["SidecarComposeServices"]
+            .as_str()
+            .unwrap_or_default();
+        let links = texts.clone().filter(|text| text.contains(':'));
+        LocalContainer {
+            service: service.into(),
+            is_running: true,
+            is_stand_in: labels["SidecarStandIn"].is_string(),
+            has_labels: labels["SidecarCompose"].is_string(),
+            announced: announced.split(',').map(str::to_owned).collect(),
+            entrypoint: value("entrypoint:"),
+            links: links
+                .filter_map(|link| links::parse_link(link, PROJECT_VARIABLE))
+                .collect(),
+            targets: texts
+                .filter_map(|alias| links::parse_alias(alias, PROJECT_VARIABLE))
+                .collect(),
+            hash,
+            ..LocalContainer::default()
+        }
+    });
+    containers
+        .filter(|container| !container.hash.contains("replicas"))
+        .collect()
+}
+
+fn hashes(file: &str) -> BTreeMap<String, String> {
+    let containers = containers_of(file).into_iter();
+    containers
+        .map(|container| (container.service, container.hash))
+        .collect()
+}
+
+#[derive(Default)]
+struct Host {
+    file: String,
+    drawbacks: Vec<(String, Drawback)>,
+}
+
+impl Host {
+    /// Returns the services that `up` recreates, all of which the plan has to foresee.
+    fn deploy(&mut self, project: &Project, chosen: &str) -> String {
+        let (previous, cluster) = (Choice::of_file(&self.file), cluster(&[]));
+        let containers = containers_of(&self.file);
+        let mut plan = Plan::new(
+            project,
+            names(chosen),
+            previous.as_ref(),
+            &cluster,
+            &containers,
+        );
+        let render = |plan: &Plan<'_>| override_file::render(plan, "/run/alpha/stand-ins");
+        plan.foresee(&hashes(&render(&plan)));
+        let mut changed = hashes(&self.file);
+        self.file = render(&plan);
+        let after = hashes(&self.file);
+        changed.retain(|name, hash| after.get(name).is_some_and(|new| new != hash));
+        assert!(
+            changed
+                .keys()
+                .all(|name| plan.recreated.contains_key(name.as_str()))
+        );
+        self.drawbacks = plan
+            .drawbacks
+            .into_iter()
+            .map(|(name, drawback)| (name.into(), drawback))
+            .collect();
+        Vec::from_iter(changed.into_keys()).join(" ")
+    }
+}
+
+fn shop(mut more: Value) -> Project {
+    more["web"] = json!({ "image": "app", "command": ["serve"] });
+    more["db"] = json!({ "volumes": [{ "type": "volume", "source": "rows" }] });
+    project(more)
+}
+
+#[test]
+fn move_recreates_only_the_moving_service() {
+    let (mut host, project) = (
+        Host::default(),
+        shop(json!({ "api": { "expose": ["80"] } })),
+    );
+    host.deploy(&project, "web db");
+    for chosen in ["web db api", "web db"] {
+        assert_eq!(host.deploy(&project, chosen), "api");
+        assert_eq!(host.drawbacks, []);
+    }
+}
+
+#[test]
+fn new_or_removed_service_recreates_nothing() {
+    let mail = json!({ "mail": { "image": "app", "environment": { "URL": "db:5432" } } });
+    let (with, without) = (shop(mail), shop(json!({})));
+    for (before, after) in [(&with, &without), (&without, &with)] {
+        for chosen in ["web db", "web db mail"] {
+            let mut host = Host::default();
+            host.deploy(before, chosen);
+            assert_eq!(host.deploy(after, chosen), "");
+            assert_eq!(host.deploy(after, chosen), "");
+        }
+    }
+}
+
+#[test]
+fn name_passes_to_another_service_under_running_callers() {
+    let mut host = Host::default();
+    host.deploy(&shop(json!({ "redis": {} })), "web db");
+    assert_eq!(
+        host.deploy(
+            &shop(json!({ "valkey": { "hostname": "redis" } })),
+            "web db"
+        ),
+        ""
+    );
+    assert!(settings(&host.file, "valkey-stand-in").contains("redis.by-name"));
+}
+
+#[test]
+fn caller_without_a_link_gets_it_in_the_first_move_unless_it_has_data() {
+    let (mut host, grown) = (
+        Host::default(),
+        shop(json!({ "api": { "expose": ["80"] } })),
+    );
+    host.deploy(&shop(json!({})), "web db");
+    host.deploy(&grown, "web db");
+    assert_eq!(host.deploy(&grown, "web db api"), "api web");
+    assert_eq!(
+        host.drawbacks,
+        [("db".into(), Drawback::NewAddress("api".into()))]
+    );
+    assert_eq!(host.deploy(&grown, "web db"), "api");
+}
+
+#[test]
+fn stand_in_of_0_4_0_stays_until_its_service_moves() {
+    let first = |name| {
+        BTreeMap::from_iter(host::released::files(name))
+            .remove("4543c6b2")
+            .unwrap()
+    };
+    let project = Project::parse(&first("compose.json")).unwrap();
+    let mut host = Host {
+        file: first("compose.override.yaml"),
+        ..Host::default()
+    };
+    assert_eq!(host.deploy(&project, "cache web"), "");
+    assert_eq!(host.deploy(&project, "cache web db"), "db migrate web");
+    assert_eq!(host.deploy(&project, "cache web"), "db");
+}
+
+#[test]
+fn service_of_an_excluded_profile_gives_up_its_name() {
+    let model = |profile: &str| json!({ "profiles": [profile], "container_name": "model" });
+    let (mut host, project) = (
+        Host::default(),
+        shop(json!({ "cpu": model("cpu"), "gpu": model("gpu") })),
+    );
+    host.deploy(&project, "web cpu");
+    assert_eq!(host.deploy(&project, "web gpu"), "gpu");
+    assert!(
+        hashes(&host.file)
+            .keys()
+            .all(|name| !name.starts_with("cpu"))
+    );
+}
