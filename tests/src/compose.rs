@@ -18,6 +18,7 @@ pub struct ProjectDirectory<'lab> {
 
 impl<'lab> ProjectDirectory<'lab> {
     /// Creates an empty directory with this name. Its commands have `sidecar`, and `docker` with the newest Compose.
+    /// `LAB_COMPOSE` names a directory with another `docker-compose`.
     ///
     /// # Panics
     /// When the lab's directory is not writable.
@@ -25,10 +26,12 @@ impl<'lab> ProjectDirectory<'lab> {
         let host = lab.host(host);
         let home = lab.dir().join(format!("home-{}-{name}", host.name));
         let path = home.join(name);
+        let compose = std::env::var_os("LAB_COMPOSE")
+            .map_or_else(|| newest_programs().join("compose"), PathBuf::from);
         fs::create_dir_all(&path)
             .and_then(|()| symlink(sidecar(), home.join("sidecar")))
             .and_then(|()| symlink(engine.client(), home.join("docker")))
-            .and_then(|()| symlink(newest_programs().join("compose"), home.join("cli-plugins")))
+            .and_then(|()| symlink(compose, home.join("cli-plugins")))
             .expect("the lab's directory is writable");
         let variables = vec![
             format!("PATH={}:{}", home.display(), tools::search_path()),

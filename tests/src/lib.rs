@@ -47,6 +47,7 @@ mod responder;
 mod serf;
 mod service_manager;
 mod shop;
+pub mod spread;
 mod tls;
 mod tools;
 mod traffic;

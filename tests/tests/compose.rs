@@ -8,6 +8,7 @@ mod homes;
 mod jobs;
 mod ports;
 mod splits;
+mod spread;
 
 use std::{
     net::{IpAddr, SocketAddr},

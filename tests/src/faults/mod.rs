@@ -38,6 +38,7 @@ use std::{
 };
 
 use self::judge::Place;
+pub(crate) use self::schedule::Random;
 use crate::Lab;
 
 /// Names of the hosts that the lab needs.
@@ -103,7 +104,7 @@ impl Faults {
     }
 }
 
-fn variable<T: FromStr>(name: &str) -> Option<T> {
+pub(crate) fn variable<T: FromStr>(name: &str) -> Option<T> {
     let value = std::env::var(name).ok()?;
     let number = value.parse();
     Some(number.unwrap_or_else(|_| panic!("{name} is {value:?}, expected a number")))

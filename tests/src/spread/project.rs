@@ -1,0 +1,302 @@
+//! A random Compose project, its split over two hosts, and its changes. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use crate::faults::Random;
+
+pub(super) const IMAGE: &str = "lab/spread:1";
+pub(super) const PROGRAM: &str = "/lab-spread";
+pub(super) const TOOL: &str = "tool";
+/// The profile that is switched on.
+const ACTIVE: &str = "on";
+/// All servers use the same few ports, so that a wrong address gives a wrong answer.
+const PORTS: [&str; 2] = ["80", "81"];
+const NETWORKS: [&str; 2] = ["front", "back"];
+/// An alias that several services may have.
+pub(super) const POOL: &str = "pool";
+
+#[derive(Debug)]
+pub(super) struct Project {
+    random: Random,
+    name: String,
+    services: BTreeMap<String, Value>,
+    /// The servers that `up` starts, each with whether the two hosts run it.
+    places: BTreeMap<String, [bool; 2]>,
+    /// All host names that the project has ever had.
+    host_names: BTreeSet<String>,
+    servers_made: usize,
+    networks_used: usize,
+    has_fixed_addresses: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Add,
+    Remove,
+    Edit,
+    Move,
+}
+
+impl Project {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut random = Random(seed);
+        let mut project = Self {
+            name: format!("seed{seed}"),
+            services: BTreeMap::new(),
+            places: BTreeMap::new(),
+            host_names: BTreeSet::new(),
+            servers_made: 0,
+            networks_used: 1 + random.below(2),
+            has_fixed_addresses: random.below(4) == 0,
+            random,
+        };
+        for _ in 0..3 {
+            project.add_server();
+        }
+        if project.one_in(2) {
+            project.add_tool();
+        }
+        project
+    }
+
+    /// A change of the file and a move, in any order.
+    pub(super) fn changes(&mut self) -> [Change; 2] {
+        let mut changes = [
+            self.pick(&[Change::Add, Change::Add, Change::Remove, Change::Edit]),
+            Change::Move,
+        ];
+        if self.one_in(3) {
+            changes.reverse();
+        }
+        changes
+    }
+
+    pub(super) fn apply(&mut self, change: Change) {
+        let name = self.any_server();
+        match change {
+            Change::Add => self.add_server(),
+            Change::Remove => self.remove(&name),
+            Change::Edit => {
+                self.services.entry(name).or_default()["labels"]["release"] = json!("2")
+            }
+            Change::Move => {
+                for (name, places) in &mut self.places {
+                    if self.services[name]["volumes"].is_null() && self.random.below(3) > 0 {
+                        *places = [!places[0], places[0]];
+                    }
+                }
+            }
+        }
+    }
+
+    /// Names and texts of the files in its directory.
+    pub(super) fn files(&self) -> Vec<(String, String)> {
+        let mut file = json!({ "name": self.name, "services": self.services, "networks": { "front": {}, "back": { "internal": true } } });
+        if self.has_fixed_addresses {
+            file["networks"]["front"]["ipam"]["config"] = json!([{ "subnet": "172.29.0.0/24" }]);
+        }
+        let mut files = vec![(".env".to_owned(), format!("COMPOSE_PROFILES={ACTIVE}\n"))];
+        for name in self.services.keys() {
+            file["volumes"][name] = json!({});
+            files.push((
+                format!("{name}.build"),
+                format!("FROM {IMAGE}\nENV BUILD={name}\n"),
+            ));
+        }
+        files.push(("compose.yaml".to_owned(), file.to_string()));
+        files
+    }
+
+    /// The arguments of `sidecar compose` on one of the two hosts.
+    pub(super) fn choice(&self, host: usize) -> String {
+        let chosen = self.places.iter().filter(|(_, places)| places[host]);
+        match Vec::from_iter(chosen.map(|(name, _)| name.as_str())) {
+            names if names.is_empty() => "--none".to_owned(),
+            names => names.join(" "),
+        }
+    }
+
+    /// Each name with each port, as arguments of the program.
+    pub(super) fn targets(&self) -> String {
+        let names = self.host_names.iter();
+        names
+            .flat_map(|name| PORTS.map(|port| format!(" {name}:{port}")))
+            .collect()
+    }
+
+    pub(super) fn has_data(&self, name: &str) -> bool {
+        self.services[name]["volumes"].is_array()
+    }
+
+    pub(super) fn has_tool(&self) -> bool {
+        self.services.contains_key(TOOL)
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let lines = self
+            .services
+            .iter()
+            .map(|(name, service)| format!("  {name}: {service}\n"));
+        format!(
+            "{}  split: {} | {}",
+            String::from_iter(lines),
+            self.choice(0),
+            self.choice(1)
+        )
+    }
+
+    fn add_server(&mut self) {
+        self.servers_made += 1;
+        let name = self.host_name(format!("s{}", self.servers_made));
+        let ports = self.pick(&[&PORTS[..], &PORTS[..1], &PORTS[..1], &PORTS[1..], &[]]);
+        let mut service = self.service(&name);
+        service["command"] = json!([&[PROGRAM, "serve", &name], ports].concat());
+        service["expose"] = ports.iter().copied().filter(|_| self.one_in(2)).collect();
+        self.add_names(&name, &mut service);
+        match self.random.below(5) {
+            0 | 1 => {
+                service["healthcheck"] =
+                    json!({ "test": ["CMD", PROGRAM, "ask", "check"], "interval": "1s" })
+            }
+            2 => {
+                service["healthcheck"] =
+                    json!({ "test": ["CMD", "/missing"], "interval": self.pick(&["2s", "1h"]) })
+            }
+            _ => {}
+        }
+        let mut places = self.pick(&[[true, false], [false, true]]);
+        match self.random.below(7) {
+            0 | 1 => service["volumes"] = json!([format!("{name}:/data")]),
+            2 => places = [true, true],
+            3 if !self.has_fixed_addresses => service["deploy"]["replicas"] = json!(2),
+            4 => self.add_excluded_twin(&name, &mut service),
+            _ => {}
+        }
+        if self.one_in(7) {
+            self.add_job(&name, &mut service);
+        }
+        self.places.insert(name.clone(), places);
+        self.services.insert(name, service);
+    }
+
+    fn add_names(&mut self, name: &str, service: &mut Value) {
+        for network in NETWORKS {
+            let Some(attachment) = service["networks"].get_mut(network) else {
+                continue;
+            };
+            match self.random.below(4) {
+                0 => attachment["aliases"] = json!([self.host_name(format!("{name}.{network}"))]),
+                1 => attachment["aliases"] = json!([self.host_name(POOL.to_owned())]),
+                _ => {}
+            }
+            if self.has_fixed_addresses && network == NETWORKS[0] {
+                attachment["ipv4_address"] = json!(format!("172.29.0.{}", 1 + self.servers_made));
+            }
+        }
+        if self.one_in(5) {
+            service["hostname"] = json!(self.host_name(format!("{name}-host")));
+        }
+    }
+
+    /// Puts a server into the active profile, and another with the same `container_name` into an inactive one.
+    fn add_excluded_twin(&mut self, name: &str, service: &mut Value) {
+        service["container_name"] = json!(self.host_name(format!("{name}-box")));
+        service["profiles"] = json!([ACTIVE]);
+        let (twin_name, mut twin) = (self.host_name(format!("{name}-twin")), service.clone());
+        twin["profiles"] = json!(["off"]);
+        twin["command"][2] = json!(twin_name);
+        self.services.insert(twin_name, twin);
+    }
+
+    fn add_job(&mut self, waiting_name: &str, waiting: &mut Value) {
+        let name = format!("{waiting_name}-job");
+        let mut job = self.service(&name);
+        if self.has_fixed_addresses {
+            // It could take a fixed address, on one host too.
+            job["networks"] = json!({ "back": {} });
+        }
+        waiting["depends_on"][&name] = json!({ "condition": "service_completed_successfully" });
+        self.services.insert(name, job);
+    }
+
+    fn add_tool(&mut self) {
+        let (mut tool, server) = (self.service(TOOL), self.any_server());
+        tool["profiles"] = json!(["tools"]);
+        let volume = if self.has_data(&server) {
+            &server
+        } else {
+            TOOL
+        };
+        if !self.one_in(3) {
+            tool["volumes"] = json!([format!("{volume}:/data")]);
+        }
+        self.services.insert(TOOL.to_owned(), tool);
+    }
+
+    /// A service that ends at once. It may depend on an earlier server.
+    fn service(&mut self, name: &str) -> Value {
+        // No name server listens at that address, so unknown names fail at once.
+        let mut service = json!({ "command": [PROGRAM, "ask", name], "stop_signal": "SIGKILL", "dns": "127.0.0.1", "env_file": ".env" });
+        match self.one_in(if name == TOOL { 2 } else { 6 }) {
+            true => {
+                service["build"] = json!({ "context": ".", "dockerfile": format!("{name}.build") })
+            }
+            false => service["image"] = json!(IMAGE),
+        }
+        for _ in 0..2 {
+            service["networks"][self.pick(&NETWORKS[..self.networks_used])] = json!({});
+        }
+        if self.places.is_empty() {
+            return service;
+        }
+        let other = self.any_server();
+        let has_check = self.services[&other]["healthcheck"]["test"][1] == PROGRAM;
+        match self.random.below(5) {
+            0 | 1 if has_check => {
+                service["depends_on"][other] = json!({ "condition": "service_healthy" })
+            }
+            0 => service["depends_on"][other] = json!({ "condition": "service_started" }),
+            2 => {
+                service["links"] =
+                    json!([format!("{other}:{}", self.host_name("linked".to_owned()))])
+            }
+            3 => service["environment"]["OTHER"] = json!(format!("{other}:{}", self.pick(&PORTS))),
+            _ => {}
+        }
+        service
+    }
+
+    /// Removes a server with its job and its twin, and the settings of others that need it.
+    fn remove(&mut self, name: &str) {
+        self.places.remove(name);
+        self.services.retain(|other, _| !other.starts_with(name));
+        for service in self.services.values_mut().filter_map(Value::as_object_mut) {
+            if let Some(Value::Object(dependencies)) = service.get_mut("depends_on") {
+                dependencies.remove(name);
+            }
+            service.retain(|key, value| {
+                !["links", "volumes"].contains(&key.as_str()) || !value.to_string().contains(name)
+            });
+        }
+    }
+
+    fn host_name(&mut self, name: String) -> String {
+        self.host_names.insert(name.clone());
+        name
+    }
+
+    fn any_server(&mut self) -> String {
+        let names = Vec::from_iter(self.places.keys().cloned());
+        self.pick(&names)
+    }
+
+    fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items[self.random.below(items.len())].clone()
+    }
+
+    fn one_in(&mut self, count: usize) -> bool {
+        self.random.below(count) == 0
+    }
+}

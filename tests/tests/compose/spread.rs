@@ -1,0 +1,61 @@
+//! A spread project behaves as it does on one host.
+
+use blackbox::spread;
+
+use super::*;
+
+/// `cargo bench -p blackbox --bench spread` runs more, and its variables apply here too.
+const SEEDS: u64 = 3;
+
+#[test]
+fn random_projects_behave_as_on_one_host() {
+    let program = env!("CARGO_BIN_EXE_lab-spread").as_ref();
+    spread::compare(&Lab::new(&spread::HOSTS), program, SEEDS);
+}
+
+#[test]
+fn caller_outlasts_a_change_of_profiles_and_the_removal_of_a_service() {
+    let lab = Lab::new(&["one"]);
+    let engines = [Engine::start_newest(&lab, lab.host(0), "one")];
+    let agents = agents(&lab, &engines);
+    let shop = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let file = format!(
+        "x-box: &box {{ image: {IMAGE}, stop_signal: SIGKILL }}
+networks: {{ default: {{ name: outer, external: true }}, own: {{}} }}
+services:
+  web: {{ <<: *box, networks: {{ default: {{ ipv4_address: 172.29.0.2 }}, own: {{}} }} }}
+  cpu: &model {{ <<: *box, profiles: [cpu], container_name: model, depends_on: [web] }}
+  gpu: {{ <<: *model, profiles: [gpu] }}
+"
+    );
+    shop.write(
+        "compose.yaml",
+        &format!("{file}  mail: {{ <<: *box, networks: [own] }}"),
+    );
+    shop.types("docker network create --subnet 172.29.0.0/24 outer; sidecar compose web cpu && docker compose up -d");
+    let refusal = shop.attempts("timeout 60 docker compose run --rm -T mail");
+    assert_says(&refusal.unwrap_err(), &["this is a stand-in"]);
+    let web = engines[0].inspect("shop-web-1")["Id"].clone();
+
+    shop.write("compose.yaml", &file);
+    shop.types("sidecar compose web gpu; sidecar compose; docker compose up -d --remove-orphans; sidecar wait shop/gpu");
+    assert_eq!(engines[0].inspect("shop-web-1")["Id"], web);
+    assert!(!shop.types("docker ps").contains("cpu"));
+    wait("the name leads to the other profile", || {
+        equals(
+            shop.attempts("docker exec shop-web-1 /bin/busybox wget -qO- http://model/")?,
+            "one",
+        )
+    });
+    wait("the removed service is no longer announced", || {
+        let all = crate::agent_fixtures::document(&agents[0], "/api/v2/instances")?;
+        let mut instances = all["instances"].as_array().into_iter().flatten();
+        let web = instances
+            .find(|instance| instance["name"] == "shop/web")
+            .ok_or("no web")?;
+        equals(
+            web["project"]["services"].to_string(),
+            r#"["cpu","gpu","web"]"#,
+        )
+    });
+}
