@@ -1,8 +1,8 @@
 //! The ports at which the programs of one container listen.
 //!
 //! No event reports a new port, so the container is polled. A poll reads the counters of its sockets, and the costly tables
-//! only if those have changed. Equal counters hide one port that replaces another; the watcher covers that with
-//! [`Observation::invalidate`].
+//! only if those have changed. Equal counters hide one port that replaces another; connection tests and [`Turns`]
+//! cover that.
 
 use std::{net::SocketAddr, ops::RangeInclusive, sync::LazyLock, time::Duration};
 
@@ -18,6 +18,9 @@ const START_PERIOD: Duration = Duration::from_secs(60);
 /// Intervals of polls in that time and after it. A port has to work within 1 s and 10 s.
 const START_INTERVAL: Duration = Duration::from_millis(200);
 const INTERVAL: Duration = Duration::from_secs(8);
+/// Pauses between the [`Turns`] of new containers, and of the others. A turn takes up to 7 ms.
+const START_TURN_PAUSE: Duration = Duration::from_millis(300);
+const TURN_PAUSE: Duration = Duration::from_secs(30);
 /// Time in which the engine reports the end of a container that has no process.
 const END_DELAY: Duration = Duration::from_secs(3);
 /// Interval of searches for a hidden container.
@@ -51,7 +54,7 @@ pub(super) struct Observation {
     pub(super) visibility: Visibility,
     pub(super) due_at: Instant,
     /// Time of the last read of the tables.
-    pub(super) read_at: Option<Instant>,
+    read_at: Option<Instant>,
     /// Its listening TCP sockets, at any address.
     pub(super) listeners: Vec<SocketAddr>,
     process: Option<ContainerProcess>,
@@ -62,6 +65,34 @@ pub(super) struct Observation {
     ports: Vec<(ContainerPort, Option<Instant>)>,
     /// UDP ports that only the last read has shown. A resolver binds a port of its own choice for each query.
     unconfirmed: Vec<ContainerPort>,
+}
+
+/// Reads despite equal counters, at which the containers take turns. Their rate does not depend on the number of containers.
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    /// Times of the next turns.
+    of_new: Option<Instant>,
+    of_others: Option<Instant>,
+}
+
+impl Turns {
+    /// Gives each turn that is due to the container with the oldest read.
+    pub(super) fn assign(&mut self, observations: &mut [Observation], now: Instant) {
+        for (next, pause, is_new) in [
+            (&mut self.of_new, START_TURN_PAUSE, true),
+            (&mut self.of_others, TURN_PAUSE, false),
+        ] {
+            let candidates = observations.iter_mut().filter(|one| {
+                one.visibility == Visibility::Visible && (now < one.starting_until) == is_new
+            });
+            if next.is_none_or(|at| at <= now)
+                && let Some(oldest) = candidates.min_by_key(|one| one.read_at)
+            {
+                oldest.invalidate(now);
+                *next = Some(now + pause);
+            }
+        }
+    }
 }
 
 impl Observation {
@@ -204,6 +235,17 @@ mod tests {
         let mut observation = Observation::new("a", None, false, now);
         observation.record(sockets(tcp, udp), now);
         observation
+    }
+
+    #[test]
+    fn turns_follow_the_clock_and_not_the_number_of_polls() {
+        let (start, mut turns) = (Instant::now(), Turns::default());
+        for (seconds, is_read) in [(1, true), (2, false), (30, false), (31, true)] {
+            let mut observations = [observed("", "", start)];
+            let now = start + Duration::from_secs(seconds);
+            turns.assign(&mut observations, now);
+            assert_eq!(observations[0].due_at == now, is_read, "{seconds}");
+        }
     }
 
     #[test]

@@ -34,6 +34,7 @@ use super::{
     choice::Projects,
     client::{DockerClient, EngineError},
     looks::Rechecks,
+    observation::Turns,
     signal::is_stop_signal,
     stop, summary,
     types::{Container, EngineEvent, EventAction, Listing, Network, Unreadable, short_id},
@@ -98,6 +99,7 @@ pub(super) struct DockerWatcher {
     way_tests: WayTests,
     /// Time of the next poll of sockets.
     poll_at: Option<Instant>,
+    turns: Turns,
     /// Networks that were inspected since the latest listing, by name.
     networks: BTreeMap<String, Network>,
     /// The latest event of all sessions, by the engine's clock, in nanoseconds since the epoch.
@@ -136,6 +138,7 @@ impl DockerWatcher {
             rechecks: Rechecks::default(),
             way_tests: WayTests::default(),
             poll_at: None,
+            turns: Turns::default(),
             networks: BTreeMap::new(),
             latest_event: None,
             replay_until: None,

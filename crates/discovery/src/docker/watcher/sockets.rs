@@ -69,13 +69,7 @@ impl DockerWatcher {
         let now = Instant::now();
         let all = self.observations().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
-        // Counters may hide a change, so the containers take turns at one read.
-        let visible = due
-            .iter_mut()
-            .filter(|observation| observation.visibility == Visibility::Visible);
-        if let Some(oldest) = visible.min_by_key(|observation| observation.read_at) {
-            oldest.invalidate(now);
-        }
+        self.turns.assign(&mut due, now);
         for polled in poll(due).await {
             let Some(known) = &mut self.tracked.entry(&polled.id).observation else {
                 continue;
