@@ -11,8 +11,8 @@ use crate::{
 
 /// The tag is the version of the stand-in's messages and command line, so an upgrade recreates no container.
 pub(crate) const NAME: &str = "sidecar-stand-in:1";
-/// The image of lock containers where 0.4.0 has made [`NAME`]. A new image of that name would make Compose recreate the
-/// stand-ins.
+/// The image of new containers where 0.4.0 has made [`NAME`], whose program takes no locks and closes no ports. A new image of
+/// that name would make Compose recreate the stand-ins.
 pub const SECOND: &str = "sidecar-stand-in:2";
 /// Comment of an image that has the program of lock containers.
 const WITH_LOCKS: &str = "stand-ins and locks";
@@ -20,8 +20,8 @@ const WITH_LOCKS: &str = "stand-ins and locks";
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Returns the image for lock containers. That of the stand-ins is better: they run, so no prune removes it.
-pub async fn of_locks() -> &'static str {
+/// Returns the image for new containers.
+pub async fn current() -> &'static str {
     let inspect = ["docker", "image", "inspect", "--format={{.Comment}}", NAME];
     match run(&inspect, &[]).await {
         Ok(comment) if comment.trim() != WITH_LOCKS => SECOND,
@@ -29,15 +29,8 @@ pub async fn of_locks() -> &'static str {
     }
 }
 
-/// Makes the image of stand-ins and that of lock containers, unless the engine has them.
-pub async fn provide(lock_image: &str) -> Result<(), Failure> {
-    for name in set_of([NAME, lock_image]) {
-        provide_as(name).await?;
-    }
-    Ok(())
-}
-
-pub(crate) async fn provide_as(name: &str) -> Result<(), Failure> {
+/// Makes an image, unless the engine has it.
+pub async fn provide(name: &str) -> Result<(), Failure> {
     if run(&["docker", "image", "inspect", name], &[])
         .await
         .is_ok()

@@ -41,7 +41,6 @@ pub(crate) fn add_lock(
         cluster_name(project, name),
     ];
     entrypoint.extend_from_slice(&dependencies);
-    container["image"] = json!(plan.lock_image);
     container["entrypoint"] = json!(entrypoint);
     container["network_mode"] = json!("none");
     container["restart"] = json!("no");

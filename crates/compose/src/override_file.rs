@@ -26,7 +26,7 @@ const WORDS_BEFORE_PORTS: usize = 3;
 pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     let mut text = plan.choice.head() + "services:\n";
     let addresses = Addresses::of(plan);
-    let base = |name| stand_in(plan.project, name, directory);
+    let base = |name| stand_in(plan, name, directory);
     for (name, service) in &plan.project.services {
         if plan.is_here(name) {
             let mut settings = local(plan, name);
@@ -143,7 +143,8 @@ fn start_after(settings: &mut Value, service: &str) {
 }
 
 /// Settings that all stand-ins have.
-fn stand_in(project: &Project, name: &str, directory: &str) -> Value {
+fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Value {
+    let project = plan.project;
     let service = cluster_name(project, name);
     let mut entrypoint = vec![
         image::PROGRAM.to_owned(),
@@ -152,7 +153,7 @@ fn stand_in(project: &Project, name: &str, directory: &str) -> Value {
     ];
     entrypoint.extend(project.ports(name).into_iter().map(port_text));
     json!({
-        "image": image::NAME,
+        "image": plan.image,
         "pull_policy": "never",
         "entrypoint": entrypoint,
         "restart": "unless-stopped",
@@ -175,6 +176,7 @@ fn stand_in(project: &Project, name: &str, directory: &str) -> Value {
 /// A stand-in in the place of its service, for all containers and reverse proxies of this host.
 fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Value {
     let (project, service) = (plan.project, &plan.project.services[name]);
+    settings["image"] = json!(plan.image_of(name));
     for (label, value) in &service.labels {
         if settings["labels"][label].is_null() {
             settings["labels"][label] = value.clone();
@@ -226,6 +228,7 @@ fn double(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
     for network in service.networks.keys() {
         settings["networks"][network] = json!({ "aliases": plan.link_aliases(name, network) });
     }
+    settings["image"] = json!(plan.image_of(&plan.double_of(name)));
     // It opens further ports when the proxy asks for them.
     if let Some(kept) = plan
         .lasting(&plan.double_of(name))

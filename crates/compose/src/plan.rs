@@ -52,8 +52,8 @@ pub struct Plan<'a> {
     pub recreated: BTreeMap<&'a str, Option<Drawback>>,
     /// Drawbacks of the containers that stay.
     pub drawbacks: Vec<(&'a str, Drawback)>,
-    /// See [`image::of_locks`].
-    pub lock_image: &'static str,
+    /// See [`image::current`].
+    pub image: &'static str,
     pub choice: Choice,
     /// Empty at the first call.
     pub previous: Choice,
@@ -83,7 +83,7 @@ impl<'a> Plan<'a> {
             doubles: BTreeSet::new(),
             recreated: BTreeMap::new(),
             drawbacks: Vec::new(),
-            lock_image: image::NAME,
+            image: image::NAME,
             choice: Choice {
                 project: project.name.clone(),
                 services,

@@ -51,6 +51,7 @@ pub struct LocalContainer {
     pub files: Vec<PathBuf>,
     /// Compose recreates it when the settings of its service have another hash.
     pub(crate) hash: String,
+    pub(crate) image: Option<String>,
     pub(crate) entrypoint: Value,
     /// The names that an override file has linked, each with its [target](links).
     pub(crate) links: BTreeMap<String, String>,
@@ -278,6 +279,7 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
         };
         LocalContainer {
             hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
+            image: container["Config"]["Image"].as_str().map(str::to_owned),
             entrypoint: container["Config"]["Entrypoint"].clone(),
             links: listed("Links")
                 .filter_map(|link| links::parse_link(link, project))

@@ -104,6 +104,14 @@ impl<'a> Plan<'a> {
         })
     }
 
+    /// The image of a stand-in. A lasting one keeps that of an earlier version.
+    pub(crate) fn image_of(&self, name: &str) -> &'a str {
+        let kept = self
+            .lasting(name)
+            .and_then(|container| container.image.as_deref());
+        kept.unwrap_or(self.image)
+    }
+
     pub(crate) fn choose_guesses(&mut self) {
         for name in &self.local | &self.tools {
             let guesses = match self.lasting(name).and(self.previous.guesses.get(name)) {

@@ -102,4 +102,9 @@ fn project_of_a_release_loses_no_call_and_keeps_its_database() {
     assert_eq!(contains(version, Release::selected().version), Ok(()));
     let answer = front.types("docker exec shop-web-1 /bin/busybox wget -qO- http://db/");
     assert_eq!(answer, "back");
+
+    front.types("docker compose down");
+    deploy(&front, &sidecar(), "");
+    let version = front.types("docker exec shop-db-1 /sidecar --version");
+    assert_eq!(contains(version, env!("CARGO_PKG_VERSION")), Ok(()));
 }

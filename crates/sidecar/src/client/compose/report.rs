@@ -63,9 +63,9 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
     notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan));
     notes.extend(notes_on_homes(plan));
-    if plan.lock_image == image::SECOND {
+    if plan.image == image::SECOND {
         notes.push(format!(
-            "Jobs need the image {}, which `docker system prune -a` removes. Repeat this command after that.",
+            "New stand-ins and jobs need the image {}, which `docker system prune -a` may remove. Repeat this command after that.",
             image::SECOND
         ));
     }
