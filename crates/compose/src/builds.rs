@@ -21,8 +21,9 @@ pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
 pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
-    let mut open =
-        Vec::from_iter(here.map(|name| borrowed(plan, name).unwrap_or(&services[*name].build)));
+    let mut open = Vec::from_iter(
+        here.map(|name| borrowed(plan, name).unwrap_or_else(|| &services[*name].build)),
+    );
     while let Some(build) = open.pop() {
         for (_, name) in remote_contexts(plan, build) {
             let base = &services[name];

@@ -114,7 +114,10 @@ impl<'a> Plan<'a> {
 
     pub(crate) fn choose_guesses(&mut self) {
         for name in &self.local | &self.tools {
-            let guesses = match self.lasting(name).and(self.previous.guesses.get(name)) {
+            let guesses = match self
+                .lasting(name)
+                .and_then(|_| self.previous.guesses.get(name))
+            {
                 Some(kept) => kept.clone(),
                 None => Guesses {
                     ports: self.implied_ports(name),

@@ -251,7 +251,6 @@ impl Site {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the figures of a run with many seeds")]
 fn working_paths_keep_their_services_and_a_repair_unites_all() {
     let (first, count) = (number("STORY_FIRST", 1), number("STORY_SEEDS", 40));
     let (mut failures, mut detaching, mut slowest) = (Vec::new(), 0, Duration::ZERO);

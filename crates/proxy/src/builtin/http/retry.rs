@@ -318,7 +318,7 @@ impl<'a> Attempts<'a> {
     ) -> Result<(), ProxyError> {
         match failure {
             AttemptError::Unsent | AttemptError::Unanswered | AttemptError::Stale => {
-                self.tried.push(upstream.destination)
+                self.tried.push(upstream.destination);
             }
             AttemptError::Delayed(waited) => {
                 // The endpoint has not failed: the wait counts neither for the deadline nor as an attempt.
