@@ -1,21 +1,23 @@
 //! Facts that end the wait for a [silent host](catalog::SilentHost) early: it was expelled, another member has its address, or
-//! its gossip port refuses connections.
+//! the machine there answers without an agent.
 //!
-//! A machine that refuses is not interrupted. Its agent has ended, it has rebooted, or it is another one. Nobody checks the
-//! instances there, and their ports may soon belong to other programs.
+//! Such a machine is not interrupted. Its agent has ended, it has rebooted, or it is another one. No agent checks the instances
+//! there, and their ports may belong to other programs.
 
 use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
+use catalog::{Protocol, Service, SilentHost};
 use futures_util::future::join_all;
+use net::half_open;
 use routes::View;
 use tokio::{
     net::TcpStream,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, sleep_until, timeout},
 };
 
 use crate::{departures::Departures, registry::WriterCommand};
 
-/// Interval of the tests, and time for the answer to each.
+/// Shortest interval of the tests, and time for the answer of the gossip port.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum hosts under test. The others are awaited for the full time.
 const TESTED_MAX: usize = 64;
@@ -36,7 +38,7 @@ pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
                     .command(WriterCommand::EndSilence(name.clone()))
                     .await;
             } else if tests.len() < TESTED_MAX {
-                tests.push(test(&departures, name.clone(), host.address, deadline));
+                tests.push(test(&departures, name.clone(), host));
             }
         }
         join_all(tests).await;
@@ -44,9 +46,39 @@ pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
     }
 }
 
-async fn test(departures: &Departures, name: Arc<str>, address: SocketAddr, deadline: Instant) {
-    let answer = timeout_at(deadline, TcpStream::connect(address)).await;
-    if matches!(answer, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {
+async fn test(departures: &Departures, name: Arc<str>, host: &SilentHost) {
+    if runs_without_agent(host).await {
         departures.command(WriterCommand::EndSilence(name)).await;
     }
+}
+
+async fn runs_without_agent(host: &SilentHost) -> bool {
+    // This test comes first: a host that returns in between must not look like one that drops only gossip.
+    let serves = match instance_port(host) {
+        Some(port) => matches!(
+            timeout(TEST_INTERVAL / 2, half_open::test(port)).await,
+            Ok(Ok(()))
+        ),
+        None => false,
+    };
+    match timeout(TEST_INTERVAL, TcpStream::connect(host.address)).await {
+        Ok(Ok(_)) => false,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => true,
+        Ok(Err(_)) | Err(_) => serves,
+    }
+}
+
+/// Returns a public TCP port of an instance on the machine itself.
+fn instance_port(host: &SilentHost) -> Option<SocketAddr> {
+    let ip = host.address.ip();
+    let mut ports = host
+        .instances
+        .iter()
+        .flat_map(|instance| instance.public_ports());
+    let port = ports.find(|port| {
+        port.is_offered()
+            && port.protocol() == Some(Protocol::Tcp)
+            && Service::address_of(port) == Some(ip)
+    })?;
+    Some(SocketAddr::new(ip, port.port))
 }

@@ -500,6 +500,7 @@ impl Core {
                 self.replica
                     .member_up(&member.name, metadata::kind(&member.meta), now);
                 self.read_metadata(&member);
+                self.verify_primaries(&member.name, now);
             }
             Event::Contested => self.replica.name_conflict_suspected(now),
             Event::Updated(member) if member.name == self.replica.hostname() => {

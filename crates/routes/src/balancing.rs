@@ -48,6 +48,11 @@ impl Balancing {
         })
     }
 
+    /// Whether one instance may be the primary. Without the other two labels, only a backup gives a route these settings.
+    pub fn has_roles(&self) -> bool {
+        self.closes || self.sticky.is_none() || !self.standby.is_empty()
+    }
+
     /// Whether a hash chooses the instance. Weights must then be the same on all hosts.
     pub(super) fn is_hashed(&self) -> bool {
         self.sticky

@@ -8,8 +8,8 @@ use super::{Exclusion, ExclusionReason, homes};
 pub fn only_backups(service: &str) -> Problem {
     Problem::warning("backup", format!("service {service} has only backups"))
         .about(service)
-        .because("all its instances have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
-        .fix("start an instance that is no backup; if Backup=true is meant for another tool, add SidecarBackup=false")
+        .because("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
+        .fix("restore the primary's host, or start an instance that is no backup; if Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
 impl Exclusion {

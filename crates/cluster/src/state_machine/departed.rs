@@ -17,6 +17,15 @@ impl Core {
         self.replica.clear_departed();
     }
 
+    /// Asks a member that has returned for its records at once, if they may list a former primary as healthy.
+    pub(super) fn verify_primaries(&mut self, name: &str, now: Now) {
+        let host = self.snapshot().hosts.get(name);
+        let has_primary = host.is_some_and(|host| host.live().any(|record| record.traits.closes()));
+        if has_primary && name != self.replica.hostname() {
+            self.sync_scheduler.enqueue(name, now.monotonic);
+        }
+    }
+
     /// Ends the wait for a silent host.
     pub(crate) fn end_silence(&mut self, name: &str) {
         self.replica.end_silence(name);

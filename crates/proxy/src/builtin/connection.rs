@@ -26,7 +26,7 @@ use super::{
     meter::Meter,
     port::ServedPort,
     shared::{SHORTAGE_PAUSE, Shared},
-    silence::{RETRY_PAUSE, Wait},
+    silence::{RETRY_PAUSE, Silence, Wait},
     socket::{set_socket_options, within},
     source_ports::is_taken,
     upstream::Upstream,
@@ -202,7 +202,8 @@ pub(super) async fn dial(
     let destination = selected.destination();
     let address = destination.address;
     let patience = selected.connect_timeout(limits);
-    reject_silent(selected)?;
+    let silence = &selected.upstream().silence;
+    reject_silent(silence, Instant::now())?;
     let mut waited = Duration::ZERO;
     let attempt = loop {
         let attempt = match destination.tunnel {
@@ -224,6 +225,8 @@ pub(super) async fn dial(
             attempt => break attempt,
         }
     };
+    let now = Instant::now();
+    silence.note_connect(!attempt.as_ref().is_err_and(is_host_unreachable), now);
     let stream = match attempt {
         Ok(stream) => stream,
         Err(error) => {
@@ -231,20 +234,18 @@ pub(super) async fn dial(
             return Err(error);
         }
     };
-    // The host may have been declared dead during the connect.
-    reject_silent(selected)?;
+    // The host may have been declared dead during the connect, or have just returned.
+    reject_silent(silence, now)?;
     port.pool.record_success(selected);
-    selected.upstream().record_contact(Instant::now());
+    selected.upstream().record_contact(now);
     stream.set_options(unheard_max);
     Ok(stream)
 }
 
-/// Fails while the routes have the endpoint as silent. Its address may belong to another machine by now, and only gossip can
-/// tell that the same agent is back.
-fn reject_silent(selected: &SelectedEndpoint) -> io::Result<()> {
-    match selected.upstream().silence.is_declared() {
-        true => Err(io::ErrorKind::HostUnreachable.into()),
-        false => Ok(()),
+fn reject_silent(silence: &Silence, now: Instant) -> io::Result<()> {
+    match silence.admits(now) {
+        true => Ok(()),
+        false => Err(io::ErrorKind::HostUnreachable.into()),
     }
 }
 

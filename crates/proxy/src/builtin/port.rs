@@ -154,13 +154,15 @@ impl ServedPort {
         self.gate.follow(route.is_private, || {
             self.pool.replace_identified(&weights, &identity);
         });
+        let has_roles = balancing.is_some_and(routes::Balancing::has_roles);
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.set_holder(InstanceName::of(route, endpoint));
                 let mut silent = route.silent.iter();
+                let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream
                     .silence
-                    .declare(silent.any(|other| other.hostname == endpoint.hostname));
+                    .declare(is_silent, has_roles, Instant::now());
             }
         }
         let mut owner = lock(&self.owner);

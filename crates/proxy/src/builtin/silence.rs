@@ -3,6 +3,9 @@
 //! The client pauses, and then begins its attempts anew. So the routes decide: it reaches the endpoint when that is back, and
 //! whatever they offer instead when they have given it up. The limits here apply when the routes do not change, as while the
 //! agent is away or a firewall drops the packets for one port.
+//!
+//! Primary and standby may have changed roles during the outage, and the news needs a moment after it. So the clients of such a
+//! service wait for [`NEWS_TIME`] more: all that have gathered would otherwise write to the wrong one.
 
 use std::{
     sync::{
@@ -23,12 +26,28 @@ const WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE)
 /// Time without an attempt after which the next failure counts as a new outage.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
+/// Time in which a returning host and its peers exchange their records, and a check runs again.
+const NEWS_TIME: Duration = Duration::from_secs(3);
+
 /// Silence of one endpoint.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
-    /// Whether it is in [`routes::Route::silent`].
-    is_declared: AtomicBool,
+    /// Whether its service has a primary.
+    has_roles: AtomicBool,
+    presence: Mutex<Presence>,
     outage: Mutex<Option<Outage>>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Presence {
+    #[default]
+    Answering,
+    /// Its host did not answer a connection request at this time.
+    Missed(Instant),
+    /// It is in [`routes::Route::silent`].
+    Declared,
+    /// One of the two ended at this time.
+    Returned(Instant),
 }
 
 /// Attempts in a row without an answer.
@@ -39,12 +58,38 @@ struct Outage {
 }
 
 impl Silence {
-    pub(super) fn declare(&self, is_silent: bool) {
-        self.is_declared.store(is_silent, Relaxed);
+    /// Takes the state of the endpoint in its route.
+    pub(super) fn declare(&self, is_silent: bool, has_roles: bool, now: Instant) {
+        self.has_roles.store(has_roles, Relaxed);
+        let mut presence = lock(&self.presence);
+        if is_silent {
+            *presence = Presence::Declared;
+        } else if *presence == Presence::Declared {
+            *presence = Presence::Returned(now);
+        }
     }
 
-    pub(super) fn is_declared(&self) -> bool {
-        self.is_declared.load(Relaxed)
+    /// Records whether its host has answered a connection request.
+    pub(super) fn note_connect(&self, is_answered: bool, now: Instant) {
+        let mut presence = lock(&self.presence);
+        *presence = match *presence {
+            // A request from the time of the outage may time out after it.
+            Presence::Returned(at) if now < at + NEWS_TIME => return,
+            Presence::Declared => return,
+            _ if !is_answered => Presence::Missed(now),
+            Presence::Missed(at) if now < at + SILENCE_GRACE => Presence::Returned(now),
+            _ => Presence::Answering,
+        };
+    }
+
+    /// Whether clients may have a new connection. The address of a silent host may belong to another machine by now, and only
+    /// gossip can tell that the same agent is back.
+    pub(super) fn admits(&self, now: Instant) -> bool {
+        match *lock(&self.presence) {
+            Presence::Answering | Presence::Missed(_) => true,
+            Presence::Declared => false,
+            Presence::Returned(at) => now >= at + NEWS_TIME || !self.has_roles.load(Relaxed),
+        }
     }
 
     /// Records an attempt without an answer. Returns the beginning of the outage.
@@ -94,6 +139,21 @@ mod tests {
         );
         assert!(waits(71, 72), "it has answered in between");
         assert!(waits(71, 200), "it may have been back in between");
+    }
+
+    #[test]
+    fn clients_of_a_primary_wait_for_the_news_after_its_return() {
+        let now = Instant::now();
+        for (was_declared, has_roles) in [(true, true), (false, true), (true, false)] {
+            let silence = Silence::default();
+            silence.note_connect(false, now);
+            silence.declare(was_declared, has_roles, now);
+            assert_eq!(silence.admits(now), !was_declared);
+            silence.declare(false, has_roles, now);
+            silence.note_connect(true, now);
+            assert_eq!(silence.admits(now), !has_roles);
+            assert!(silence.admits(now + NEWS_TIME));
+        }
     }
 
     #[test]
