@@ -278,6 +278,9 @@ fn host_with_services_is_a_member_although_its_tcp_port_is_closed() {
     write_services(&lab, &walled.host, &[service("new", 9401)]);
     let is_routed = |server: &Agent| expect_endpoints(server, "new", &["walled"]);
     on_all("all route to it", &servers, is_routed);
+    wait("a peer names the path", || {
+        reports(&servers[0], "a cannot connect to walled")
+    });
     wait("it is ready", || walled.expect_ready());
     steadily(
         "failed tests withdraw nothing",
@@ -408,6 +411,27 @@ fn laptop_follows_changes_of_keys_until_it_is_expelled() {
         ensure(laptop.expect_ready().is_err(), "ready")
     });
     assert_eq!(expect_endpoints(&laptop, "secret", &[]), Ok(()));
+}
+
+#[test]
+fn hosts_that_only_reach_each_other_do_not_hold_up_a_change_of_keys() {
+    let lab = Lab::new(&["server", "one", "two", "router"]);
+    move_behind_nat(&lab, &[1, 2]);
+    let token = join_token(&lab, lab.host(0), "--private").token();
+    let _server = private(&lab, 0, &token).start();
+    let pair = [1, 2].map(|host| {
+        let agent = private(&lab, host, &token).without("SIDECAR_ADVERTISE_IP");
+        agent.services(&[service("own", 9400)]).start()
+    });
+    on_all("they know the path", &pair, |host| {
+        reports(host, "server cannot connect")
+    });
+    for command in ["join-token --rotate", "join-token --finish"] {
+        eventually(command, NOTICED, || {
+            let run = operate(&lab, 0, command);
+            ensure(run.code == Some(0), &run)
+        });
+    }
 }
 
 #[test]

@@ -22,7 +22,7 @@ use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::{
     net::TcpStream,
-    sync::{Semaphore, watch},
+    sync::{Semaphore, mpsc, watch},
     task::JoinSet,
     time::timeout,
 };
@@ -175,8 +175,13 @@ pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) 
     }
 }
 
-/// Returns the answerer for test requests of other hosts. It blocks until the connections are tested.
-pub fn answerer(gossip: memberlist::Handle, view_rx: watch::Receiver<Arc<View>>) -> Answerer {
+/// Returns the answerer for test requests of other hosts. It blocks until the connections are tested. `unreached_tx` gets the
+/// names of the hosts with instances that fail a test, for [`super::paths`].
+pub fn answerer(
+    gossip: memberlist::Handle,
+    unreached_tx: mpsc::Sender<String>,
+    view_rx: watch::Receiver<Arc<View>>,
+) -> Answerer {
     let tests = Semaphore::new(TESTS_MAX);
     Box::new(move |request| {
         let (address, name) = str::from_utf8(request).ok()?.split_once(' ')?;
@@ -188,6 +193,10 @@ pub fn answerer(gossip: memberlist::Handle, view_rx: watch::Receiver<Arc<View>>)
         let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
         let test = test(address, chosen.collect());
         let mut report = tokio::runtime::Handle::current().block_on(test);
+        if !report.is_success() && has_instances(&view.catalog, name) {
+            // If the queue is full, the host asks again.
+            let _ = unreached_tx.try_send(name.to_owned());
+        }
         let members = gossip.members_changed().borrow().clone();
         report.tester = Some(Tester::of(&view.catalog, &members));
         Some(serde_json::to_vec(&report).ok()?.into())
@@ -243,7 +252,10 @@ pub(crate) fn evaluate_reports(reports: &Reports, own: &str, address: SocketAddr
 /// Returns the endpoints that a peer could not connect to, each once.
 pub(crate) fn unreachable_instances(reports: &Reports) -> Vec<UnreachableInstance> {
     let mut instances: Vec<UnreachableInstance> = Vec::new();
-    for (peer, report) in reports {
+    // If others connect, the broken path of a peer explains its failures.
+    let is_reachable = reports.values().any(ReachReport::is_success);
+    let reports = reports.iter();
+    for (peer, report) in reports.filter(|(_, report)| report.is_success() == is_reachable) {
         for refusal in &report.instances {
             if instances
                 .iter()

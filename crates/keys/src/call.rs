@@ -65,7 +65,7 @@ pub(crate) struct Greeting {
     /// From a guest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) guest: Option<Purpose>,
-    /// From a client: whether it is no member because others cannot reach it. It calls by itself after each change.
+    /// From a client: whether members cannot reach it, so that it may be absent for them. It calls by itself after each change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_detached: bool,
     /// From a server: the reason why the call ends here.

@@ -387,20 +387,23 @@ impl ChangeRun<'_> {
     async fn distribute(&self, document: &KeyDocument) -> ChangeReport {
         let store = self.store;
         let mut members = store.peers();
-        let mut present: BTreeSet<String> =
-            members.iter().map(|member| member.name.clone()).collect();
+        let present: BTreeSet<String> = members.iter().map(|member| member.name.clone()).collect();
         if self.change == KeyChange::Expel && store.trust().has_burned_key() {
             members.retain(|member| !self.without.contains(&member.name));
         }
-        present.extend(store.supplied());
         let mut report = ChangeReport::default();
         let mut away = store.absent().await;
-        for (member, outcome) in store.exchange_with_all(members, Extent::News).await {
-            if let Ok(Outcome::Shared(holding)) = &outcome {
-                present.extend(holding.supplied.iter().cloned());
+        let outcomes = store.exchange_with_all(members, Extent::News).await;
+        let mut supplied = store.supplied();
+        for (_, outcome) in &outcomes {
+            if let Ok(Outcome::Shared(holding)) = outcome {
+                supplied.extend(holding.supplied.iter().cloned());
             }
+        }
+        for (member, outcome) in outcomes {
             let problem = match outcome {
                 Ok(outcome) => self.problem_of_outcome(outcome, document, &mut away),
+                Err(_) if supplied.contains(&member.name) => None,
                 Err(error) => Some(problem_of(&member, error)),
             };
             report.add(member.name, problem);
@@ -408,8 +411,11 @@ impl ChangeRun<'_> {
         let saving = store.clone();
         let survives_restart = blocking(move || saving.survives_restart()).await;
         let own = store.own().name.clone();
-        // A host that another member misses is not away if it is a member here, or is detached and has the key.
-        for name in away.difference(&present).filter(|name| **name != own) {
+        // A host that another member misses is not away if it is a member here, or has fetched the key.
+        for name in away
+            .difference(&(&present | &supplied))
+            .filter(|name| **name != own)
+        {
             report.add(name.clone(), Some(KeyProblem::Away));
         }
         report.add(

@@ -55,7 +55,7 @@ pub(crate) struct Holding {
     pub(crate) survives_restart: bool,
     /// Names of members that it misses, see [`KeyStore::absent`].
     pub(crate) absent: BTreeSet<String>,
-    /// Names of the detached hosts that have fetched its key, see [`KeyStore::supplied`].
+    /// Names of the followers that have fetched its key, see [`KeyStore::supplied`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
 }
@@ -243,7 +243,7 @@ impl KeyStore {
         let (trust, own) = (self.trust(), self.own());
         Greeting {
             expulsions: Some(trust.roster.expulsions_digest()),
-            is_detached: self.gossip().is_some_and(Handle::is_detached),
+            is_detached: self.is_follower(),
             ..own.greeting(trust.passes(own.fingerprint))
         }
     }

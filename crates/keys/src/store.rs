@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::{Fingerprint, TunnelKey};
-use cluster::metadata;
+use cluster::{attachment::Attachment, metadata};
 use host::{lock, state_file::StateDirectory, task::blocking};
 use memberlist::{Handle, Key, Member};
 use net::host_key::fingerprint_of;
@@ -27,7 +27,7 @@ use crate::{
     trust::{Refusal, Trust},
 };
 
-/// Maximum number of detached hosts that are noted for one key. Further ones count as away.
+/// Maximum number of followers that are noted for one key. Further ones count as away.
 const SUPPLIED_MAX: usize = 1024;
 
 /// The keys of this agent.
@@ -45,12 +45,14 @@ pub struct KeyStore {
     missed: Mutex<BTreeSet<String>>,
     /// Notified when one is added.
     pub(crate) missed_call: Notify,
-    /// Names of the detached hosts that have fetched the keys, and the key that was in use.
+    /// Names of the followers that have fetched the keys, and the key that was in use.
     supplied: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// The expulsion of this host, while members refuse it for that.
     pub(crate) expelled_tx: watch::Sender<Option<Act>>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
+    /// Set once peers test this host.
+    attachment_rx: OnceLock<watch::Receiver<Attachment>>,
 }
 
 /// The content of the files.
@@ -170,6 +172,7 @@ impl KeyStore {
             supplied: Mutex::default(),
             expelled_tx: watch::Sender::default(),
             gossip: OnceLock::new(),
+            attachment_rx: OnceLock::new(),
         };
         store.save_all();
         Ok((store, seed))
@@ -263,6 +266,18 @@ impl KeyStore {
         member.is_some_and(|member| metadata::host_key(&member.meta) == Some(fingerprint))
     }
 
+    /// Sets the source of this host's relation to its cluster.
+    pub fn watch_attachment(&self, attachment_rx: watch::Receiver<Attachment>) {
+        // Each part of the agent starts once.
+        let _ = self.attachment_rx.set(attachment_rx);
+    }
+
+    /// Whether this host fetches the keys after each change, because some members cannot reach it.
+    pub(crate) fn is_follower(&self) -> bool {
+        let attachment_rx = self.attachment_rx.get();
+        attachment_rx.is_some_and(|attachment_rx| *attachment_rx.borrow() != Attachment::Member)
+    }
+
     /// Returns the names of the members that have failed or left within the last days, and may return.
     pub(crate) async fn absent(&self) -> BTreeSet<String> {
         let Some(gossip) = self.gossip() else {
@@ -275,7 +290,7 @@ impl KeyStore {
             .collect()
     }
 
-    /// Returns the names of the detached hosts that have fetched the key in use from this one. They are absent, but need no old key.
+    /// Returns the names of the followers that have fetched the key in use from this one. They may be absent, but need no old key.
     pub(crate) fn supplied(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.supplied);
         match key.as_ref() == Some(self.document().primary()) {
@@ -284,7 +299,7 @@ impl KeyStore {
         }
     }
 
-    /// Records that a detached host has fetched these keys.
+    /// Records that a follower has fetched these keys.
     pub(crate) fn note_supplied(&self, name: String, document: &KeyDocument) {
         let (names, key) = &mut *lock(&self.supplied);
         if key.replace(document.primary().clone()).as_ref() != Some(document.primary()) {

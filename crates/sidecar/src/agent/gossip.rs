@@ -89,11 +89,13 @@ impl Agent {
         self.spawn(problems::report(own, status_tx.subscribe()));
         address::publish_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone(), advertised);
-        let tester = reach::answerer(handle.clone(), views_rx.clone());
+        let (unreached_tx, unreached_rx) = mpsc::channel(paths::PEERS_MAX);
+        let tester = reach::answerer(handle.clone(), unreached_tx, views_rx.clone());
         responder.start(Topic::Reach, tester);
         feed.start(handle.clone());
         self.spawn(paths::watch(
             handle.clone(),
+            unreached_rx,
             status_tx.clone(),
             self.host_tx.clone(),
         ));
@@ -171,6 +173,9 @@ impl Agent {
         let (attachment_tx, attachment_rx) = watch::channel(Attachment::Member);
         let (is_current_tx, is_current_rx) = watch::channel(true);
         let (unreaching_tx, unreaching_rx) = watch::channel(Vec::new());
+        if let Some(keys) = &keys {
+            keys.watch_attachment(attachment_rx.clone());
+        }
         let prober = ReachProber {
             gossip: gossip.clone(),
             view_rx: views_rx.clone(),
