@@ -79,7 +79,7 @@ impl Project {
             Change::Add => self.add_server(),
             Change::Remove => self.remove(&name),
             Change::Edit => {
-                self.services.entry(name).or_default()["labels"]["release"] = json!("2")
+                self.services.entry(name).or_default()["labels"]["release"] = json!("2");
             }
             Change::Move => {
                 for (name, places) in &mut self.places {
@@ -158,11 +158,11 @@ impl Project {
         match self.random.below(5) {
             0 | 1 => {
                 service["healthcheck"] =
-                    json!({ "test": ["CMD", PROGRAM, "ask", "check"], "interval": "1s" })
+                    json!({ "test": ["CMD", PROGRAM, "ask", "check"], "interval": "1s" });
             }
             2 => {
                 service["healthcheck"] =
-                    json!({ "test": ["CMD", "/missing"], "interval": self.pick(&["2s", "1h"]) })
+                    json!({ "test": ["CMD", "/missing"], "interval": self.pick(&["2s", "1h"]) });
             }
             _ => {}
         }
@@ -241,7 +241,7 @@ impl Project {
         let mut service = json!({ "command": [PROGRAM, "ask", name], "stop_signal": "SIGKILL", "dns": "127.0.0.1", "env_file": ".env" });
         match self.one_in(if name == TOOL { 2 } else { 6 }) {
             true => {
-                service["build"] = json!({ "context": ".", "dockerfile": format!("{name}.build") })
+                service["build"] = json!({ "context": ".", "dockerfile": format!("{name}.build") });
             }
             false => service["image"] = json!(IMAGE),
         }
@@ -255,12 +255,12 @@ impl Project {
         let has_check = self.services[&other]["healthcheck"]["test"][1] == PROGRAM;
         match self.random.below(5) {
             0 | 1 if has_check => {
-                service["depends_on"][other] = json!({ "condition": "service_healthy" })
+                service["depends_on"][other] = json!({ "condition": "service_healthy" });
             }
             0 => service["depends_on"][other] = json!({ "condition": "service_started" }),
             2 => {
                 service["links"] =
-                    json!([format!("{other}:{}", self.host_name("linked".to_owned()))])
+                    json!([format!("{other}:{}", self.host_name("linked".to_owned()))]);
             }
             3 => service["environment"]["OTHER"] = json!(format!("{other}:{}", self.pick(&PORTS))),
             _ => {}
