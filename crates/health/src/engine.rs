@@ -19,6 +19,7 @@ use self::evidence::evidence;
 use self::task::{CheckOutcome, CheckTask, TaskReport};
 use super::{
     HealthConfig, LocalUpdate,
+    address_loss::OwnAddress,
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
     flap_damping::{CheckState, RULE},
     inventory::{Inventory, InventoryChange},
@@ -30,6 +31,7 @@ use super::{
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
 use host::{compact::boxed, repeated_failure::RepeatedFailure, task::until};
+use net::bind_address;
 use problem::{Problem, Reporter};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
@@ -83,6 +85,7 @@ struct HealthChecker<P> {
     config: HealthConfig,
     defaults: CheckDefaults,
     nat: NatPorts,
+    address: OwnAddress,
     probe: P,
     inventory: Inventory,
     monitored: BTreeMap<String, MonitoredInstance>,
@@ -133,6 +136,7 @@ impl<P: Probe> HealthChecker<P> {
         let defaults = check_defaults(&config);
         let (examined_tx, examined_rx) = mpsc::channel(OUTCOMES_MAX);
         Self {
+            address: OwnAddress::new(bind_address::is_present(defaults.advertise_ip)),
             nat: NatPorts::new(defaults.advertise_ip, config.host_tx.clone()),
             config,
             defaults,
@@ -454,6 +458,12 @@ impl<P: Probe> HealthChecker<P> {
         }
         if self.shortage.ends(now.into_std()).is_some() {
             self.shortage_reporter.set(None);
+        }
+        // A constant check does not run again.
+        let has_failed = outcome.result.is_err() && !monitored.plan.check.is_constant();
+        let is_present = || bind_address::is_present(self.defaults.advertise_ip);
+        if self.address.excuses(has_failed, is_present, now) {
+            return None;
         }
         // Kubernetes has thresholds of its own, and sends its clients to a pod as soon as it is ready.
         if matches!(monitored.plan.check, Check::Kubernetes { .. }) {

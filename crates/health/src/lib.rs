@@ -9,6 +9,7 @@
 //! `named_ports` tests which ports of a service of a project are open.
 //! Draining, and the cluster's use of a status, are not decided here.
 
+mod address_loss;
 mod arguments;
 mod check;
 mod engine;

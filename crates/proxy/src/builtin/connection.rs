@@ -203,7 +203,8 @@ pub(super) async fn dial(
     let address = destination.address;
     let patience = selected.connect_timeout(limits);
     let silence = &selected.upstream().silence;
-    reject_silent(silence, Instant::now())?;
+    let began = Instant::now();
+    reject_silent(silence, began)?;
     let mut waited = Duration::ZERO;
     let attempt = loop {
         let attempt = match destination.tunnel {
@@ -226,6 +227,10 @@ pub(super) async fn dial(
         }
     };
     let now = Instant::now();
+    // The connect has outlasted an interruption, and the routes that led here.
+    if now - began >= RETRY_PAUSE && selected.upstream().is_retired() {
+        silence.note_connect(false, now);
+    }
     silence.note_connect(!attempt.as_ref().is_err_and(is_host_unreachable), now);
     let stream = match attempt {
         Ok(stream) => stream,

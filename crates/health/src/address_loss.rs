@@ -1,0 +1,59 @@
+//! The short loss of this host's own address, as in a renewal by DHCP. Checks at that address then fail although their instances
+//! are healthy. Peers would learn of it just when the host is back, and send their waiting clients to a backup.
+
+use catalog::SILENCE_GRACE;
+use tokio::time::Instant;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnAddress {
+    /// No interface had it at the start, as behind NAT.
+    Elsewhere,
+    Present,
+    MissingSince(Instant),
+}
+
+impl OwnAddress {
+    pub(super) fn new(is_present: bool) -> Self {
+        match is_present {
+            true => Self::Present,
+            false => Self::Elsewhere,
+        }
+    }
+
+    /// Takes the result of a check. Returns whether it is a failure that does not count.
+    pub(super) fn excuses(
+        &mut self,
+        has_failed: bool,
+        is_present: impl FnOnce() -> bool,
+        now: Instant,
+    ) -> bool {
+        let since = match *self {
+            Self::Present if has_failed => now,
+            Self::MissingSince(since) => since,
+            Self::Present | Self::Elsewhere => return false,
+        };
+        if is_present() {
+            *self = Self::Present;
+            return false;
+        }
+        *self = Self::MissingSince(since);
+        has_failed && now < since + SILENCE_GRACE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_counts_unless_the_address_has_just_gone() {
+        let (mut address, now) = (OwnAddress::new(true), Instant::now());
+        let later = now + SILENCE_GRACE;
+        assert!(!address.excuses(true, || true, now));
+        assert!(address.excuses(true, || false, now));
+        assert!(!address.excuses(true, || false, later));
+        assert!(!address.excuses(false, || true, later));
+        assert!(address.excuses(true, || false, later));
+        assert!(!OwnAddress::new(false).excuses(true, || false, now));
+    }
+}
