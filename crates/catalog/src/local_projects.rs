@@ -9,7 +9,7 @@ pub struct LocalProjects {
     pub uncovered: BTreeMap<String, Uncovered>,
     /// Services for which a stand-in may still wait, by `PROJECT/SERVICE`, each with all known services of its project.
     pub awaited: BTreeMap<String, BTreeSet<String>>,
-    /// Services with a running stand-in, by `PROJECT/SERVICE`.
+    /// Services whose stand-in runs or has a running caller, by `PROJECT/SERVICE`.
     pub stand_ins: BTreeSet<String>,
 }
 

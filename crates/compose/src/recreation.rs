@@ -200,12 +200,10 @@ impl<'a> Plan<'a> {
                 .networks
                 .keys()
                 .any(|network| !project.is_own_network(network));
-            return match has_strangers && service.mentions(host) {
-                true => Some(Recreate::All),
-                false => self
-                    .doubles
-                    .contains(target)
-                    .then_some(Recreate::WithoutData),
+            return match (has_strangers, service.mentions(host)) {
+                (true, true) => Some(Recreate::All),
+                (false, false) if !self.doubles.contains(target) => None,
+                _ => Some(Recreate::WithoutData),
             };
         };
         match &meaning.target {

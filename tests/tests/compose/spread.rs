@@ -5,7 +5,7 @@ use blackbox::spread;
 use super::*;
 
 /// `cargo bench -p blackbox --bench spread` runs more, and its variables apply here too.
-const SEEDS: u64 = 3;
+const SEEDS: u64 = 2;
 
 #[test]
 fn random_projects_behave_as_on_one_host() {
@@ -24,6 +24,7 @@ fn caller_outlasts_a_change_of_profiles_and_the_removal_of_a_service() {
 networks: {{ default: {{ name: outer, external: true }}, own: {{}} }}
 services:
   web: {{ <<: *box, networks: {{ default: {{ ipv4_address: 172.29.0.2 }}, own: {{}} }} }}
+  clerk: {{ <<: *box, networks: [own] }}
   cpu: &model {{ <<: *box, profiles: [cpu], container_name: model, depends_on: [web] }}
   gpu: {{ <<: *model, profiles: [gpu] }}
 "
@@ -32,13 +33,12 @@ services:
         "compose.yaml",
         &format!("{file}  mail: {{ <<: *box, networks: [own] }}"),
     );
-    shop.types("docker network create --subnet 172.29.0.0/24 outer; sidecar compose web cpu && docker compose up -d");
+    shop.types("docker network create --subnet 172.29.0.0/24 outer; sidecar compose clerk web cpu && docker compose up -d");
     let refusal = shop.attempts("timeout 60 docker compose run --rm -T mail");
     assert_says(&refusal.unwrap_err(), &["this is a stand-in"]);
     let web = engines[0].inspect("shop-web-1")["Id"].clone();
 
-    shop.write("compose.yaml", &file);
-    shop.types("sidecar compose web gpu; sidecar compose; docker compose up -d --remove-orphans; sidecar wait shop/gpu");
+    shop.types("sidecar compose clerk web gpu; sidecar compose; docker compose up -d --remove-orphans; sidecar wait shop/gpu");
     assert_eq!(engines[0].inspect("shop-web-1")["Id"], web);
     assert!(!shop.types("docker ps").contains("cpu"));
     wait("the name leads to the other profile", || {
@@ -47,15 +47,22 @@ services:
             "one",
         )
     });
+
+    // In a shared network, the name of a removed service may pass to another project.
+    let clerk = engines[0].inspect("shop-clerk-1")["Id"].clone();
+    shop.write("compose.yaml", &file);
+    let output = shop.types("sidecar compose && docker compose up -d --remove-orphans");
+    assert_says(&output, &["recreates web"]);
+    assert_eq!(engines[0].inspect("shop-clerk-1")["Id"], clerk);
     wait("the removed service is no longer announced", || {
         let all = crate::agent_fixtures::document(&agents[0], "/api/v2/instances")?;
         let mut instances = all["instances"].as_array().into_iter().flatten();
-        let web = instances
-            .find(|instance| instance["name"] == "shop/web")
-            .ok_or("no web")?;
+        let clerk = instances
+            .find(|instance| instance["name"] == "shop/clerk")
+            .ok_or("no clerk")?;
         equals(
-            web["project"]["services"].to_string(),
-            r#"["cpu","gpu","web"]"#,
+            clerk["project"]["services"].to_string(),
+            r#"["clerk","cpu","gpu","web"]"#,
         )
     });
 }

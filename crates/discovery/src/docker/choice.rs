@@ -165,9 +165,7 @@ impl Projects {
             for container in containers {
                 facts.uncovered.extend(project.uncovered(container));
                 facts.awaited.extend(project.awaited(container));
-                facts
-                    .stand_ins
-                    .extend(project::stood_in_for(container).map(str::to_owned));
+                facts.stand_ins.extend(project.stand_ins(container));
             }
         }
         facts
@@ -210,6 +208,23 @@ impl SpreadProject<'_> {
             coverage,
         };
         Some((compose::qualified_service(container)?, uncovered))
+    }
+
+    /// The service for which a container stands in, or those whose stand-ins it needs.
+    fn stand_ins(&self, container: &Container) -> Vec<String> {
+        let Some((project, _)) = project::name(container).and_then(|name| name.split_once('/'))
+        else {
+            return Vec::from_iter(project::stood_in_for(container).map(str::to_owned));
+        };
+        // The label outlasts the removal of a service.
+        let exists = |service: &&str| {
+            self.choice
+                .is_some_and(|choice| choice.has_data.contains_key(*service))
+        };
+        let called = compose::called_services(container).filter(exists);
+        called
+            .map(|service| format!("{project}/{service}"))
+            .collect()
     }
 
     fn is_of_another_file(&self, container: &Container) -> bool {

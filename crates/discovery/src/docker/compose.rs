@@ -58,6 +58,12 @@ pub(super) fn awaited_jobs(container: &Container) -> impl Iterator<Item = String
     })
 }
 
+/// The services whose lasting stand-ins a container calls.
+pub(super) fn called_services(container: &Container) -> impl Iterator<Item = &str> {
+    let dependencies = container.label(DEPENDS_ON).unwrap_or_default().split(',');
+    dependencies.filter_map(|dependency| Some(dependency.split_once("-stand-in:")?.0))
+}
+
 /// A warning for each service with containers of several projects, as when staging runs beside production from one file.
 /// `containers` has the service and the project of each.
 pub(super) fn shared_services<'a>(

@@ -1,4 +1,4 @@
-//! The problem of stand-ins that run, but are not connected to the proxy of this agent.
+//! The problem of stand-ins that run or have callers, but are not connected to the proxy of this agent.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,9 +18,9 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
     let mut reporter = Reporter::default();
     let mut before = BTreeSet::new();
     loop {
-        let running = host_rx.borrow_and_update().projects.stand_ins.clone();
-        let is_idle = running.is_empty();
-        let missing = unconnected(running, &planes);
+        let expected = host_rx.borrow_and_update().projects.stand_ins.clone();
+        let is_idle = expected.is_empty();
+        let missing = unconnected(expected, &planes);
         let lasting = Vec::from_iter(missing.iter().filter(|name| before.contains(*name)));
         reporter.set((!lasting.is_empty()).then(|| problem(&some_of(&lasting, SERVICES_MAX))));
         before = missing;
@@ -44,10 +44,10 @@ fn unconnected(mut services: BTreeSet<String>, planes: &Planes) -> BTreeSet<Stri
 }
 
 fn problem(services: &str) -> Problem {
-    Problem::failed("compose", "a stand-in has no proxy, so its callers fail")
+    Problem::failed("compose", "a stand-in has no proxy or does not run, so its callers fail")
         .because(format!(
-            "none for {services} is connected; its log has the reason"
+            "none for {services} is connected; if it runs, its log has the reason"
         ))
-        .fix("if the agent's state directory has moved, run in the project's directory")
+        .fix("if it was stopped, or the agent's state directory has moved, run in the project's directory")
         .run("sidecar compose && docker compose up -d")
 }

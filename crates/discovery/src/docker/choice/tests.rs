@@ -130,3 +130,16 @@ fn latest_choice_counts_and_a_later_version_is_not_parsed() {
     assert_eq!(StoredChoice::of_volume(&written).as_ref(), Some(choice));
     assert_eq!(StoredChoice::of_volume(&volume(2, 1)).unwrap().body, None);
 }
+
+#[test]
+fn caller_needs_the_stand_ins_of_the_services_that_remain() {
+    let dependencies = "db-stand-in:service_started:false,old-stand-in:service_started:false,backup:service_started:false";
+    let labels =
+        json!({ project::NAME: "shop/web", "com.docker.compose.depends_on": dependencies });
+    let mut projects = Projects {
+        choices: StoredChoice::latest([&volume(1, 1)]),
+        ..Projects::default()
+    };
+    projects.update(&container("web", &labels, &json!([])));
+    assert!(projects.facts().stand_ins.iter().eq(["shop/db"]));
+}
