@@ -26,7 +26,7 @@ use super::{
     meter::Meter,
     port::ServedPort,
     shared::{SHORTAGE_PAUSE, Shared},
-    silence::{RETRY_PAUSE, Silence, Wait},
+    silence::{RETRY_PAUSE, SLOW_CONNECT, Silence, Wait},
     socket::{set_socket_options, within},
     source_ports::is_taken,
     upstream::Upstream,
@@ -204,6 +204,7 @@ pub(super) async fn dial(
     let patience = selected.connect_timeout(limits);
     let silence = &selected.upstream().silence;
     let began = Instant::now();
+    let was_untried = silence.is_untried();
     reject_silent(silence, began)?;
     let mut waited = Duration::ZERO;
     let attempt = loop {
@@ -227,8 +228,8 @@ pub(super) async fn dial(
         }
     };
     let now = Instant::now();
-    // The connect has outlasted an interruption, and the routes that led here.
-    if now - began >= RETRY_PAUSE && selected.upstream().is_retired() {
+    // A slow connect may be one lost packet. If the routes have changed too, this host was probably cut off.
+    if now - began >= SLOW_CONNECT && (was_untried || selected.upstream().is_retired()) {
         silence.note_connect(false, now);
     }
     silence.note_connect(!attempt.as_ref().is_err_and(is_host_unreachable), now);

@@ -159,6 +159,8 @@ impl ServedPort {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.set_holder(InstanceName::of(route, endpoint));
                 let mut silent = route.silent.iter();
+                // No client waits for a container of this host.
+                let has_roles = has_roles && upstream.destination.residence.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream
                     .silence

@@ -25,7 +25,8 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE);
 /// Time without an attempt after which the next failure counts as a new outage.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-
+/// Time of a connect that has probably met an interruption.
+pub(super) const SLOW_CONNECT: Duration = Duration::from_millis(500);
 /// Time in which a returning host and its peers exchange their records, and a check runs again.
 const NEWS_TIME: Duration = Duration::from_secs(3);
 
@@ -40,7 +41,9 @@ pub(super) struct Silence {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Presence {
+    /// No connect has ended yet.
     #[default]
+    Untried,
     Answering,
     /// Its host did not answer a connection request at this time.
     Missed(Instant),
@@ -69,6 +72,10 @@ impl Silence {
         }
     }
 
+    pub(super) fn is_untried(&self) -> bool {
+        *lock(&self.presence) == Presence::Untried
+    }
+
     /// Records whether its host has answered a connection request.
     pub(super) fn note_connect(&self, is_answered: bool, now: Instant) {
         let mut presence = lock(&self.presence);
@@ -86,7 +93,7 @@ impl Silence {
     /// gossip can tell that the same agent is back.
     pub(super) fn admits(&self, now: Instant) -> bool {
         match *lock(&self.presence) {
-            Presence::Answering | Presence::Missed(_) => true,
+            Presence::Untried | Presence::Answering | Presence::Missed(_) => true,
             Presence::Declared => false,
             Presence::Returned(at) => now >= at + NEWS_TIME || !self.has_roles.load(Relaxed),
         }
