@@ -368,6 +368,7 @@ impl Checker {
         let answered =
             node.counters().old_accusations_answered - view.counters.old_accusations_answered;
         let reminded = node.counters().suspects_reminded - view.counters.suspects_reminded;
+        let checks = node.counters().accused_asked - view.counters.accused_asked;
         // A move is sent to every member.
         let moves = (node.counters().moves - view.counters.moves) * rows as u64;
         // A probe round that starts or becomes indirect, answers to requesters, and pings to
@@ -377,11 +378,15 @@ impl Checker {
             Step::Datagram { .. } => (
                 "P15 amplification",
                 // Plus a waiting probe round, and one for a new suspect.
-                REPLIES_MAX + ended + repeated + answered + moves + 2,
+                REPLIES_MAX + ended + repeated + checks + answered + moves + 2,
             ),
             Step::Timeout => {
                 let gossip = config.gossip_messages * config.gossip_nodes;
-                ("P14 bounds", gossip as u64 + probing + reminded + moves)
+                let heartbeat = u64::from(config.watch_neighbour);
+                (
+                    "P14 bounds",
+                    gossip as u64 + probing + heartbeat + reminded + moves,
+                )
             }
             Step::Exchange => ("P15 amplification", rows as u64),
             Step::Api => return None,
