@@ -1,16 +1,23 @@
-//! The relation of this host to its cluster: a member, or detached because others cannot reach it.
-//!
-//! [`Decision`] is a pure state machine. [`ReachProber`] connects it to gossip and the clock, and the simulator to a virtual network.
+//! The states that [`super::detachment`] decides between.
 
-mod decision;
-mod observation;
-mod prober;
-mod search;
-#[cfg(test)]
-mod tests;
+/// Relation of this host to its cluster. In all states but the first, it may miss changes and so fetches them; see
+/// [`crate::follower`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Attachment {
+    /// It takes part in gossip.
+    #[default]
+    Member,
+    /// It takes part in gossip, and only some peers can connect to it.
+    PartlyReached,
+    /// It takes part in gossip, and no asked peer can connect to it.
+    Doubtful,
+    /// It is no member.
+    Detached,
+}
 
-pub use self::{
-    decision::{Action, Attachment, Decision, Purpose},
-    observation::{Observation, Peer, ProbeCounts},
-    prober::{REPORT_TIMEOUT, ReachProber},
-};
+impl Attachment {
+    /// Whether gossip keeps the catalog current.
+    pub fn receives_gossip(self) -> bool {
+        matches!(self, Self::Member | Self::PartlyReached)
+    }
+}

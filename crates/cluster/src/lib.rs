@@ -9,6 +9,7 @@ pub mod clock;
 pub mod delegate;
 pub mod departures;
 pub mod departures_file;
+pub mod detachment;
 pub mod drains;
 pub mod drains_file;
 pub mod feed;

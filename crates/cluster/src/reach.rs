@@ -5,7 +5,7 @@
 //! since a host that peers cannot reach is dead or detached for them; an announcement would direct their probes there as
 //! well. The report returns on the connection of the request. A missing report is not an error.
 //!
-//! The results decide whether this host is a member, see [`super::attachment`].
+//! The results decide whether this host is a member, see [`super::detachment`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},

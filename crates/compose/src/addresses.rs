@@ -6,19 +6,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    str::FromStr,
 };
 
 use ipnet::IpNet;
 use problem::Problem;
 use serde_json::{Value, json};
 
-use crate::{Failure, plan::Plan, project::Project};
-
-const IPV4: &str = "ipv4_address";
-const IPV6: &str = "ipv6_address";
-/// Our key in an external network, with the addresses of its containers.
-const USED: &str = "x-used";
+use crate::{
+    Failure,
+    networks::{USED, fixed_in, items, key, networks, parsed},
+    plan::Plan,
+};
 
 /// The fixed addresses of the stand-ins.
 #[derive(Debug, Default)]
@@ -108,40 +106,6 @@ impl Addresses {
     }
 }
 
-/// The networks with a fixed address whose subnets only the engine knows.
-pub(crate) fn external_networks(project: &Project) -> Vec<String> {
-    networks(project)
-        .filter(|(name, settings)| {
-            settings["external"] == true && !fixed_in(project, name).is_empty()
-        })
-        .map(|(name, _)| name.clone())
-        .collect()
-}
-
-/// Adds the engine's description to the settings of an external network.
-pub(crate) fn add_description(settings: &mut Value, described: &Value) {
-    let pool = |pool: &Value| {
-        json!({
-            "subnet": pool["Subnet"],
-            "ip_range": pool["IPRange"],
-            "gateway": pool["Gateway"],
-            "aux_addresses": pool["AuxiliaryAddresses"],
-        })
-    };
-    settings["driver"] = described["Driver"].clone();
-    settings["ipam"]["config"] = items(&described["IPAM"]["Config"]).map(pool).collect();
-    let used = items(&described["Containers"])
-        .flat_map(|container| [&container["IPv4Address"], &container["IPv6Address"]]);
-    settings[USED] = used
-        .filter_map(parsed::<IpNet>)
-        .map(|used| json!(used.addr()))
-        .collect();
-}
-
-pub(crate) fn parsed<T: FromStr>(value: &Value) -> Option<T> {
-    value.as_str()?.parse().ok()
-}
-
 /// The stand-ins in a network, without those that have the fixed address of the service that they replace.
 fn stand_ins_in(plan: &Plan<'_>, network: &str, key: &str) -> Vec<String> {
     let mut names = Vec::new();
@@ -160,18 +124,6 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, key: &str) -> Vec<String> {
     names
 }
 
-/// The fixed addresses of all services, wherever they run.
-fn fixed_in(project: &Project, network: &str) -> BTreeSet<IpAddr> {
-    let attachments = project
-        .services
-        .values()
-        .filter_map(|service| service.networks.get(network));
-    attachments
-        .flat_map(|attachment| [&attachment[IPV4], &attachment[IPV6]])
-        .filter_map(parsed)
-        .collect()
-}
-
 /// The addresses of the network itself, and those of existing containers.
 fn taken_in(plan: &Plan<'_>, network: &str, pool: &Value, subnet: IpNet) -> BTreeSet<IpAddr> {
     let listed = items(&pool["aux_addresses"]).chain(items(&plan.project.networks[network][USED]));
@@ -183,18 +135,4 @@ fn taken_in(plan: &Plan<'_>, network: &str, pool: &Value, subnet: IpNet) -> BTre
         taken.extend(container.addresses.iter().chain(&container.fixed_addresses));
     }
     taken
-}
-
-fn key(address: IpAddr) -> &'static str {
-    if address.is_ipv4() { IPV4 } else { IPV6 }
-}
-
-fn networks(project: &Project) -> impl Iterator<Item = (&String, &Value)> {
-    project.networks.as_object().into_iter().flatten()
-}
-
-/// The values of a list or a map.
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    let mapped = value.as_object().into_iter().flat_map(|map| map.values());
-    value.as_array().into_iter().flatten().chain(mapped)
 }

@@ -21,15 +21,17 @@ mod homes;
 pub mod image;
 mod jobs;
 mod links;
+mod networks;
 pub mod objection;
 pub mod override_file;
 pub mod plan;
 mod profiles;
 pub mod programs;
 pub mod project;
-pub mod recreation;
+mod recreation;
 pub mod stand_in;
 pub mod store;
+mod targets;
 #[cfg(test)]
 mod tests;
 pub mod variables;

@@ -10,7 +10,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{override_file::PROJECT_VARIABLE, plan::Plan};
+use crate::{
+    plan::Plan,
+    targets::{alias, by_name, sides},
+};
 
 /// The meaning of a host name for one caller.
 #[derive(Debug, Default)]
@@ -102,33 +105,4 @@ impl<'a> Plan<'a> {
         };
         container.is_none_or(|container| container.targets.contains(&by_name(name)))
     }
-}
-
-/// Returns the name and the target of a container's link; `None` for a link of the user.
-pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> {
-    let (alias, name) = sides(link);
-    Some((name.to_owned(), parse_alias(alias, project)?))
-}
-
-/// Returns the target that an alias is; `None` for an alias of the user.
-pub(crate) fn parse_alias(alias: &str, project: &str) -> Option<String> {
-    alias.strip_suffix(&suffix(project)).map(str::to_owned)
-}
-
-fn alias(target: &str) -> String {
-    target.to_owned() + &suffix(PROJECT_VARIABLE)
-}
-
-/// Projects may share a network.
-fn suffix(project: &str) -> String {
-    format!(".{project}.stand-in")
-}
-
-fn by_name(name: &str) -> String {
-    format!("{name}.by-name")
-}
-
-/// Splits `OTHER:NAME` or `OTHER`.
-fn sides(link: &str) -> (&str, &str) {
-    link.split_once(':').unwrap_or((link, link))
 }

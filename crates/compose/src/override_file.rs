@@ -15,10 +15,9 @@ use crate::{
     plan::Plan,
     project::{Project, aliases},
     stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
+    targets::PROJECT_VARIABLE,
 };
 
-/// Compose fills this in, so that a project under another name is a stranger even with this file.
-pub(crate) const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
 /// Program, command and service, in the entry point of a stand-in.
 const WORDS_BEFORE_PORTS: usize = 3;
 

@@ -15,7 +15,6 @@ use crate::{
     image,
     programs::LocalContainer,
     project::Project,
-    recreation::Drawback,
 };
 
 /// Maximum length of all names in [`Choice::announced`]. Every record of the project carries them.
@@ -57,6 +56,19 @@ pub struct Plan<'a> {
     pub choice: Choice,
     /// Empty at the first call.
     pub previous: Choice,
+}
+
+/// A drawback of the settings that a container has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Drawback {
+    /// This name leads to the wrong service, or to none.
+    WrongLink(String),
+    /// This service gets another address, and its old one may pass to any other.
+    NewAddress(String),
+    /// It calls this service without the lasting stand-in.
+    NoLink(String),
+    /// Another service names this port of it, which the cluster does not know.
+    UnknownPort(String),
 }
 
 impl<'a> Plan<'a> {

@@ -18,7 +18,7 @@ use problem::{Problem, shell_word};
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
-use crate::{Failure, addresses, files::Files, links, project::Project, variables::Variables};
+use crate::{Failure, files::Files, networks, project::Project, targets, variables::Variables};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
@@ -53,7 +53,7 @@ pub struct LocalContainer {
     pub(crate) hash: String,
     pub(crate) image: Option<String>,
     pub(crate) entrypoint: Value,
-    /// The names that an override file has linked, each with its [target](links).
+    /// The names that an override file has linked, each with its [target](crate::links).
     pub(crate) links: BTreeMap<String, String>,
     /// The targets among its aliases.
     pub(crate) targets: BTreeSet<String>,
@@ -275,17 +275,17 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
         };
         let addresses = |keys: [&str; 2]| {
             let values = networks().flat_map(|network| keys.map(|key| network.pointer(key)));
-            Vec::from_iter(values.flatten().filter_map(addresses::parsed::<IpAddr>))
+            Vec::from_iter(values.flatten().filter_map(networks::parsed::<IpAddr>))
         };
         LocalContainer {
             hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
             image: container["Config"]["Image"].as_str().map(str::to_owned),
             entrypoint: container["Config"]["Entrypoint"].clone(),
             links: listed("Links")
-                .filter_map(|link| links::parse_link(link, project))
+                .filter_map(|link| targets::parse_link(link, project))
                 .collect(),
             targets: listed("Aliases")
-                .filter_map(|alias| links::parse_alias(alias, project))
+                .filter_map(|alias| targets::parse_alias(alias, project))
                 .collect(),
             addresses: addresses(["/IPAddress", "/GlobalIPv6Address"]),
             fixed_addresses: addresses(["/IPAMConfig/IPv4Address", "/IPAMConfig/IPv6Address"]),
@@ -310,13 +310,13 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
 
 /// Adds the subnets of the external networks in which a service has a fixed address.
 pub async fn describe_networks(project: &mut Project) {
-    for network in addresses::external_networks(project) {
+    for network in networks::external_networks(project) {
         let settings = &mut project.networks[&network];
         let inspect = ["docker", "network", "inspect", text(&settings["name"])];
         // `up` reports a missing network.
         let described = run(&inspect, &[]).await.unwrap_or_default();
         let described: Value = serde_json::from_str(&described).unwrap_or_default();
-        addresses::add_description(settings, &described[0]);
+        networks::add_description(settings, &described[0]);
     }
 }
 

@@ -9,20 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::schema::Instance;
 use net::linux::stand_in::port_text;
 
-use crate::{choice::Guesses, links::Meaning, plan::Plan, programs::LocalContainer};
-
-/// A drawback of the settings that a container has.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Drawback {
-    /// This name leads to the wrong service, or to none.
-    WrongLink(String),
-    /// This service gets another address, and its old one may pass to any other.
-    NewAddress(String),
-    /// It calls this service without the lasting stand-in.
-    NoLink(String),
-    /// Another service names this port of it, which the cluster does not know.
-    UnknownPort(String),
-}
+use crate::{
+    choice::Guesses,
+    links::Meaning,
+    plan::{Drawback, Plan},
+    programs::LocalContainer,
+};
 
 /// The containers that are recreated for a drawback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -355,7 +355,7 @@ fn stand_ins_take_no_fixed_address() {
     );
     let pool = json!({ "Subnet": "10.0.0.0/29", "Gateway": "10.0.0.1" });
     let mut described = json!({ "Driver": "bridge", "IPAM": { "Config": [pool] } });
-    addresses::add_description(&mut project.networks["net"], &described);
+    crate::networks::add_description(&mut project.networks["net"], &described);
     let file = file(&project, "web", "");
     for (name, last) in [
         ("db-stand-in", 5),
@@ -369,7 +369,7 @@ fn stand_ins_take_no_fixed_address() {
         );
     }
     described["Containers"] = json!({ "0a1b": { "IPv4Address": "10.0.0.4/29" } });
-    addresses::add_description(&mut project.networks["net"], &described);
+    crate::networks::add_description(&mut project.networks["net"], &described);
     let cluster = cluster(&[]);
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert!(addresses::Addresses::of(&plan).check().is_err());

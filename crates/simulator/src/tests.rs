@@ -2,7 +2,7 @@
 //! which every host must list exactly the services that run. `STORY_SEEDS` (default 5, and more in the modules below) sets the
 //! number of runs, `STORY_FIRST` (default 1) the first seed.
 
-mod attachment;
+mod detachment;
 mod machines;
 mod one_way_paths;
 mod two_clusters;

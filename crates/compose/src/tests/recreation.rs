@@ -1,7 +1,10 @@
 //! The containers that stay through changes of the project and of the choice.
 
 use super::*;
-use crate::{links, override_file::PROJECT_VARIABLE, recreation::Drawback};
+use crate::{
+    plan::Drawback,
+    targets::{self, PROJECT_VARIABLE},
+};
 
 /// The containers that `up` makes of an override file. Their settings stand for their hash.
 pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
@@ -27,10 +30,10 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
             announced: announced.split(',').map(str::to_owned).collect(),
             entrypoint: value("entrypoint:"),
             links: links
-                .filter_map(|link| links::parse_link(link, PROJECT_VARIABLE))
+                .filter_map(|link| targets::parse_link(link, PROJECT_VARIABLE))
                 .collect(),
             targets: texts
-                .filter_map(|alias| links::parse_alias(alias, PROJECT_VARIABLE))
+                .filter_map(|alias| targets::parse_alias(alias, PROJECT_VARIABLE))
                 .collect(),
             hash,
             ..LocalContainer::default()

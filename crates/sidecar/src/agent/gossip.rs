@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use cluster::{
-    attachment::{Attachment, ReachProber},
+    attachment::Attachment,
     delegate::CatalogDelegate,
+    detachment::ReachProber,
     feed::Feed,
     follower::Follower,
     join::{Joiner, KeyRenewal},

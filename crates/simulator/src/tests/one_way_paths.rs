@@ -9,7 +9,7 @@ use memberlist::sim::{Firewall, HostId};
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_pcg::Pcg64Mcg;
 
-use super::{SECOND, attachment::Tasks, machines::Machines, number};
+use super::{SECOND, detachment::Tasks, machines::Machines, number};
 use crate::formation::name;
 
 const STEP: Duration = Duration::from_millis(100);

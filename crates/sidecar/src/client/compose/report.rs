@@ -5,9 +5,8 @@ use compose::{
     coverage,
     files::{Files, OverrideFile, Selection},
     image,
-    plan::Plan,
+    plan::{Drawback, Plan},
     programs::Compose,
-    recreation::Drawback,
 };
 use host::{compact::set_of, text::some_of};
 use problem::shell_word;

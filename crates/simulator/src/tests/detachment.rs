@@ -9,9 +9,8 @@ use std::{
 
 use cluster::{
     anti_entropy::{MessageHeader, Position},
-    attachment::{
-        Action, Attachment, Decision, Observation, Peer, ProbeCounts, Purpose, REPORT_TIMEOUT,
-    },
+    attachment::Attachment,
+    detachment::{Action, Decision, Observation, Peer, ProbeCounts, Purpose, REPORT_TIMEOUT},
     feed,
     follower::choice::{Candidate, Candidates, SourceChoice},
     reach::{ReachReport, Tester},

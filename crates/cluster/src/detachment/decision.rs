@@ -27,12 +27,14 @@ use std::{
 
 use host::backoff::Backoff;
 
-use self::Attachment::{Detached, Doubtful, Member, PartlyReached};
 use super::{
     observation::{Observation, Peer, ProbeCounts},
     search::Search,
 };
-use crate::reach::{AnnouncedEndpoint, ReachReport, Reports, endpoints, has_instances};
+use crate::{
+    attachment::Attachment::{self, Detached, Doubtful, Member, PartlyReached},
+    reach::{AnnouncedEndpoint, ReachReport, Reports, endpoints, has_instances},
+};
 
 /// Interval of the observations of a member, and of any other host.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,28 +53,6 @@ const STALE_MAX: Duration = Duration::from_secs(60);
 const TRIALS: Backoff = Backoff::new(Duration::from_secs(300), Duration::from_secs(24 * 3600));
 /// Maximum number of peers that are remembered for a success.
 const REACHED_BY_MAX: usize = 256;
-
-/// Relation of this host to its cluster. In all states but the first, it may miss changes and so fetches them; see
-/// [`crate::follower`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Attachment {
-    /// It takes part in gossip.
-    #[default]
-    Member,
-    /// It takes part in gossip, and only some peers can connect to it.
-    PartlyReached,
-    /// It takes part in gossip, and no asked peer can connect to it.
-    Doubtful,
-    /// It is no member.
-    Detached,
-}
-
-impl Attachment {
-    /// Whether gossip keeps the catalog current.
-    pub fn receives_gossip(self) -> bool {
-        matches!(self, Member | PartlyReached)
-    }
-}
 
 /// An effect that the decision asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,8 +10,9 @@ use std::{
 use catalog::{Author, Locality, Snapshot, State, json};
 use memberlist::{ClusterId, Lost, Membership, NodeState, wire::message::Versions};
 
-use super::{Attachment::*, *};
+use super::*;
 use crate::{
+    attachment::Attachment::{self, *},
     metadata,
     reach::{ReachReport, Tester},
     registry::now,

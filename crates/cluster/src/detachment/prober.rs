@@ -12,10 +12,11 @@ use tokio::{sync::watch, time::sleep_until};
 use tracing::{debug, info};
 
 use super::{
-    decision::{Action, Attachment, Decision, Purpose},
+    decision::{Action, Decision, Purpose},
     observation::{Observation, Peer, ProbeCounts},
 };
 use crate::{
+    attachment::Attachment,
     metadata,
     problems::detached,
     query::{self, Question, Topic},

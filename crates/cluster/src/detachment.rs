@@ -1,0 +1,16 @@
+//! The decision whether this host is a member, or detached because others cannot reach it.
+//!
+//! [`Decision`] is a pure state machine. [`ReachProber`] connects it to gossip and the clock, and the simulator to a virtual network.
+
+mod decision;
+mod observation;
+mod prober;
+mod search;
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    decision::{Action, Decision, Purpose},
+    observation::{Observation, Peer, ProbeCounts},
+    prober::{REPORT_TIMEOUT, ReachProber},
+};
