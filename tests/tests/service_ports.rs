@@ -4,12 +4,19 @@ mod firewall;
 mod senders;
 mod succession;
 
-use std::{io::ErrorKind, net::TcpStream, time::Duration};
+use std::{
+    io::{self, ErrorKind, Read as _, Write as _},
+    net::{SocketAddr, TcpStream},
+    time::Duration,
+};
 
 use blackbox::{
     Agent, AgentBuilder, Host, Lab, Route, Status, echo, throughout, under_load, under_load_of,
 };
-use rustix::process::Signal;
+use rustix::{
+    net::{AddressFamily, SocketType, bind, connect, socket, sockopt::set_socket_reuseaddr},
+    process::Signal,
+};
 use serde_json::Value;
 
 use crate::{
@@ -114,6 +121,21 @@ fn programs_of_the_host_keep_their_numbers_and_get_no_client_of_the_service() {
     assert_eq!(ping(&connection), Ok(()));
 }
 
+/// Sends a request from a fixed port, and lets the server close first, which leaves its socket in TIME_WAIT.
+fn request_from_the_same_port(client: &Host) -> io::Result<String> {
+    let mut stream = client.within(|| {
+        let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
+        set_socket_reuseaddr(&socket, true)?;
+        bind(&socket, &SocketAddr::from((client.ip, 20_000)))?;
+        connect(&socket, &proxied(WEB)).map(|()| TcpStream::from(socket))
+    })?;
+    stream.set_read_timeout(Some(SETTLED))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
+}
+
 #[test]
 fn program_of_the_host_gets_no_client_while_the_proxy_is_dead() {
     let lab = Lab::new(&["client", "server"]);
@@ -126,11 +148,17 @@ fn program_of_the_host_gets_no_client_while_the_proxy_is_dead() {
     wait("the port is guarded", || {
         contains(client.output(&["nft", "list", "tables"]), "guard")
     });
+    for _ in 0..2 {
+        let response = request_from_the_same_port(client).unwrap();
+        assert_eq!(contains(response, "\r\n\r\nweb"), Ok(()));
+    }
     let is_never_wrong = || assert_ne!(client.route(WEB), Route::Answer("own".to_owned()));
     while_probing(Duration::from_millis(2), is_never_wrong, || {
         agent.kill();
         send_signal(workers(client)[0], Signal::KILL);
         wait("the port refuses", || is_refused(client, WEB));
+        let repeated = request_from_the_same_port(client).map_err(|error| error.kind());
+        assert_eq!(repeated, Err(ErrorKind::ConnectionRefused));
         start_again(&mut agent);
         wait_connected(client);
     });

@@ -5,7 +5,7 @@
 //! them. This table outlives the process. It needs no connection tracking, and lets sockets at the bind address itself
 //! have their clients, so a leftover harms no other proxy.
 //!
-//! Its chain sees every packet of the host, which costs the proxy 2 %. So it exists only while a port has such a program.
+//! Its two chains see every packet of the host, and one costs the proxy 2 %. So it exists only while a port has such a program.
 
 use std::{
     collections::BTreeSet,
@@ -19,16 +19,17 @@ use tracing::debug;
 use super::names::{owner_comment, table_name};
 use net::linux::nft::{
     batch::Batch,
-    chains::LOCAL_IN,
+    chains::{LOCAL_IN, PRE_ROUTING},
     conntrack::TCP,
-    expressions::{SYN, TCP_FLAGS, TRANSPORT_HEADER},
+    expressions::{Expressions, NETWORK_HEADER, SYN, TCP_FLAGS, TRANSPORT_HEADER},
     kept_table::KeptTable,
     table::{Elements, PROTOCOL_AND_PORT, Ruleset, protocol_and_port},
 };
 use net::linux::sock_diag::listening_sockets;
 
 const SET: &str = "steered";
-const CHAIN: &str = "input";
+const PREROUTING: &str = "prerouting";
+const INPUT: &str = "input";
 /// Minimum time between two searches for the listeners of other programs.
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 
@@ -106,11 +107,24 @@ pub(super) fn name(gossip_port: u16) -> String {
 
 fn fill(ruleset: &Ruleset, batch: &mut Batch) {
     ruleset.add_set(batch, SET, PROTOCOL_AND_PORT, None);
-    ruleset.add_chain(batch, CHAIN, "filter", LOCAL_IN, 0);
-    ruleset.add_rule(batch, CHAIN, &owner_comment(), &|rule| {
+    let comment = owner_comment();
+    let match_new_connection = |rule: &mut Expressions<'_, '_>| {
         ruleset.match_bind_address(TCP, rule);
         rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has(SYN);
         rule.protocol_and_port().is_in(SET);
+    };
+    // A client may use the port of an earlier one again. The rule below would then find that connection's socket in TIME_WAIT
+    // and let the SYN pass, which TCP gives to the listener. So this rule removes such a socket first.
+    ruleset.add_chain(batch, PREROUTING, "filter", PRE_ROUTING, 0);
+    ruleset.add_rule(batch, PREROUTING, &comment, &|rule| {
+        let (offset, length) = ruleset.destination_field();
+        match_new_connection(rule);
+        rule.payload(NETWORK_HEADER, offset, length)
+            .tproxy(ruleset.family());
+    });
+    ruleset.add_chain(batch, INPUT, "filter", LOCAL_IN, 0);
+    ruleset.add_rule(batch, INPUT, &comment, &|rule| {
+        match_new_connection(rule);
         // The kernel asks the steering program for this socket, too.
         rule.is_for_wildcard_socket().reset();
     });

@@ -43,7 +43,7 @@ use net::linux::nft::{
 
 const MAP: &str = "ports";
 /// Base chains with their hooks.
-const CHAINS: [(&str, u32); 2] = [("prerouting", 0), ("output", 3)];
+const CHAINS: [(&str, u32); 2] = [("prerouting", chains::PRE_ROUTING), ("output", 3)];
 const PRIORITY: i32 = -105;
 /// Names of the loaded tables of legacy iptables.
 const LEGACY_TABLES: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];

@@ -5,6 +5,8 @@ use crate::linux::netlink::{
     DUMP, NetlinkError, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER,
 };
 
+/// `NF_INET_PRE_ROUTING`: the hook for all packets that arrive.
+pub const PRE_ROUTING: u32 = 0;
 /// `NF_INET_LOCAL_IN`: the hook for packets to this host.
 pub const LOCAL_IN: u32 = 1;
 

@@ -84,6 +84,15 @@ impl Expressions<'_, '_> {
         .equals(&[1])
     }
 
+    /// Looks up the packet's socket at the address in the registers, as for a transparent proxy, and continues only if it is
+    /// one. In any case, a SYN that has a listener removes the socket of an earlier connection in TIME_WAIT.
+    pub fn tproxy(&mut self, family: u8) -> &mut Self {
+        self.add("tproxy", |attributes| {
+            attributes.number(1, family.into());
+            attributes.number(2, REGISTER);
+        })
+    }
+
     /// Drops a TCP packet, and answers it with a reset.
     pub fn reset(&mut self) -> &mut Self {
         // `NFT_REJECT_TCP_RST`.
