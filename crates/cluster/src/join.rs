@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::{
-    seeds::{Seed, Seeds, UNRESOLVED},
+    seeds::{Seed, Seeds, UNRESOLVED, is_refusal},
     status::{ClusterStatus, SeedStatus},
 };
 use host::backoff::Backoff;
@@ -45,7 +45,7 @@ pub fn next_pause(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> D
 
 /// Source of gossip keys for a host that its seeds refuse.
 pub trait KeyRenewal: Send + Sync {
-    /// Whether this host has no key yet, so that every seed would refuse it. A renewal that fails then has a reason
+    /// Whether this host has no key yet or was expelled, so that every seed would refuse it. A renewal that fails then has a reason
     /// for each seed.
     fn is_due(&self) -> bool;
 
@@ -82,6 +82,8 @@ pub struct Joiner {
     own: BTreeSet<Seed>,
     /// The problem of each seed that fails.
     seed_errors: BTreeMap<Seed, Problem>,
+    /// Those of them that have refused this host.
+    refusing: BTreeSet<Seed>,
     reporter: Reporter,
     /// Whether seeds were contacted before. The first attempt includes seeds that are members already: gossip may have
     /// announced them, but only an exchange brings their records.
@@ -139,6 +141,7 @@ impl Joiner {
             aliases: AddressAliases::default(),
             joined: BTreeSet::new(),
             seed_errors: BTreeMap::new(),
+            refusing: BTreeSet::new(),
             has_attempted: false,
             own: BTreeSet::new(),
             reporter: Reporter::default(),
@@ -226,7 +229,7 @@ impl Joiner {
 
     /// Joins the seeds that are not members yet. Returns whether all seeds are joined afterwards.
     async fn attempt(&mut self) -> bool {
-        let (mut addresses, mut seed_errors) = self.resolve().await;
+        let (mut addresses, mut seed_errors) = resolve(&self.seeds, &self.resolver).await;
         self.addresses.clone_from(&addresses);
         if self.has_no_address(&addresses) {
             // A seed would announce an address to the cluster that each host has.
@@ -264,12 +267,15 @@ impl Joiner {
             reached.extend(BTreeMap::into_values(joined));
         }
         self.has_attempted = true;
+        self.refusing.clear();
         if !addresses.is_empty() {
             let missing: Vec<SocketAddr> = addresses.keys().copied().collect();
             let outcome = self.join(&missing).await;
             let mut failures = BTreeMap::new();
             for (address, error) in outcome.errors {
                 if let Some(seed) = addresses.remove(&address) {
+                    self.refusing
+                        .extend(is_refusal(error.kind).then(|| seed.clone()));
                     let problem = self.seeds.problem(&seed, error.kind, error.reason);
                     failures.insert(seed, problem);
                 }
@@ -281,7 +287,7 @@ impl Joiner {
             }
             failures.retain(|seed, _| !reached.contains(seed));
             seed_errors.append(&mut failures);
-            if outcome.contacted > 0 {
+            if outcome.contacted > 0 && members.len() > 1 {
                 let (contacted, members) = (outcome.contacted, members.len());
                 info!(contacted, members, "joined the cluster");
             }
@@ -290,26 +296,6 @@ impl Joiner {
         self.seed_errors = seed_errors;
         self.publish_status();
         complete
-    }
-
-    /// Resolves the seeds. Returns their addresses, and the errors of those without an address.
-    async fn resolve(&self) -> (BTreeMap<SocketAddr, Seed>, BTreeMap<Seed, Problem>) {
-        let lookups = self.seeds.list.iter().map(async |seed| {
-            let endpoints = self.resolver.endpoints(&seed.host, seed.port).await;
-            (seed, endpoints)
-        });
-        let (mut addresses, mut seed_errors) = (BTreeMap::new(), BTreeMap::new());
-        for (seed, endpoints) in join_all(lookups).await {
-            match endpoints {
-                Ok(endpoints) => {
-                    addresses.extend(endpoints.into_iter().map(|address| (address, seed.clone())));
-                }
-                Err(error) => {
-                    seed_errors.insert(seed.clone(), self.seeds.problem(seed, UNRESOLVED, error));
-                }
-            }
-        }
-        (addresses, seed_errors)
     }
 
     /// Whether this host has no address at which these seeds could reach it.
@@ -335,6 +321,7 @@ impl Joiner {
             SeedStatus {
                 seed: seed.to_string(),
                 joined: self.joined.contains(seed),
+                refuses: problem.is_some() && self.refusing.contains(seed),
                 reason: problem.map(|problem| problem.cause.clone()),
                 remedy: problem.map(Problem::advice),
             }
@@ -362,16 +349,46 @@ impl Joiner {
             .set(problems.chain(is_alone.then(|| self.seeds.alone())));
     }
 
-    /// Whether this agent itself listens at `address`. If it is bound to all addresses, this applies to each address of
-    /// this host, including 127.0.0.1 and those of its name in `/etc/hosts`.
     fn is_own(&self, address: SocketAddr) -> bool {
-        let bound = self.gossip.local_addr();
-        address == SocketAddr::new(*self.advertise_rx.borrow(), bound.port())
-            || address == bound
-            || (bound.ip().is_unspecified()
-                && address.port() == bound.port()
-                && bind_address::is_present(address.ip()))
+        is_own(
+            address,
+            *self.advertise_rx.borrow(),
+            self.gossip.local_addr(),
+        )
     }
+}
+
+/// Resolves the seeds. Returns their addresses, and the errors of those without an address.
+pub async fn resolve(
+    seeds: &Seeds,
+    resolver: &Resolver,
+) -> (BTreeMap<SocketAddr, Seed>, BTreeMap<Seed, Problem>) {
+    let lookups = seeds.list.iter().map(async |seed| {
+        let endpoints = resolver.endpoints(&seed.host, seed.port).await;
+        (seed, endpoints)
+    });
+    let (mut addresses, mut seed_errors) = (BTreeMap::new(), BTreeMap::new());
+    for (seed, endpoints) in join_all(lookups).await {
+        match endpoints {
+            Ok(endpoints) => {
+                addresses.extend(endpoints.into_iter().map(|address| (address, seed.clone())));
+            }
+            Err(error) => {
+                seed_errors.insert(seed.clone(), seeds.problem(seed, UNRESOLVED, error));
+            }
+        }
+    }
+    (addresses, seed_errors)
+}
+
+/// Whether an agent whose gossip is `bound` to an address listens at `address`. If it is bound to all addresses, this applies to
+/// each address of this host, including 127.0.0.1 and those of its name in `/etc/hosts`.
+pub fn is_own(address: SocketAddr, advertised: IpAddr, bound: SocketAddr) -> bool {
+    address == SocketAddr::new(advertised, bound.port())
+        || address == bound
+        || (bound.ip().is_unspecified()
+            && address.port() == bound.port()
+            && bind_address::is_present(address.ip()))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -116,6 +117,14 @@ impl KnownMembers {
         let stored = directory.load_json(FILE);
         if let Some(stored) = stored {
             self.adopt(&stored);
+        }
+    }
+
+    /// Removes the file of a host that has left its cluster for another one. The seeds may be the same. Blocks.
+    pub fn forget(directory: &StateDirectory) {
+        if let Some(path) = directory.path() {
+            // If the file stays, the members in it refuse this host.
+            let _ = fs::remove_file(path.join(FILE.name));
         }
     }
 

@@ -149,13 +149,16 @@ impl ReadinessGate {
 
 /// The pending part of a host or guest whose catalog may be stale.
 pub const CHANGES: &str = "changes from a member";
+/// The pending part of a host that its cluster has refused or expelled.
+pub const ADMISSION: &str = "admission to the cluster";
 
 /// Publishes the pending parts for `/ready`: those of the start, and then the data plane unless it is `following` the
-/// newest routes, and the cluster unless this host's catalog `is_current`.
+/// newest routes, and the cluster if this host `is_excluded`, or unless its catalog `is_current`.
 pub async fn publish(
     mut view_rx: watch::Receiver<Arc<View>>,
     mut following_rx: watch::Receiver<bool>,
     mut is_current_rx: watch::Receiver<bool>,
+    mut is_excluded_rx: watch::Receiver<bool>,
     ready_tx: watch::Sender<Vec<&'static str>>,
 ) {
     loop {
@@ -168,11 +171,15 @@ pub async fn publish(
         if !*is_current_rx.borrow_and_update() {
             awaited.push(CHANGES);
         }
+        if *is_excluded_rx.borrow_and_update() {
+            awaited.push(ADMISSION);
+        }
         ready_tx.send_if_modified(|current| std::mem::replace(current, awaited.clone()) != awaited);
         tokio::select! {
             changed = view_rx.changed() => if changed.is_err() { return },
             changed = following_rx.changed() => if changed.is_err() { return },
             Ok(()) = is_current_rx.changed() => {}
+            Ok(()) = is_excluded_rx.changed() => {}
         }
     }
 }

@@ -17,6 +17,44 @@ pub const UNINVITED: &str = "uninvited";
 pub const EXPELLED: &str = "expelled";
 /// Kind of the error of a host that could not store the keys that it asks for.
 pub const NOT_STORED: &str = "not_stored";
+/// Kind of the error of a host whose cluster name or gossip label differs from that of the seed.
+pub const OTHER_SETTINGS: &str = "other_settings";
+/// Kind of the error of a host that has the name of a member.
+pub const NAME_TAKEN: &str = "name_taken";
+
+/// Whether a seed with an error of this kind has answered, and does not let this host in.
+pub(crate) fn is_refusal(kind: &str) -> bool {
+    let of_gossip = [
+        "cluster",
+        "encryption",
+        "label",
+        "other_cluster",
+        "plaintext",
+    ];
+    let of_streams = ["stream_no_answer", "stream_refused", "stream_reset"];
+    [UNINVITED, OTHER_SETTINGS].contains(&kind)
+        || of_gossip.contains(&kind)
+        || of_streams.contains(&kind)
+}
+
+/// The source of a host's join line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LineSource {
+    /// `SIDECAR_JOIN`.
+    Setting,
+    /// The state directory.
+    Stored,
+}
+
+impl LineSource {
+    /// Returns the step of a remedy that follows a command which prints a line.
+    pub fn how_to_replace(self) -> &'static str {
+        match self {
+            Self::Setting => "restart this agent with its line in SIDECAR_JOIN",
+            Self::Stored => "give its line to `sidecar join` here",
+        }
+    }
+}
 
 /// A host to join.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,8 +80,8 @@ impl fmt::Display for Seed {
 pub struct Seeds {
     /// The configured seeds.
     pub list: Vec<Seed>,
-    /// Whether this host has a join line, so that remedies speak of that.
-    pub has_join_line: bool,
+    /// Present if this host has a join line, so that remedies speak of that.
+    pub line: Option<LineSource>,
     /// Name of the cluster.
     pub cluster_name: String,
     /// Gossip port of this host.
@@ -63,19 +101,22 @@ impl Seeds {
         let (host, port, cluster_name) = (&seed.host, seed.port, &self.cluster_name);
         let problem = match kind {
             // These are the same for all seeds, and so are reported once.
-            UNINVITED | NOT_STORED => Problem::failed("seeds", "this host cannot join the cluster"),
+            UNINVITED | NOT_STORED | NAME_TAKEN => {
+                Problem::failed("seeds", "this host cannot join the cluster")
+            }
             _ => Problem::failed("seeds", format!("cannot join seed {seed}")).about(seed),
         };
         let problem = problem.because(reason);
-        let (variable, correct) = match self.has_join_line {
-            true => (
-                "SIDECAR_JOIN",
-                "use the line of `sidecar join-token` from a running host",
+        let (variable, correct) = match self.line {
+            Some(_) => (
+                "its join line",
+                "use the line of `sidecar invite` from a running host",
             ),
-            false => ("SIDECAR_SEEDS", "correct SIDECAR_SEEDS"),
+            None => ("SIDECAR_SEEDS", "correct SIDECAR_SEEDS"),
         };
+        let replace = self.line.unwrap_or(LineSource::Setting).how_to_replace();
         match kind {
-            _ if self.has_api_port(seed) && !self.has_join_line => problem
+            _ if self.has_api_port(seed) && self.line.is_none() => problem
                 .fix(format!(
                     "{port} is the port of the API, but seeds need the gossip port, {GOSSIP_PORT} unless \
                      SIDECAR_BIND_PORT is set there; restart the agent with"
@@ -94,17 +135,22 @@ impl Seeds {
                 "to move this host there, name only hosts of that cluster in {variable} and restart the agent; \
                  otherwise {correct}"
             )),
-            EXPELLED => problem
-                .fix("run this on a member, and restart this agent with the line that it prints")
-                .run("sudo sidecar join-token"),
+            OTHER_SETTINGS => problem.fix("set the same values on both hosts"),
+            NAME_TAKEN => problem.fix(
+                "give this host another name, or set SIDECAR_NODE_NAME and restart its agent; if it replaces that \
+                 member, stop the agent there",
+            ),
             NOT_STORED => problem
                 .fix("make that directory writable and persistent, or use the line of `sidecar join-token`"),
-            UNINVITED => problem
-                .fix("run this on a member, and restart this agent with the line that it prints")
+            EXPELLED | UNINVITED => problem
+                .fix(format!("run this on a member, and {replace}"))
                 .run("sudo sidecar invite"),
-            _ if self.has_join_line => problem
-                .fix(format!("run this on {host}, and restart this agent with the line that it prints"))
-                .run("sudo sidecar join-token"),
+            // The seed may have printed the line with `join-token`, and never have been restarted with it.
+            _ if self.line.is_some() => problem
+                .fix(format!(
+                    "run this on {host}, which also puts an unused key into use there; if this host stays alone, {replace}"
+                ))
+                .run("sudo sidecar invite"),
             // A host of another cluster gets no answer.
             "stream_no_answer" | "cluster" => problem.fix(format!(
                 "set the same SIDECAR_CLUSTER_NAME, here {cluster_name:?}, and SIDECAR_GOSSIP_LABEL on both \
@@ -120,18 +166,19 @@ impl Seeds {
     /// Returns the problem of a host without peers whose only seed is itself.
     pub(crate) fn alone(&self) -> Problem {
         let problem = Problem::failed("seeds", "this host is alone");
-        if !self.has_join_line {
+        let Some(line) = self.line else {
             return problem
                 .because("SIDECAR_SEEDS names only this host, and no other host is a member")
                 .fix("add another host to SIDECAR_SEEDS, or start the next host with this one as its seed");
-        }
+        };
         problem
             .because("its join line was made on this host, and no other host is a member")
-            .fix(
+            .fix(format!(
                 "start the next host with the same line; or, if other hosts have a line of their own, run this \
-                 on one of them, and restart this agent with the line that it prints",
-            )
-            .run("sudo sidecar join-token")
+                 on one of them, and {}",
+                line.how_to_replace()
+            ))
+            .run("sudo sidecar invite")
     }
 
     fn without_api_ports(&self) -> String {
@@ -154,14 +201,14 @@ impl Seeds {
 mod tests {
     use super::*;
 
-    fn seeds(has_join_line: bool) -> Seeds {
+    fn seeds(line: Option<LineSource>) -> Seeds {
         let seed = |host: &str, port| Seed {
             host: host.to_owned(),
             port,
         };
         Seeds {
             list: vec![seed("a", 7000), seed("fd00::1", 7777), seed("c", 8080)],
-            has_join_line,
+            line,
             cluster_name: "lab".to_owned(),
             gossip_port: 7946,
             api_port: 8080,
@@ -170,7 +217,7 @@ mod tests {
 
     #[test]
     fn remedy_for_an_api_port_corrects_all_seeds() {
-        let seeds = seeds(false);
+        let seeds = seeds(None);
         assert_eq!(
             seeds.problem(&seeds.list[1], UNREACHABLE, "").command,
             "SIDECAR_SEEDS='a:7000,[fd00::1]:7946,c:7946'"
@@ -179,7 +226,7 @@ mod tests {
 
     #[test]
     fn join_line_remedies_name_no_seeds_or_keys() {
-        let seeds = seeds(true);
+        let seeds = seeds(Some(LineSource::Setting));
         let kinds = [
             UNRESOLVED,
             UNREACHABLE,
@@ -190,7 +237,7 @@ mod tests {
         let problems = kinds.map(|kind| seeds.problem(&seeds.list[0], kind, ""));
         for problem in problems.into_iter().chain([seeds.alone()]) {
             let message = problem.to_string();
-            assert!(message.contains("sidecar join-token"), "{message}");
+            assert!(message.contains("sidecar invite"), "{message}");
             assert!(
                 !message.contains("SIDECAR_SEEDS") && !message.contains("GOSSIP_KEY"),
                 "{message}"

@@ -1,6 +1,6 @@
 //! Status of this host in its cluster: seeds, reachability and closed paths.
 //!
-//! `join`, `reach` and `paths` write it; the API reads it. No decision depends on it.
+//! `join`, `reach` and `paths` write it; the API reads it. Only readiness depends on it.
 
 use std::net::SocketAddr;
 
@@ -60,6 +60,9 @@ pub struct SeedStatus {
     pub seed: String,
     /// Whether the seed has been a member, or is this host.
     pub joined: bool,
+    /// Whether it has answered the latest attempt, and did not let this host in.
+    #[serde(default)]
+    pub refuses: bool,
     /// The reason of the latest failure; `None` when the latest attempt succeeded.
     pub reason: Option<String>,
     /// The remedy for the failure.

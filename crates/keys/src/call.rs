@@ -1,7 +1,7 @@
 //! Calls: TLS connections between agents at their gossip ports, in which both sides prove their host keys. A message is its
 //! length in four bytes, and JSON. Each side begins with a [`Greeting`].
 
-use std::{fmt, io, sync::Arc};
+use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::CALL_MARK;
@@ -62,6 +62,9 @@ pub(crate) struct Greeting {
     /// From a client without keys: the secret of its invitation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) invitation: Option<Secret>,
+    /// From a [candidate](crate::candidate): its gossip address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) candidate: Option<SocketAddr>,
     /// From a guest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) guest: Option<Purpose>,

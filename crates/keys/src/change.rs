@@ -22,18 +22,14 @@ use cluster::{
 };
 use host::{suggest, task::blocking};
 use memberlist::{Key, Member};
-use zeroize::Zeroizing;
 
 use crate::{
     document::{KeyDocument, Protection},
     exchange::{ExchangeError, Extent, Outcome},
-    random,
     store::{Exclusion, KeyStore},
     trust::Trust,
 };
 
-/// Length of a new key, in bytes.
-const KEY_BYTES: usize = 32;
 /// Pause before an expulsion retires a key. The proxies of all hosts get the new one meanwhile, and old datagrams arrive.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Time that a change waits for gossip to declare a silent member dead. In a small cluster that takes about 4 s.
@@ -236,9 +232,7 @@ pub enum ChangeError {
 /// # Errors
 /// If the operating system provides no random numbers.
 pub fn new_key() -> Result<Key, ChangeError> {
-    let bytes = random::<KEY_BYTES>().map(Zeroizing::new);
-    let bytes = bytes.map_err(|_| ChangeError::NoRandomness)?;
-    Key::new(&*bytes).map_err(|_| ChangeError::NoRandomness)
+    crate::random_key().map_err(|_| ChangeError::NoRandomness)
 }
 
 /// Carries out a change, and continues one that was interrupted. Hosts in `without` may lose contact. An expulsion asks them only

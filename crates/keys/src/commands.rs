@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::Arc,
     time::Duration,
 };
@@ -111,6 +112,22 @@ pub struct ExpulsionReport {
     pub is_guest: bool,
     /// Names of the guests that the host has invited, and that have ended with it.
     pub guests: BTreeSet<String>,
+}
+
+/// The change of the join line that a command asks for.
+#[derive(Serialize, Deserialize)]
+pub struct JoinOrder {
+    /// The line; `None` to begin a cluster.
+    pub line: Option<String>,
+    /// Whether the host may leave other hosts for it.
+    pub may_leave: bool,
+}
+
+/// Hides the line.
+impl fmt::Debug for JoinOrder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JoinOrder(hidden)")
+    }
 }
 
 /// The invitation that a command asks for.

@@ -12,6 +12,7 @@
 
 use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
 
+use catalog::Fingerprint;
 use host::task::blocking;
 use memberlist::{Call, Handle, JoinError};
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ use crate::{
     now,
     roster::{Id, Roster},
     store::KeyStore,
-    token::Invited,
+    token::{Invited, Secret},
     trust::{Peer, Refusal, Trust, passes},
     visit::Visitor,
 };
@@ -33,6 +34,8 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for a whole exchange. Before it answers, an agent saves the keys, and its disk may be busy.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a connection back to a candidate. It covers one lost connection request.
+const CONNECT_BACK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Keys and roster in a message.
 #[derive(Serialize, Deserialize)]
@@ -58,6 +61,9 @@ pub(crate) struct Holding {
     /// Names of the followers that have fetched its key, see [`KeyStore::supplied`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
+    /// For a candidate: the error of a connection to its address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cannot_connect: Option<String>,
 }
 
 /// Use of the keys that an operator manages, compared with those of the caller.
@@ -189,7 +195,14 @@ impl KeyStore {
         let untrusted = ExchangeError::Untrusted;
         // Before its refusal counts: a stranger must not make this host believe that it was expelled.
         self.trust().judge(&peer).map_err(untrusted)?;
-        self.note_refusal(theirs.refusal.as_ref());
+        // An expulsion is final. A host that still accepts this one has only missed it.
+        if let Some(Refusal::Expelled(command)) = theirs.refusal.clone() {
+            let own = self.own().clone();
+            self.update_async(move |trust| {
+                trust.note_own_expulsion(own.fingerprint, &own.name, command)
+            })
+            .await;
+        }
         if let Some(refusal) = theirs.refusal {
             return Err(ExchangeError::Refused(refusal));
         }
@@ -211,32 +224,42 @@ impl KeyStore {
         self: &Arc<Self>,
         address: SocketAddr,
         invited: &Invited,
-    ) -> Result<(), ExchangeError> {
+    ) -> Result<Holding, ExchangeError> {
         within(ANSWER_TIMEOUT, async {
             let mut call = self.dial(address).await?;
             if call.peer != invited.inviter {
                 return Err(ExchangeError::OtherHost);
             }
-            let mut greeting = self.own().greeting(Vec::new());
-            greeting.invitation = Some(invited.secret.clone());
+            let greeting = Greeting {
+                passes: Vec::new(),
+                expulsions: None,
+                invitation: Some(invited.secret.clone()),
+                ..self.greeting()
+            };
             call.send(&greeting).await?;
             let (theirs, peer) = call.receive_greeting().await?;
             if let Some(refusal) = theirs.refusal {
                 return Err(ExchangeError::Refused(refusal));
             }
-            let (granted, _) = trade(&mut call, None).await?;
-            if self.update_async(move |trust| trust.accept(granted)).await {
+            let (granted, holding) = trade(&mut call, None).await?;
+            let is_new = self.update_async(move |trust| trust.accept(granted)).await;
+            if is_new && self.candidacy.is_none() {
                 info!(inviter = peer.name, "the invitation has admitted this host");
             }
-            Ok(())
+            Ok(holding)
         })
         .await
     }
 
-    async fn dial(&self, address: SocketAddr) -> io::Result<Conversation> {
-        let gossip = self.gossip().ok_or(io::ErrorKind::NotConnected)?;
+    async fn dial(&self, address: SocketAddr) -> Result<Conversation, ExchangeError> {
+        if let Some(command) = self.expulsion() {
+            return Err(ExchangeError::Refused(Refusal::Expelled(command)));
+        }
+        let of_agent = self.candidacy.as_ref().map(|candidacy| &candidacy.gossip);
+        let gossip = self.gossip().or(of_agent);
+        let gossip = gossip.ok_or(io::Error::from(io::ErrorKind::NotConnected))?;
         let connecting = async { self.own().begin(gossip.connect(address).await?).await };
-        within(CONNECT_TIMEOUT, connecting).await
+        Ok(within(CONNECT_TIMEOUT, connecting).await?)
     }
 
     fn greeting(&self) -> Greeting {
@@ -244,6 +267,7 @@ impl KeyStore {
         Greeting {
             expulsions: Some(trust.roster.expulsions_digest()),
             is_detached: self.is_follower(),
+            candidate: self.candidacy.as_ref().map(|candidacy| candidacy.address),
             ..own.greeting(trust.passes(own.fingerprint))
         }
     }
@@ -255,10 +279,7 @@ impl KeyStore {
         theirs: Greeting,
         peer: Peer,
     ) -> io::Result<()> {
-        let received = match theirs.cluster == self.own().cluster {
-            true => self.receive(&theirs, peer).await,
-            false => Err(Refusal::OtherCluster),
-        };
+        let received = self.receive(&theirs, peer).await;
         let mut greeting = self.greeting();
         greeting.refusal = received.clone().err();
         call.send(&greeting).await?;
@@ -276,6 +297,11 @@ impl KeyStore {
             survives_restart: blocking(move || store.survives_restart()).await,
             absent: self.absent().await,
             supplied: self.supplied(),
+            cannot_connect: self
+                .connect_back(theirs.candidate)
+                .await
+                .err()
+                .map(|error| error.to_string()),
         };
         let trust = self.trust();
         let share = Share::of(&trust, &peer, theirs.expulsions);
@@ -288,29 +314,60 @@ impl KeyStore {
         Ok(())
     }
 
+    /// Tests the address of a candidate, which only this side can do.
+    async fn connect_back(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
+        if let Some((gossip, address)) = self.gossip().zip(candidate) {
+            within(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
+        }
+        Ok(())
+    }
+
     /// Enrols a client by its passes or its invitation.
     async fn receive(
         self: &Arc<Self>,
         greeting: &Greeting,
         mut peer: Peer,
     ) -> Result<Peer, Refusal> {
+        if self.expulsion().is_some() {
+            return Err(Refusal::NotServing);
+        }
+        if greeting.cluster != self.own().cluster {
+            return Err(Refusal::OtherCluster);
+        }
+        let namesake = self.gossip().and_then(|gossip| gossip.member(&peer.name));
+        let twin =
+            namesake.filter(|member| greeting.candidate.is_some_and(|own| own != member.addr));
         let (own, invitation) = (self.own().fingerprint, greeting.invitation.clone());
         self.update_async(move |trust| {
-            match invitation {
-                Some(secret) => {
-                    let admitted = trust.admit(own, &secret.0, &mut peer, now());
-                    let (host, fingerprint) = (&peer.name, peer.fingerprint.short());
-                    match &admitted {
-                        Ok(()) => info!(host, fingerprint, "an invitation admits a host"),
-                        Err(reason) => debug!(host, fingerprint, %reason, "refused an invitation"),
-                    }
-                    admitted?;
-                }
-                None => trust.greet(&peer, now())?,
+            if let Some(twin) = twin {
+                // On a copy: a stranger learns no member's address, and a candidate keeps its invitation.
+                enrol(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
+                return Err(Refusal::NameTaken(twin.addr));
             }
-            Ok(peer)
+            let enrolled = enrol(trust, own, invitation.as_ref(), &mut peer);
+            let (host, fingerprint) = (&peer.name, peer.fingerprint.short());
+            match (&invitation, &enrolled) {
+                (None, _) => {}
+                (Some(_), Ok(())) => info!(host, fingerprint, "an invitation admits a host"),
+                (Some(_), Err(reason)) => {
+                    debug!(host, fingerprint, %reason, "refused an invitation")
+                }
+            }
+            enrolled.map(|()| peer)
         })
         .await
+    }
+}
+
+fn enrol(
+    trust: &mut Trust,
+    own: Fingerprint,
+    invitation: Option<&Secret>,
+    peer: &mut Peer,
+) -> Result<(), Refusal> {
+    match invitation {
+        Some(secret) => trust.admit(own, &secret.0, peer, now()),
+        None => trust.greet(peer, now()),
     }
 }
 

@@ -4,10 +4,11 @@
 use std::{fs, io, path::Path};
 
 use host::state_file::{Kind, StateDirectory, StateFile};
+use memberlist::Key;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    document::{self, KeyDocument, StoredKeys},
+    document::{self, KeyDocument, Protection, StoredKeys},
     roster::Roster,
 };
 
@@ -19,7 +20,7 @@ pub(crate) const KEYS: StateFile = StateFile {
     // Sixteen valid keys and as many retired ones.
     bytes_max: 64 << 10,
     kind: Kind::Secret,
-    loss: "the agent uses the key in SIDECAR_JOIN",
+    loss: "the agent uses the key in its join line",
 };
 /// A file of its own, which a downgraded agent leaves alone.
 const ROSTER: StateFile = StateFile {
@@ -58,6 +59,25 @@ pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Returns the key for the host `name`, which begins a private cluster. A stored key comes first, since other hosts may have a
+/// line with it. Blocks.
+///
+/// # Errors
+/// If a new key cannot be made or stored.
+pub fn first_key(directory: &StateDirectory, name: &str) -> io::Result<Key> {
+    let is_expelled = load_roster(directory).is_some_and(|roster| roster.is_expelled_name(name));
+    if let Some(StoredKeys { document, .. }) = load_keys(directory)
+        && document.protection == Protection::Private
+        && !is_expelled
+    {
+        return Ok(document.primary().clone());
+    }
+    let key = crate::random_key()?;
+    let path = directory.path().ok_or(io::ErrorKind::NotFound)?;
+    begin(path, KeyDocument::new(key.clone(), false))?;
+    Ok(key)
 }
 
 fn parse_keys(content: &[u8]) -> io::Result<StoredKeys> {

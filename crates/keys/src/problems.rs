@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::metadata;
+use cluster::{metadata, seeds::LineSource};
 use host::text::some_of;
 use memberlist::{Handle, Member};
 use problem::{Problem, Reporter};
@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     document::{KeyDocument, Protection},
     host_key_file,
+    roster::Act,
     store::KeyStore,
     trust::{Refusal, Trust},
 };
@@ -25,8 +26,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH: &str = "sudo sidecar join-token --finish";
 
 /// Reports the problems of the keys that the agents manage, without end.
-pub async fn report(store: Arc<KeyStore>) {
-    tokio::join!(report_changes(&store), report_expulsion(&store));
+pub async fn report(store: Arc<KeyStore>, line: LineSource) {
+    tokio::join!(report_changes(&store), report_line(&store, line));
 }
 
 async fn report_changes(store: &KeyStore) {
@@ -51,18 +52,34 @@ async fn report_changes(store: &KeyStore) {
     }
 }
 
-async fn report_expulsion(store: &KeyStore) {
-    let mut expelled_rx = store.expelled_tx.subscribe();
-    let command = expelled_rx.wait_for(Option::is_some).await;
-    let command = command.ok().and_then(|command| command.clone());
+async fn report_line(store: &KeyStore, line: LineSource) {
     let mut reporter = Reporter::default();
-    reporter.set(command.map(|command| {
-        Problem::failed("keys", "this host is no member of its cluster any more")
-            .because(Refusal::Expelled(command))
-            .fix("to admit it again, run this on a member, and restart this agent with the line that it prints")
-            .run("sudo sidecar invite")
-    }));
-    std::future::pending::<()>().await;
+    let mut trust_rx = store.subscribe();
+    loop {
+        let expulsion = store.expulsion().map(|command| expelled(command, line));
+        // A stored line is lost together with the keys.
+        let is_retired = line == LineSource::Setting && store.has_retired_line();
+        reporter.set(expulsion.or_else(|| is_retired.then(retired_line)));
+        // The store has the sender.
+        let _ = trust_rx.changed().await;
+    }
+}
+
+fn expelled(command: Act, line: LineSource) -> Problem {
+    Problem::failed("keys", "this host is no member of its cluster any more")
+        .because(Refusal::Expelled(command))
+        .fix(format!(
+            "to admit it again, run this on a member, and {}",
+            line.how_to_replace()
+        ))
+        .run("sudo sidecar invite")
+}
+
+fn retired_line() -> Problem {
+    Problem::warning("keys", "the line in SIDECAR_JOIN is no longer valid")
+        .because("the key has changed, so this host would be outside its cluster after a loss of SIDECAR_STATE_DIR")
+        .fix("set SIDECAR_JOIN to the line that this prints, and restart the agent")
+        .run("sudo sidecar join-token")
 }
 
 /// Reports the members that have this host's key pair, without end.
@@ -181,7 +198,7 @@ mod tests {
         let opened = KeyStore::open(StateDirectory::default(), &token(1), settings("h1"));
         let store = Arc::new(opened.unwrap().0);
         let adopt = |document| store.update(|trust| trust.document = document);
-        tokio::spawn(report(store.clone()));
+        tokio::spawn(report(store.clone(), LineSource::Stored));
         let (moment, long) = (Duration::from_secs(1), 2 * STEP_TIME_MAX);
         assert_eq!(remedies_after(long).await, [""; 0]);
         adopt(store.document().with_next(token(2).key).unwrap());

@@ -32,7 +32,7 @@ impl Proof {
     ///
     /// # Errors
     /// If the caller must not write to the state directory, or the system has no random numbers. `NotFound` if the agent
-    /// was started without a join token.
+    /// takes no proofs.
     pub fn create(directory: &Path, content: &[u8]) -> io::Result<Self> {
         let text = HEXLOWER.encode(&random::<PROOF_BYTES>()?);
         let proofs = directory.join(PROOFS);
@@ -76,14 +76,28 @@ pub(crate) fn create_directory(state: &Path) -> bool {
         .is_ok()
 }
 
-/// Removes the proofs that killed commands have left.
-pub(crate) fn clear(state: &Path) {
-    // Mostly there are none.
-    let _ = fs::remove_dir_all(state.join(PROOFS));
+/// Prepares the directory of proofs for an agent that starts, and removes those that killed commands have left. Blocks.
+pub fn prepare(state: &Path) {
+    create_directory(state);
+    let proofs = fs::read_dir(state.join(PROOFS));
+    for proof in proofs.into_iter().flatten().flatten() {
+        // Its command may just have removed it.
+        let _ = fs::remove_file(proof.path());
+    }
+}
+
+/// Waits until no other command has this lock, and keeps it until the file is dropped. Blocks.
+///
+/// # Errors
+/// As [`Proof::create`].
+pub fn lock(state: &Path) -> io::Result<File> {
+    let proofs = File::open(state.join(PROOFS))?;
+    proofs.lock()?;
+    Ok(proofs)
 }
 
 /// Spends the proof with this text, and returns its content; `None` if there is no such proof. Blocks.
-pub(crate) fn spend(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
+pub fn spend(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     // The text becomes part of a path, so it must be nothing but a proof.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;
     (bytes.len() == PROOF_BYTES).then_some(())?;
@@ -96,4 +110,40 @@ pub(crate) fn spend(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
         .read_to_end(&mut content)
         .ok()?;
     Some(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn proof_is_secret_and_valid_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let state = directory.path();
+        let missing = Proof::create(state, b"order").unwrap_err();
+        assert_eq!(missing.kind(), io::ErrorKind::NotFound);
+        prepare(state);
+        let mode = fs::metadata(state.join(PROOFS))
+            .unwrap()
+            .permissions()
+            .mode();
+        assert_eq!(mode & 0o777, 0o700);
+
+        let proof = Proof::create(state, b"order").unwrap();
+        assert_eq!(*spend(state, &proof.text).unwrap(), b"order");
+        assert!(spend(state, &proof.text).is_none());
+        let unused = Proof::create(state, b"order").unwrap().text.clone();
+        assert!(spend(state, &unused).is_none(), "expires with its command");
+        for wrong in ["", "..", "../gossip-keys.json"] {
+            assert!(spend(state, wrong).is_none(), "{wrong}");
+        }
+        let killed = Proof::create(state, b"order").unwrap();
+        prepare(state);
+        assert!(
+            spend(state, &killed.text).is_none(),
+            "expires with its agent"
+        );
+    }
 }

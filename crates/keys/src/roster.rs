@@ -42,7 +42,7 @@ pub struct Roster {
     pub hosts: BTreeMap<Fingerprint, Enrolment>,
     /// Invitations, by the fingerprint of their secret.
     pub invitations: BTreeMap<Id, Invitation>,
-    /// Expulsions, by random numbers.
+    /// Expulsions, by random numbers. An expelled host has its own under its fingerprint.
     pub expulsions: BTreeMap<Id, Expulsion>,
     /// Guests, by their keys.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -213,10 +213,12 @@ impl Roster {
         theirs.all(|id| self.expulsions.contains_key(id))
     }
 
-    /// Adds a host, or renews its entry.
+    /// Adds a host or renews its entry, unless it was expelled.
     pub(crate) fn enrol(&mut self, host: Fingerprint, name: &str, now: Timestamp) {
-        self.hosts.insert(host, Enrolment::new(name, now));
-        self.limit_hosts();
+        if self.expulsion_of(host).is_none() {
+            self.hosts.insert(host, Enrolment::new(name, now));
+            self.limit_hosts();
+        }
     }
 
     fn limit_hosts(&mut self) {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use cluster::{
     join::{KeyRenewal, Renewal},
-    seeds::{EXPELLED, NOT_STORED, UNINVITED, UNREACHABLE},
+    seeds::{EXPELLED, NAME_TAKEN, NOT_STORED, OTHER_SETTINGS, UNINVITED, UNREACHABLE},
 };
 use futures_util::{
     StreamExt as _,
@@ -15,7 +15,7 @@ use host::{compact::map_of, task::blocking};
 use memberlist::JoinError;
 
 use crate::{
-    exchange::{Callee, ExchangeError, Extent},
+    exchange::{Callee, ExchangeError, Extent, Holding},
     released,
     store::KeyStore,
     token::Invited,
@@ -28,17 +28,17 @@ pub struct SeedKeys(pub Arc<KeyStore>);
 
 impl KeyRenewal for SeedKeys {
     fn is_due(&self) -> bool {
-        self.0.lacks_keys()
+        self.0.require_membership().is_err()
     }
 
     fn is_expelled(&self) -> bool {
-        self.0.expelled_tx.borrow().is_some()
+        self.0.expulsion().is_some()
     }
 
     fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, Renewal> {
         Box::pin(async move {
             let mut reasons = BTreeMap::new();
-            if !self.is_due() {
+            if !self.0.lacks_keys() {
                 match self.catch_up(&seeds).await {
                     Renewal::Unchanged(found) if !self.is_expelled() => reasons = found,
                     renewal => return renewal,
@@ -60,14 +60,14 @@ impl KeyRenewal for SeedKeys {
 }
 
 /// Reason why an invitation has brought no keys.
-enum Unadmitted {
+pub(crate) enum Unadmitted {
     /// The inviter has said why.
     Refused(JoinError),
     /// The inviter was not asked, or not reached.
     Unanswered(JoinError),
 }
 
-fn failure(kind: &'static str, reason: impl ToString) -> JoinError {
+pub(crate) fn failure(kind: &'static str, reason: impl ToString) -> JoinError {
     let reason = reason.to_string();
     JoinError { kind, reason }
 }
@@ -79,39 +79,7 @@ impl SeedKeys {
             let reason = "an invitation works only once, and this host cannot store the key in SIDECAR_STATE_DIR";
             return Err(Unadmitted::Unanswered(failure(NOT_STORED, reason)));
         }
-        let call = async |seed| (seed, self.0.redeem(seed, &invited).await);
-        // Only the inviter's answer counts, so a silent seed causes no delay.
-        let mut calls = FuturesUnordered::from_iter(seeds.iter().copied().map(call));
-        let mut unanswered = None;
-        while let Some((seed, outcome)) = calls.next().await {
-            match outcome {
-                Ok(()) => return Ok(()),
-                Err(ExchangeError::Refused(refusal)) => {
-                    let kind = match refusal {
-                        Refusal::OtherCluster => "label",
-                        _ => UNINVITED,
-                    };
-                    return Err(Unadmitted::Refused(failure(kind, refusal)));
-                }
-                Err(ExchangeError::OtherHost) => {}
-                Err(error) => unanswered = Some(format!("{seed}: {error}")),
-            }
-        }
-        let inviter = invited.inviter.short();
-        Err(Unadmitted::Unanswered(match unanswered {
-            Some(error) => failure(
-                UNREACHABLE,
-                format!(
-                    "only the inviter, with the fingerprint {inviter}, accepts the invitation, and it was not reached ({error})"
-                ),
-            ),
-            None => failure(
-                UNINVITED,
-                format!(
-                    "no host in SIDECAR_JOIN has the key of the inviter, {inviter}: it was reinstalled, or has moved"
-                ),
-            ),
-        }))
+        redeem_at_any(&self.0, &invited, seeds).await.map(drop)
     }
 
     async fn catch_up(&self, seeds: &[SocketAddr]) -> Renewal {
@@ -128,9 +96,7 @@ impl SeedKeys {
         }
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {
-                ExchangeError::Refused(refusal @ Refusal::Expelled(_)) => {
-                    failure(UNINVITED, refusal)
-                }
+                ExchangeError::Refused(refusal @ Refusal::Expelled(_)) => refused(refusal),
                 ExchangeError::Untrusted(Refusal::Expelled(_)) => {
                     failure(EXPELLED, "that host was expelled")
                 }
@@ -140,4 +106,51 @@ impl SeedKeys {
         });
         Renewal::Unchanged(map_of(reasons))
     }
+}
+
+/// Shows an invitation to its inviter, which may be at any of these addresses.
+pub(crate) async fn redeem_at_any(
+    store: &Arc<KeyStore>,
+    invited: &Invited,
+    seeds: &[SocketAddr],
+) -> Result<Holding, Unadmitted> {
+    let call = async |seed| (seed, store.redeem(seed, invited).await);
+    // Only the inviter's answer counts, so a silent seed causes no delay.
+    let mut calls = FuturesUnordered::from_iter(seeds.iter().copied().map(call));
+    let mut unanswered = None;
+    while let Some((seed, outcome)) = calls.next().await {
+        match outcome {
+            Ok(holding) => return Ok(holding),
+            Err(ExchangeError::Refused(refusal)) => {
+                return Err(Unadmitted::Refused(refused(refusal)));
+            }
+            Err(ExchangeError::OtherHost) => {}
+            Err(error) => unanswered = Some(format!("{seed}: {error}")),
+        }
+    }
+    let inviter = invited.inviter.short();
+    Err(Unadmitted::Unanswered(match unanswered {
+        Some(error) => failure(
+            UNREACHABLE,
+            format!(
+                "only the inviter, with the fingerprint {inviter}, accepts the invitation, and it was not reached ({error})"
+            ),
+        ),
+        None => failure(
+            UNINVITED,
+            format!(
+                "no host in the join line has the key of the inviter, {inviter}: it was reinstalled, or has moved"
+            ),
+        ),
+    }))
+}
+
+/// Returns the error of a seed that has refused this host.
+pub(crate) fn refused(refusal: Refusal) -> JoinError {
+    let kind = match refusal {
+        Refusal::OtherCluster => OTHER_SETTINGS,
+        Refusal::NameTaken(_) => NAME_TAKEN,
+        _ => UNINVITED,
+    };
+    failure(kind, refusal)
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::IpAddr,
+    net::SocketAddr,
     sync::{Arc, Mutex, OnceLock},
 };
 
@@ -11,20 +11,18 @@ use catalog::{Fingerprint, TunnelKey};
 use cluster::{attachment::Attachment, metadata};
 use host::{lock, state_file::StateDirectory, task::blocking};
 use memberlist::{Handle, Key, Member};
-use net::host_key::fingerprint_of;
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
-use zeroize::Zeroizing;
 
 use crate::{
     call::OwnHost,
     document::{KeyDocument, Protection, StoredKeys},
     files::{self, KEYS, KEYS_FILE, REPLACED},
-    host_key_file::{self, Lines},
-    now, proof,
+    now, proof, random_key,
     roster::{Act, Roster},
+    start::{HostSettings, Start, StoredCluster},
     token::{Invited, JoinToken},
-    trust::{Refusal, Trust},
+    trust::Trust,
 };
 
 /// Maximum number of followers that are noted for one key. Further ones count as away.
@@ -47,8 +45,10 @@ pub struct KeyStore {
     pub(crate) missed_call: Notify,
     /// Names of the followers that have fetched the keys, and the key that was in use.
     supplied: Mutex<(BTreeSet<String>, Option<Key>)>,
-    /// The expulsion of this host, while members refuse it for that.
-    pub(crate) expelled_tx: watch::Sender<Option<Act>>,
+    /// A key that no other host has, for gossip after an expulsion.
+    lone_key: Key,
+    /// Present if this store only tests a line, see [`crate::candidate`].
+    pub(crate) candidacy: Option<Candidacy>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
     /// Set once peers test this host.
@@ -60,6 +60,17 @@ pub struct KeyStore {
 struct Saved {
     document: Option<KeyDocument>,
     roster: Option<Roster>,
+    /// Whether they are still those from before the join line. They stay until its cluster has admitted this host.
+    is_of_other_cluster: bool,
+}
+
+/// The running agent of a host that tests a line.
+#[derive(Debug)]
+pub(crate) struct Candidacy {
+    /// Its gossip, which only opens the connections.
+    pub(crate) gossip: Handle,
+    /// Its advertised gossip address.
+    pub(crate) address: SocketAddr,
 }
 
 /// Reason why this host does not have the keys of its cluster.
@@ -75,42 +86,6 @@ pub enum Exclusion {
     Expelled,
 }
 
-/// The settings by which other agents know a host.
-#[derive(Debug, Clone, Copy)]
-pub struct HostSettings<'a> {
-    /// Its name.
-    pub name: &'a str,
-    /// Its advertised address.
-    pub ip: IpAddr,
-    /// Name of its cluster.
-    pub cluster: &'a str,
-    /// Its gossip label.
-    pub label: &'a str,
-}
-
-/// Loads the key pair of a host whose operator manages its gossip keys. Returns the host, and the seed of its pair. Blocks.
-///
-/// # Errors
-/// If the system has no random numbers.
-pub fn open_host(
-    directory: &StateDirectory,
-    host: HostSettings<'_>,
-) -> io::Result<(OwnHost, TunnelKey)> {
-    open_host_for(directory, host, Lines::default())
-}
-
-fn open_host_for(
-    directory: &StateDirectory,
-    host: HostSettings<'_>,
-    lines: Lines,
-) -> io::Result<(OwnHost, TunnelKey)> {
-    let seed = host_key_file::load_or_make(directory, host.name, host.ip, lines)?;
-    Ok((
-        OwnHost::new(host.name, &seed, host.cluster, host.label)?,
-        seed,
-    ))
-}
-
 impl KeyStore {
     /// Loads the keys for an agent that starts with `token`, and returns them with the seed of the host's pair. Blocks. Without a
     /// usable directory, the keys of the token apply again after each restart.
@@ -122,65 +97,44 @@ impl KeyStore {
         token: &JoinToken,
         host: HostSettings<'_>,
     ) -> io::Result<(Self, TunnelKey)> {
-        let (stored, roster) = (files::load_keys(&directory), files::load_roster(&directory));
-        let is_known = stored
-            .as_ref()
-            .and_then(|keys| keys.resumed(token))
-            .is_some();
-        let id = |key: &Key| fingerprint_of(key.secret_bytes());
-        let lines = Lines {
-            stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
-            new: (!is_known).then(|| id(&token.key)),
-        };
-        let (own, seed) = open_host_for(&directory, host, lines)?;
-        // Scripts invite members again, and the line may have expired before they are restarted.
-        let is_invited_again = (token.invited().zip(roster.as_ref()))
-            .is_some_and(|(invited, roster)| roster.hosts.contains_key(&invited.inviter));
-        let mut trust = Trust {
-            document: KeyDocument::of(token),
-            roster: Roster::default(),
-        };
-        match stored {
-            Some(stored) if is_known || is_invited_again => {
-                trust.document = stored.document;
-                trust.roster = roster.clone().unwrap_or_default();
-            }
-            Some(_) => {
-                info!(
-                    "SIDECAR_JOIN is new to this host: once it has brought gossip keys, the previous ones are in {KEYS_FILE}.{REPLACED}"
-                );
-                directory.back_up(KEYS, REPLACED);
-            }
-            None => {}
+        let start = Start::load(&directory, token, host)?;
+        if start.cluster == StoredCluster::Other {
+            info!(
+                "the join line is new to this host: once its cluster has admitted the host, the previous gossip keys are in \
+                 {KEYS_FILE}.{REPLACED}"
+            );
+            directory.back_up(KEYS, REPLACED);
         }
-        trust.roster.enrol(own.fingerprint, &own.name, now());
-        if let Some(path) = directory.path() {
-            proof::clear(path);
-        }
-        let store = Self {
-            directory,
-            token: token.clone(),
-            own,
-            trust_tx: watch::Sender::new(Arc::new(trust)),
-            changing: Mutex::default(),
-            saved: Mutex::new(Saved {
-                document: None,
-                roster,
-            }),
-            missed: Mutex::default(),
-            missed_call: Notify::new(),
-            supplied: Mutex::default(),
-            expelled_tx: watch::Sender::default(),
-            gossip: OnceLock::new(),
-            attachment_rx: OnceLock::new(),
-        };
+        let seed = start.seed.clone();
+        let store = Self::new(directory, token, start)?;
         store.save_all();
         Ok((store, seed))
     }
 
-    /// Spends a [`proof::Proof`] that the caller may change the keys, and returns its content; `None` if it is invalid. Blocks.
-    pub fn accept(&self, text: &str) -> Option<Zeroizing<Vec<u8>>> {
-        proof::spend(self.directory.path()?, text)
+    pub(crate) fn new(
+        directory: StateDirectory,
+        token: &JoinToken,
+        start: Start,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            directory,
+            token: token.clone(),
+            own: start.own,
+            trust_tx: watch::Sender::new(Arc::new(start.trust)),
+            changing: Mutex::default(),
+            saved: Mutex::new(Saved {
+                document: None,
+                roster: start.stored_roster,
+                is_of_other_cluster: start.cluster == StoredCluster::Other,
+            }),
+            missed: Mutex::default(),
+            missed_call: Notify::new(),
+            supplied: Mutex::default(),
+            lone_key: random_key()?,
+            candidacy: None,
+            gossip: OnceLock::new(),
+            attachment_rx: OnceLock::new(),
+        })
     }
 
     /// Returns the current keys and roster.
@@ -198,9 +152,22 @@ impl KeyStore {
         self.trust_tx.borrow().document.clone()
     }
 
+    /// Returns the keys for gossip and tunnels.
+    pub fn gossip_document(&self) -> KeyDocument {
+        self.gossip_document_of(&self.trust())
+    }
+
+    /// An expelled host gives its keys up. With them it would join a member that has lost its state, and has its first line.
+    fn gossip_document_of(&self, trust: &Trust) -> KeyDocument {
+        match trust.roster.expulsion_of(self.own.fingerprint) {
+            Some(_) => KeyDocument::new(self.lone_key.clone(), false),
+            None => trust.document.clone(),
+        }
+    }
+
     /// Uses these keys for gossip, now that it has started.
     pub fn attach(&self, gossip: Handle) {
-        ban_expelled(&gossip, &self.trust().roster);
+        self.ban_expelled(&gossip, &self.trust().roster);
         // Gossip starts once.
         let _ = self.gossip.set(gossip);
     }
@@ -243,10 +210,33 @@ impl KeyStore {
         if self.lacks_keys() {
             return Err(Exclusion::NotAdmitted);
         }
-        match *self.expelled_tx.borrow() {
+        match self.expulsion() {
             Some(_) => Err(Exclusion::Expelled),
             None => Ok(()),
         }
+    }
+
+    /// Returns the command that has expelled this host, if it knows of one.
+    pub(crate) fn expulsion(&self) -> Option<Act> {
+        let trust = self.trust();
+        let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
+        Some(expulsion.made.clone())
+    }
+
+    /// Whether the key in the join line admits no host any more.
+    pub(crate) fn has_retired_line(&self) -> bool {
+        let document = self.document();
+        !self.token.is_invitation && document.keys().all(|key| *key != self.token.key)
+    }
+
+    /// Whether the cluster of the join line has taken this host in, or its operator has acted for that cluster.
+    fn is_settled(&self, trust: &Trust) -> bool {
+        let has_peers = self
+            .gossip()
+            .is_some_and(|gossip| gossip.members().len() > 1);
+        has_peers
+            || trust.document != KeyDocument::of(&self.token)
+            || !trust.roster.has_same_decisions(&Roster::default())
     }
 
     /// Returns the other members, without expelled ones that gossip is about to remove.
@@ -330,14 +320,6 @@ impl KeyStore {
         missed.clone()
     }
 
-    /// Records the reply of a trusted host to a greeting.
-    pub(crate) fn note_refusal(&self, refusal: Option<&Refusal>) {
-        // An expulsion is final. A host that still accepts this one has only missed it.
-        if let Some(Refusal::Expelled(command)) = refusal {
-            self.expelled_tx.send_replace(Some(command.clone()));
-        }
-    }
-
     /// Whether this agent has the current keys after a restart. Blocks: it waits for a running save, and repeats a failed one.
     pub(crate) fn survives_restart(&self) -> bool {
         let document = self.document();
@@ -374,7 +356,15 @@ impl KeyStore {
             return false;
         }
         // Read under the lock of the files, so that a slow save cannot overwrite newer content.
-        let Trust { document, roster } = &*self.trust();
+        let trust = self.trust();
+        if saved.is_of_other_cluster {
+            if !self.is_settled(&trust) {
+                return false;
+            }
+            saved.is_of_other_cluster = false;
+            saved.roster = None;
+        }
+        let Trust { document, roster } = &*trust;
         // The roster comes first: after a crash, an agent must not have a key without the expulsion that it follows.
         if !saved
             .roster
@@ -425,7 +415,7 @@ impl KeyStore {
             .peekable();
         if new.peek().is_some() {
             // Before the keys: with them, this host would tell the others of a member that they have removed.
-            ban_expelled(gossip, &after.roster);
+            self.ban_expelled(gossip, &after.roster);
         }
         for (_, expulsion) in new {
             info!(
@@ -434,8 +424,8 @@ impl KeyStore {
                 "a host is expelled"
             );
         }
-        let document = &after.document;
-        if *document == before.document {
+        let document = self.gossip_document_of(after);
+        if document == self.gossip_document_of(before) {
             return;
         }
         let (incoming, outgoing) = (document.verifies_incoming(), document.verifies_outgoing());
@@ -450,23 +440,24 @@ impl KeyStore {
         let (revision, keys) = (document.revision, document.keys().count());
         info!(revision, keys, "gossip keys changed: {protection}");
     }
-}
 
-fn ban_expelled(gossip: &Handle, roster: &Roster) {
-    let marks = roster.expelled().into_iter().map(metadata::host_key_field);
-    // If gossip is too busy for this, the host dies there as soon as its key is retired.
-    gossip.ban(marks.map(Into::into).collect());
+    fn ban_expelled(&self, gossip: &Handle, roster: &Roster) {
+        let mut expelled = roster.expelled();
+        expelled.remove(&self.own.fingerprint);
+        let marks = expelled.into_iter().map(metadata::host_key_field);
+        // If gossip is too busy for this, the host dies there as soon as its key is retired.
+        gossip.ban(marks.map(Into::into).collect());
+    }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
+    use std::{fs, path::Path};
 
     use super::*;
     use crate::{
         document::tests::token,
         files::{begin, read},
-        proof::Proof,
     };
 
     const FILE: &str = KEYS_FILE;
@@ -507,38 +498,26 @@ pub(crate) mod tests {
         let text = |name| fs::read_to_string(directory.path().join(name)).unwrap();
         open(1);
         let before = text(FILE);
-        assert_eq!(*open(2).document().primary(), token(2).key);
+        let store = open(2);
+        assert_eq!(*store.document().primary(), token(2).key);
+        assert_eq!(text(FILE), before, "until that cluster takes the host in");
+        store.update(|trust| trust.document = trust.document.protected(Protection::Private));
         assert_eq!(text("gossip-keys.json.replaced"), before);
         begin(directory.path(), KeyDocument::of(&token(3))).unwrap();
         assert_ne!(text("gossip-keys.json.replaced"), before);
     }
 
     #[test]
-    fn proof_is_secret_and_valid_once() {
+    fn expelled_host_gives_up_its_keys_for_good() {
         let directory = tempfile::tempdir().unwrap();
-        let missing = Proof::create(directory.path(), b"order").unwrap_err();
-        assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-        let open = || open(directory.path(), 1);
-        let store = open();
-        let proofs = directory.path().join("key-changes");
-        let mode = fs::metadata(&proofs).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o700);
-
-        let proof = Proof::create(directory.path(), b"order").unwrap();
-        assert_eq!(*store.accept(&proof.text).unwrap(), b"order");
-        assert!(store.accept(&proof.text).is_none());
-        let unused = Proof::create(directory.path(), b"order")
-            .unwrap()
-            .text
-            .clone();
-        assert!(store.accept(&unused).is_none(), "expires with its command");
-        for wrong in ["", "..", "../gossip-keys.json"] {
-            assert!(store.accept(wrong).is_none(), "{wrong}");
+        let store = open(directory.path(), 1);
+        let (own, command) = (store.own().fingerprint, store.act());
+        store.update(|trust| trust.note_own_expulsion(own, "h1", command));
+        for store in [store, open(directory.path(), 1)] {
+            assert_eq!(store.require_membership(), Err(Exclusion::Expelled));
+            assert_ne!(*store.gossip_document().primary(), token(1).key);
         }
-        let killed = Proof::create(directory.path(), b"order").unwrap();
-        assert!(
-            open().accept(&killed.text).is_none(),
-            "expires with its agent"
-        );
+        let state = StateDirectory::open(directory.path(), true);
+        assert_ne!(files::first_key(&state, "h1").unwrap(), token(1).key);
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! Keys and expulsions always travel together, so a key that was made after an expulsion reaches only hosts that know of it.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use catalog::{Fingerprint, Timestamp};
 use memberlist::Key;
@@ -54,17 +54,20 @@ pub enum Refusal {
     #[error("the hosts differ in SIDECAR_CLUSTER_NAME or SIDECAR_GOSSIP_LABEL")]
     OtherCluster,
     /// Its invitation has admitted other hosts, with these names.
-    #[error("the invitation in SIDECAR_JOIN is used up: it has admitted {}", host::text::some_of(.0, 4))]
+    #[error("the invitation is used up: it has admitted {}", host::text::some_of(.0, 4))]
     UsedUp(Vec<String>),
     /// Its invitation has ended at this time.
-    #[error("the invitation in SIDECAR_JOIN expired at {}", to_seconds(*.0))]
+    #[error("the invitation expired at {}", to_seconds(*.0))]
     Expired(Timestamp),
     /// Its invitation is older than an expulsion.
-    #[error("the invitation in SIDECAR_JOIN was cancelled when a host was expelled")]
+    #[error("the invitation was cancelled when a host was expelled")]
     Cancelled,
     /// The inviter has forgotten its invitation.
-    #[error("the invitation in SIDECAR_JOIN expired or was used up some time ago")]
+    #[error("the invitation expired or was used up some time ago")]
     Forgotten,
+    /// The live member at this address has its name. Only a [candidate](crate::candidate) is told that.
+    #[error("the member at {0} has the name of this host")]
+    NameTaken(SocketAddr),
     /// It is a guest, and this command has expelled it or its inviter.
     #[error("{} ended the invitation in SIDECAR_JOIN at {}", .0.host, to_seconds(.0.at))]
     GuestExpelled(Act),
@@ -263,6 +266,19 @@ impl Trust {
         for invitation in self.roster.invitations.values_mut() {
             invitation.is_cancelled |= invitation.has_uses_left();
         }
+        self.roster.apply_expulsions();
+    }
+
+    /// Records the command that has expelled this host, of which a member has told it.
+    pub(crate) fn note_own_expulsion(&mut self, own: Fingerprint, name: &str, made: Act) {
+        let expulsion = Expulsion {
+            made,
+            host: name.to_owned(),
+            fingerprints: [own].into(),
+            // This host changes no key any more.
+            burned: BTreeSet::new(),
+        };
+        self.roster.expulsions.insert(own, expulsion);
         self.roster.apply_expulsions();
     }
 

@@ -16,6 +16,8 @@ mod host_keys;
 mod host_name;
 #[cfg(target_os = "linux")]
 mod instance_lock;
+mod join_command;
+mod join_state;
 mod locks;
 mod route_acks;
 mod services;
@@ -58,9 +60,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
-use self::{address::AddressSelector, api::ApiInputs};
+use self::{address::AddressSelector, api::ApiInputs, join_command::JoinCommands};
 use crate::{
-    config::Config,
+    config::{AgentFlags, Config},
     signals::{Signals, Stop},
 };
 use host::process::{few_descriptors, raise_descriptor_limit};
@@ -111,30 +113,26 @@ struct RunningAgent {
     commands_tx: mpsc::Sender<WriterCommand>,
 }
 
-/// Runs the agent until one of `signals` ends it. After a change of the host's name, it starts again with the
-/// configuration that `resolve` returns then.
+/// Runs the agent until one of `signals` ends it. After a change of the host's name or join line, it starts again with the
+/// configuration that `flags` resolve to then.
 ///
 /// # Errors
 /// If gossip cannot start: its port is in use, or its keys or metadata are invalid.
-pub async fn run(
-    config: Config,
-    resolve: impl Fn() -> Option<Config>,
-    mut signals: Signals,
-) -> anyhow::Result<()> {
+pub async fn run(config: Config, flags: &AgentFlags, mut signals: Signals) -> anyhow::Result<()> {
     let mut next = Some(config);
     while let Some(config) = next {
-        let renamed = host_name::renamed(config.node_name.clone(), &resolve);
-        next = run_member(config, renamed, &mut signals).await?;
+        next = run_member(config, flags, &mut signals).await?;
     }
     Ok(())
 }
 
-/// Runs the agent under one name. Returns the next configuration if the host was `renamed`.
+/// Runs the agent under one name and join line. Returns the next configuration if one of them has changed.
 async fn run_member(
     config: Config,
-    renamed: impl Future<Output = Config>,
+    flags: &AgentFlags,
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Config>> {
+    let renamed = host_name::renamed(config.node_name.clone(), || flags.resolve().ok());
     startup_log::log_settings(&config);
     raise_descriptor_limit();
     let mut reporter = Reporter::default();
@@ -164,7 +162,7 @@ async fn run_member(
         proxy_ready: CancellationToken::new(),
         leaving: CancellationToken::new(),
     };
-    let running = tokio::select! {
+    let (running, mut join_commands) = tokio::select! {
         started = agent.start(advertised, selector) => started?,
         _ = signals.stop() => {
             agent.stop_tasks().await;
@@ -178,6 +176,11 @@ async fn run_member(
             // The old name leaves the cluster. The data plane stays, as in a restart.
             agent.stop(Stop::Leave, running).await;
             return Ok(Some(config));
+        }
+        new_line = join_commands.next_line(&agent, flags) => {
+            agent.stop(new_line.stop, running).await;
+            join_commands.finish(&new_line).await;
+            return Ok(Some(new_line.config));
         }
     };
     let stop = match stop {
@@ -213,7 +216,7 @@ impl Agent {
         &self,
         advertised: Advertised,
         selector: AddressSelector,
-    ) -> anyhow::Result<RunningAgent> {
+    ) -> anyhow::Result<(RunningAgent, JoinCommands)> {
         let config = &self.config;
         let first_view = View::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
@@ -248,13 +251,17 @@ impl Agent {
         let is_current_rx = self.start_attachment(&handle, &views_rx, &commands_tx, keys.clone());
         let catalog = (views_rx.clone(), is_current_rx.clone());
         self.start_guests(keys.clone(), &handle, visitors_rx, catalog, &traffic.own);
-        let ready_rx = self.start_readiness(&views_rx, is_following_rx, is_current_rx);
+        let (join_state_rx, is_excluded_rx) = self.start_join_state(&handle, keys.clone());
+        let ready_rx =
+            self.start_readiness(&views_rx, is_following_rx, is_current_rx, is_excluded_rx);
         #[cfg(target_os = "linux")]
         self.spawn(systemd::run(
             self.proxy_ready.clone(),
             ready_rx.clone(),
+            join_state_rx.clone(),
             commands_tx.clone(),
         ));
+        let (join_commands, join_tx) = JoinCommands::new(&handle, keys.clone(), &stored.directory);
         self.start_api(ApiInputs {
             views_rx,
             gossip: handle.clone(),
@@ -266,13 +273,17 @@ impl Agent {
             history,
             traffic,
             keys: keys.clone(),
+            state_directory: stored.directory.clone(),
+            join_tx,
+            join_state_rx,
             writer,
         });
         self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
-        Ok(RunningAgent {
+        let running = RunningAgent {
             gossip: handle,
             commands_tx,
-        })
+        };
+        Ok((running, join_commands))
     }
 
     /// Starts a task that ends with the agent at the latest.

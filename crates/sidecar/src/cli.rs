@@ -143,8 +143,8 @@ pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
 /// argument, as do those of commands that take it for a name. `words` is the command line without the program.
 pub fn misplaced_setting(words: impl Iterator<Item = OsString>) -> Option<String> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
-    // Completion passes on whatever the user has typed.
-    if words.first()? == "complete" {
+    // Completion passes on whatever the user has typed, and `join` takes a line.
+    if ["complete", "join"].contains(&&**words.first()?) {
         return None;
     }
     let name = words.iter().find_map(|word| variable_in(word))?;

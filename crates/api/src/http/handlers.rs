@@ -88,6 +88,7 @@ impl RequestHandler {
             ApiEndpoint::DrainHost => host_drain::drain(&self.api, head).await?,
             ApiEndpoint::UndrainHost => host_drain::undrain(&self.api, head).await?,
             ApiEndpoint::ChangeKeys(order) => key_commands::handle(&self.api, order, head).await?,
+            ApiEndpoint::Join => key_commands::join(&self.api, head).await?,
             ApiEndpoint::Invite => key_commands::invite(&self.api, head).await?,
             ApiEndpoint::InviteGuest => key_commands::invite_guest(&self.api, head).await?,
             ApiEndpoint::Expel(host) => key_commands::expel(&self.api, host, head).await?,

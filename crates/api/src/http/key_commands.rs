@@ -5,12 +5,16 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::http::{StatusCode, request::Parts};
 use catalog::Fingerprint;
+use host::task::blocking;
 use keys::{
     change::{KeyChange, KeyProblems, change},
-    commands::{self, CommandError, GuestOrder},
+    commands::{self, CommandError, GuestOrder, JoinOrder},
+    proof,
     store::KeyStore,
 };
+use problem::Problem;
 use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
 use zeroize::Zeroizing;
 
 use super::{
@@ -19,33 +23,43 @@ use super::{
     response::{Outcome, json, reject},
     v2,
 };
-use crate::schema::{ChangeReport, Expelled, HostProblem, encode};
+use crate::schema::{ChangeReport, Expelled, HostProblem, Joined, encode};
 
-/// Spends the proof of a request. Returns the keys, and the content of the proof.
-async fn authorise<'a>(
-    api: &'a Api,
-    query: &Query,
-) -> Outcome<(&'a Arc<KeyStore>, Zeroizing<Vec<u8>>)> {
+/// A command to take a join line, for the agent.
+#[derive(Debug)]
+pub struct JoinRequest {
+    /// The command.
+    pub order: JoinOrder,
+    /// Receives the outcome, or the reason why nothing has changed.
+    pub reply_tx: oneshot::Sender<Result<Joined, Problem>>,
+}
+
+fn keys(api: &Api) -> Outcome<&Arc<KeyStore>> {
     let Some(keys) = &api.keys else {
-        let message = "this agent was not started with SIDECAR_JOIN, so it cannot change the keys of the cluster";
+        let message = "this agent has no join line, so it cannot change the keys of the cluster";
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let (store, proof) = (
-        keys.clone(),
-        query.get("proof").unwrap_or_default().to_owned(),
-    );
+    Ok(keys)
+}
+
+/// Spends the proof of a request, and returns its content.
+async fn authorise(api: &Api, query: &Query) -> Outcome<Zeroizing<Vec<u8>>> {
+    let directory = api.state_directory.clone();
+    let text = query.get("proof").unwrap_or_default().to_owned();
     // The proof is a file in the state directory, so its check blocks.
-    let Some(content) = host::task::blocking(move || store.accept(&proof)).await else {
-        let message = "only `sidecar join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
+    let spending = blocking(move || proof::spend(directory.path()?, &text));
+    let Some(content) = spending.await else {
+        let message = "only `sidecar join`, `join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
     };
-    Ok((keys, content))
+    Ok(content)
 }
 
 /// Carries out a change of the keys, and returns the hosts that do not follow it.
 pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcome {
     let query = Query::of(head, &["proof", "without"])?;
-    let (keys, _) = authorise(api, &query).await?;
+    let keys = keys(api)?;
+    authorise(api, &query).await?;
     let report = change(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
     let report = report.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
     Ok(json(encode(&ChangeReport {
@@ -54,22 +68,42 @@ pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcom
     })))
 }
 
-/// Returns the keys, and the order in the proof of a request.
-async fn order<'a, T: DeserializeOwned>(
-    api: &'a Api,
-    head: &Parts,
-) -> Outcome<(&'a Arc<KeyStore>, T)> {
-    let (keys, content) = authorise(api, &Query::of(head, &["proof"])?).await?;
-    let Ok(order) = serde_json::from_slice(&content) else {
-        let message = "the proof has no invitation: expected one of `sidecar invite` in the version of the agent";
+/// Returns the order in the proof of a request.
+async fn order<T: DeserializeOwned>(api: &Api, query: &Query) -> Outcome<T> {
+    let Ok(order) = serde_json::from_slice(&authorise(api, query).await?) else {
+        let message =
+            "the proof has no order: expected that of a command in the version of the agent";
         return reject(StatusCode::BAD_REQUEST, message);
     };
-    Ok((keys, order))
+    Ok(order)
+}
+
+/// Passes the join line in the proof to the agent.
+pub(super) async fn join(api: &Api, head: &Parts) -> Outcome {
+    let query = Query::of(head, &["proof"])?;
+    if api.state_directory.path().is_none() {
+        let message = "this agent cannot store a join line: make its SIDECAR_STATE_DIR writable and restart it, or set SIDECAR_JOIN";
+        return reject(StatusCode::CONFLICT, message);
+    }
+    let order = order(api, &query).await?;
+    let (reply_tx, reply_rx) = oneshot::channel();
+    // If this fails, there is no reply.
+    let _ = api.join_tx.try_send(JoinRequest { order, reply_tx });
+    match reply_rx.await {
+        Ok(Ok(joined)) => Ok(json(encode(&joined))),
+        Ok(Err(problem)) => reject(StatusCode::CONFLICT, problem),
+        Err(_) => reject(
+            StatusCode::CONFLICT,
+            "the agent is stopping, or busy with another line: repeat the command",
+        ),
+    }
 }
 
 /// Adds the invitation that the content of the proof describes.
 pub(super) async fn invite(api: &Api, head: &Parts) -> Outcome {
-    let (keys, order) = order(api, head).await?;
+    let query = Query::of(head, &["proof"])?;
+    let keys = keys(api)?;
+    let order = order(api, &query).await?;
     let invitation = commands::invite(keys, order).await;
     let invitation = invitation.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
     Ok(json(encode(&v2::admissions::invitation(&invitation))))
@@ -77,7 +111,9 @@ pub(super) async fn invite(api: &Api, head: &Parts) -> Outcome {
 
 /// The same for a guest.
 pub(super) async fn invite_guest(api: &Api, head: &Parts) -> Outcome {
-    let (keys, order) = order::<GuestOrder>(api, head).await?;
+    let query = Query::of(head, &["proof"])?;
+    let keys = keys(api)?;
+    let order: GuestOrder = order(api, &query).await?;
     let fingerprint = order.fingerprint;
     let guest = commands::invite_guest(keys, order).await;
     let guest = guest.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
@@ -86,8 +122,9 @@ pub(super) async fn invite_guest(api: &Api, head: &Parts) -> Outcome {
 
 /// Expels the host with this name or fingerprint.
 pub(super) async fn expel(api: &Api, subject: String, head: &Parts) -> Outcome {
-    let (keys, _) = authorise(api, &Query::of(head, &["proof"])?).await?;
-    let keys = keys.clone();
+    let query = Query::of(head, &["proof"])?;
+    let keys = keys(api)?.clone();
+    authorise(api, &query).await?;
     // In a task of its own, since a client that leaves would end the change half way.
     let expelling = tokio::spawn(async move { commands::expel(&keys, &subject).await });
     let report = match expelling.await {

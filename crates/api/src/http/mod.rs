@@ -76,7 +76,8 @@ use crate::{
 pub use access::Access;
 use access::ClientAddresses;
 pub use envoy_v1::EnvoyV1;
-use host::{compact::boxed, repeated_failure::RepeatedFailure};
+use host::{compact::boxed, repeated_failure::RepeatedFailure, state_file::StateDirectory};
+pub use key_commands::JoinRequest;
 use limits::Limits;
 pub use profile::Profiler;
 use request_handler::RequestHandler;
@@ -148,6 +149,10 @@ pub struct Api {
     pub encrypted: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Gossip keys, if the agents of this cluster change them themselves.
     pub keys: Option<Arc<keys::store::KeyStore>>,
+    /// Place of the proofs for commands about keys.
+    pub state_directory: StateDirectory,
+    /// Destination of commands to take a join line.
+    pub join_tx: mpsc::Sender<JoinRequest>,
     /// Status of `sidecar connect`, if this is its API. It takes no commands.
     pub guest: Option<guest::Board>,
 }

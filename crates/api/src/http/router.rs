@@ -46,6 +46,8 @@ pub(super) enum ApiEndpoint {
     UndrainHost,
     /// Changes the gossip keys of the cluster.
     ChangeKeys(KeyChange),
+    /// Makes this host take a join line.
+    Join,
     /// Adds an invitation.
     Invite,
     /// Adds a guest.
@@ -139,6 +141,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
             post(ApiEndpoint::ChooseHome(decode(name)?))
         }
         ["api", "v2", "homes", name, "forget"] => post(ApiEndpoint::ForgetHome(decode(name)?)),
+        ["api", "v2", "host", "join"] => post(ApiEndpoint::Join),
         ["api", "v2", "invitations"] => post(ApiEndpoint::Invite),
         ["api", "v2", "guests"] => post(ApiEndpoint::InviteGuest),
         ["api", "v2", "host", "drain"] => post(ApiEndpoint::DrainHost),

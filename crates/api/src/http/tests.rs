@@ -287,6 +287,8 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         settings: SETTINGS.into(),
         encrypted: Arc::new(|| true),
         keys: None,
+        state_directory: Default::default(),
+        join_tx: mpsc::channel(1).0,
         guest: None,
     };
     tokio::spawn(poll_status(api.clone()));

@@ -75,6 +75,17 @@ pub struct Expulsion {
     pub at: Timestamp,
 }
 
+/// Outcome of the command to take a join line.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Joined {
+    /// Whether the agent has stored the line, and starts anew with it. False if it was a member already.
+    pub restarts: bool,
+    /// Whether other hosts are to be its members then. False for the first host of a cluster.
+    pub has_peers: bool,
+    /// Error of a member that has tried to connect to this host; otherwise null.
+    pub cannot_connect: Option<String>,
+}
+
 /// Outcome of an expulsion.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Expelled {

@@ -429,8 +429,5 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
 
     let second = Agent::with("second", &line, true).await;
     let refusal = redeem(&second, &a).await;
-    assert_eq!(
-        refusal,
-        "the invitation in SIDECAR_JOIN is used up: it has admitted first"
-    );
+    assert_eq!(refusal, "the invitation is used up: it has admitted first");
 }

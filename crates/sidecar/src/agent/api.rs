@@ -9,21 +9,24 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use ::api::{
     api_tokens::{self, TokenSource, Tokens},
     explain::Engine,
-    http::{self, Access, Api, EventLog, Hosts, Tls},
+    http::{self, Access, Api, EventLog, Hosts, JoinRequest, Tls},
     local_status::LocalStatus,
     metrics::{Metrics, statsd},
 };
 use catalog::Change;
 use cluster::readiness;
 use history::collect::ClusterHistory;
-use host::journal::Cursor;
+use host::{journal::Cursor, state_file::StateDirectory};
 use keys::store::KeyStore;
 use net::port_trouble::AgentPort;
 use problem::Reporter;
@@ -31,7 +34,7 @@ use proxy::plane::Reports;
 use routes::View;
 use traffic::ClusterTraffic;
 
-use super::{Agent, writer::Writer};
+use super::{Agent, join_state::JoinState, writer::Writer};
 use crate::{api_beacon, config};
 
 /// Delay before the next attempt to bind a busy port.
@@ -49,21 +52,30 @@ pub(super) struct ApiInputs {
     pub(super) history: ClusterHistory,
     pub(super) traffic: ClusterTraffic,
     pub(super) keys: Option<Arc<KeyStore>>,
+    pub(super) state_directory: StateDirectory,
+    pub(super) join_tx: mpsc::Sender<JoinRequest>,
+    pub(super) join_state_rx: watch::Receiver<JoinState>,
     pub(super) writer: Writer,
 }
 
 impl Agent {
     /// Publishes the parts that `/ready` waits for: the steps of the start, a data plane that does not apply new
-    /// routes, and a stale catalog.
+    /// routes, a stale catalog, and a cluster that keeps this host out.
     pub(super) fn start_readiness(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
         is_following_rx: watch::Receiver<bool>,
         is_current_rx: watch::Receiver<bool>,
+        is_excluded_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
         let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().awaited.clone());
-        let publish =
-            readiness::publish(views_rx.clone(), is_following_rx, is_current_rx, awaited_tx);
+        let publish = readiness::publish(
+            views_rx.clone(),
+            is_following_rx,
+            is_current_rx,
+            is_excluded_rx,
+            awaited_tx,
+        );
         self.spawn(publish);
         awaited_rx
     }
@@ -106,7 +118,7 @@ impl Agent {
         let metrics = self.start_metrics(&inputs, &status);
         let api_logged = CancellationToken::new();
         let (ready_rx, views_rx) = (inputs.ready_rx.clone(), inputs.views_rx.clone());
-        self.start_startup_log(api_logged.clone(), ready_rx, views_rx);
+        self.start_startup_log(api_logged.clone(), ready_rx, views_rx, inputs.join_state_rx);
         let gossip = inputs.gossip;
         let hosts = Arc::new(Hosts::new(
             inputs.views_rx.clone(),
@@ -151,6 +163,8 @@ impl Agent {
             settings: config::print::document(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
             keys: inputs.keys,
+            state_directory: inputs.state_directory,
+            join_tx: inputs.join_tx,
             guest: None,
         };
         self.start_http(api, api_logged);

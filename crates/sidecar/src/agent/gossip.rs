@@ -123,7 +123,7 @@ impl Agent {
         let config = &self.config;
         let mut meta = metadata::write(&config.cluster_name, &config.locality)?;
         let security = &config.gossip_security;
-        let document = keys.and_then(|keys| Some(keys.store.as_ref()?.document()));
+        let document = keys.and_then(|keys| Some(keys.store.as_ref()?.gossip_document()));
         let keyring = match &document {
             Some(document) => Some(document.keyring()),
             None => key_file::load(&security.keys).await?,

@@ -1,6 +1,7 @@
 //! Start-up of the keys: those of gossip, the host's key pair, and the calls in which agents exchange them.
 
 use std::{
+    net::IpAddr,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -15,7 +16,8 @@ use keys::{
     follow,
     key_file::{self, GossipKeys},
     problems, released,
-    store::{HostSettings, KeyStore, open_host},
+    start::{HostSettings, open_host},
+    store::KeyStore,
     trust::Trust,
     visit::Visitor,
 };
@@ -26,6 +28,7 @@ use tokio::{
 };
 
 use super::Agent;
+use crate::config::Config;
 
 /// Time between two looks for guests whose time is over. The proxy refuses them by itself, but keeps their targets until then.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -44,24 +47,13 @@ impl Agent {
         &self,
         directory: StateDirectory,
     ) -> anyhow::Result<Option<HostKeys>> {
-        let security = self.config.gossip_security.clone();
-        if security.keys == GossipKeys::None {
+        if self.config.gossip_security.keys == GossipKeys::None {
             return Ok(None);
         }
-        let (name, cluster) = (
-            self.config.node_name.clone(),
-            self.config.cluster_name.clone(),
-        );
-        let ip = self.advertised();
+        let (config, ip) = (self.config.clone(), self.advertised());
         let opened = blocking(move || -> std::io::Result<(HostKeys, TunnelKey)> {
-            let (name, cluster, label) = (&*name, &*cluster, &*security.label);
-            let host = HostSettings {
-                name,
-                ip,
-                cluster,
-                label,
-            };
-            let GossipKeys::Token(token) = &security.keys else {
+            let host = host_settings(&config, ip);
+            let GossipKeys::Token(token) = &config.gossip_security.keys else {
                 let (own, seed) = open_host(&directory, host)?;
                 return Ok((HostKeys { own, store: None }, seed));
             };
@@ -108,13 +100,13 @@ impl Agent {
             keys.own.name.clone(),
             gossip.clone(),
         ));
-        if let Some(store) = &keys.store {
+        if let Some((store, line)) = keys.store.as_ref().zip(self.config.line_source()) {
             store.attach(gossip.clone());
             let answering = store.clone();
             let answer = move |question: &_| released::answer(&answering, question);
             responder.start(Topic::Keys, Box::new(answer));
             self.spawn(Answerer::Store(store.clone(), visitors_tx).serve(calls_rx));
-            self.spawn(problems::report(store.clone()));
+            self.spawn(problems::report(store.clone(), line));
             self.spawn(follow::follow(store.clone(), gossip.clone()));
             return;
         }
@@ -128,6 +120,15 @@ impl Agent {
             let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
             self.tasks.spawn(follow);
         }
+    }
+}
+
+pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostSettings<'_> {
+    HostSettings {
+        name: &config.node_name,
+        ip,
+        cluster: &config.cluster_name,
+        label: &config.gossip_security.label,
     }
 }
 

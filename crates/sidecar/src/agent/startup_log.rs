@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::Agent;
+use super::{Agent, join_state::JoinState};
 use crate::config::{Config, Setting, variables};
 use keys::key_file::GossipKeys;
 use net::advertise::Advertised;
@@ -50,7 +50,7 @@ pub(super) fn log_gossip(advertised: &Advertised, gossip: &memberlist::Handle) {
     let encrypted = if gossip.is_encrypting() {
         "encrypted"
     } else if gossip.keys().is_empty() {
-        "not encrypted: every host that reaches its port can join, until you run `sidecar join-token`"
+        "not encrypted: every host that reaches its port can join, until you run `sidecar invite` or `sidecar join-token`"
     } else {
         "not encrypted yet; `sidecar join-token --finish` changes that"
     };
@@ -70,6 +70,7 @@ impl Agent {
         api_logged: CancellationToken,
         mut ready_rx: watch::Receiver<Vec<&'static str>>,
         mut views_rx: watch::Receiver<Arc<View>>,
+        join_state_rx: watch::Receiver<JoinState>,
     ) {
         let join_advice = join_advice(&self.config, self.advertised());
         self.spawn(async move {
@@ -82,19 +83,26 @@ impl Agent {
             }
             // Fails only when the agent stops.
             if ready_rx.wait_for(Vec::is_empty).await.is_ok() {
-                log_ready(&views_rx.borrow().catalog.clone());
+                log_ready(&views_rx.borrow().catalog.clone(), *join_state_rx.borrow());
             }
         });
     }
 }
 
 /// Logs the last line of the start-up: the numbers of hosts and instances that this host knows.
-fn log_ready(snapshot: &Snapshot) {
+fn log_ready(snapshot: &Snapshot, state: JoinState) {
     let instances = || snapshot.services();
     let healthy = instances().filter(|service| service.is_alive()).count();
     let instances = instances().filter(|service| !service.is_tombstone());
     let (hosts, instances) = (snapshot.members.size(), instances.count());
-    info!(hosts, instances, healthy, "ready");
+    let alone = (state == JoinState::Alone).then(|| format!(", but {}", state.describe()));
+    info!(
+        hosts,
+        instances,
+        healthy,
+        "ready{}",
+        alone.unwrap_or_default()
+    );
 }
 
 /// Returns how to join another host to this one: by a join line, unless this host has its own settings for seeds or keys.
@@ -128,16 +136,12 @@ fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
         Some(label) if !label.is_default() => format!(" with {}", label.in_shell()),
         _ => String::new(),
     };
-    let by_join_line = |hosts: &str| {
-        format!(
-            "to add a host{label}{allowed}, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints {hosts}"
-        )
-    };
+    let by_invitation = format!(
+        "to add a host{label}{allowed}, run `sidecar invite` here, and `sidecar join` with its line there"
+    );
     let keys = match security.keys {
-        GossipKeys::Token(_) => return Some(by_join_line("there, and restart its agent")),
-        GossipKeys::None if config.join_settings().list.is_empty() => {
-            return Some(by_join_line("on both hosts, and restart their agents"));
-        }
+        GossipKeys::Token(_) => return Some(by_invitation),
+        GossipKeys::None if config.seeds.is_empty() => return Some(by_invitation),
         GossipKeys::None => "",
         GossipKeys::Given(_) => " with the same SIDECAR_GOSSIP_KEY",
         GossipKeys::File(_) => " with a copy of the key file",
@@ -185,8 +189,8 @@ mod tests {
     #[test]
     fn new_host_proposes_a_join_line() {
         let advice = join_advice(&config(&[]), "10.0.0.1".parse().unwrap());
-        let expected = "to add a host, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints \
-                        on both hosts, and restart their agents";
+        let expected =
+            "to add a host, run `sidecar invite` here, and `sidecar join` with its line there";
         assert_eq!(advice.unwrap(), expected);
         let labelled = config(&[("SIDECAR_GOSSIP_LABEL", "blue")]);
         let advice = join_advice(&labelled, "10.0.0.1".parse().unwrap());

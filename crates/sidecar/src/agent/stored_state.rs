@@ -11,7 +11,7 @@ use cluster::{
 };
 use discovery::containers_file;
 use host::{state_file::StateDirectory, task::blocking};
-use keys::key_file::GossipKeys;
+use keys::{key_file::GossipKeys, proof};
 
 use super::Agent;
 use crate::config::{ValueOrigin, variables::STATE_DIR};
@@ -44,6 +44,9 @@ impl Agent {
         let stored = blocking(move || {
             let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
             let directory = directory.unwrap_or_default();
+            if let Some(path) = directory.path() {
+                proof::prepare(path);
+            }
             let drains = drains_file::load(&directory);
             let tenures = claims_file::load(&directory);
             members.load(&directory);

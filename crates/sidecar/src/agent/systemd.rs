@@ -15,11 +15,14 @@ use tracing::warn;
 
 use cluster::registry::WriterCommand;
 
-/// Sends notifications: `READY` after `proxy_ready`, the start-up steps that `/ready` waits for as the
-/// status, and the watchdog while the writer behind `commands` responds.
+use super::join_state::JoinState;
+
+/// Sends notifications: `READY` after `proxy_ready`, the state of the join and the steps that `/ready` waits for
+/// as the status, and the watchdog while the writer behind `commands` responds.
 pub(super) async fn run(
     proxy_ready: CancellationToken,
     awaited_rx: watch::Receiver<Vec<&'static str>>,
+    join_state_rx: watch::Receiver<JoinState>,
     commands_tx: mpsc::Sender<WriterCommand>,
 ) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
@@ -27,7 +30,7 @@ pub(super) async fn run(
     }
     let ended = tokio::try_join!(
         notify_ready(proxy_ready),
-        notify_status(awaited_rx),
+        notify_status(awaited_rx, join_state_rx),
         notify_watchdog(commands_tx)
     );
     if let Err(error) = ended {
@@ -56,15 +59,26 @@ async fn notify_ready(proxy_ready: CancellationToken) -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Ready])
 }
 
-async fn notify_status(mut awaited_rx: watch::Receiver<Vec<&'static str>>) -> io::Result<()> {
+async fn notify_status(
+    mut awaited_rx: watch::Receiver<Vec<&'static str>>,
+    mut join_state_rx: watch::Receiver<JoinState>,
+) -> io::Result<()> {
     loop {
+        let state = *join_state_rx.borrow_and_update();
         let text = match awaited_rx.borrow_and_update().as_slice() {
-            [] => "ready: joined the cluster, listed and checked all services".to_owned(),
+            _ if state.is_excluded() => format!("not ready: {}", state.describe()),
+            [] if state == JoinState::Alone => format!("ready, but {}", state.describe()),
+            [] => format!(
+                "ready: {}, listed and checked all services",
+                state.describe()
+            ),
             parts => format!("waiting for: {}", parts.join(", ")),
         };
         sd_notify::notify(&[NotifyState::Status(&text)])?;
-        if awaited_rx.changed().await.is_err() {
-            return Ok(());
+        tokio::select! {
+            Ok(()) = awaited_rx.changed() => {}
+            Ok(()) = join_state_rx.changed() => {}
+            else => return Ok(()),
         }
     }
 }

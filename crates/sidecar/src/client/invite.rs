@@ -1,15 +1,18 @@
 //! `sidecar invite`: prints a line that admits hosts for a short time or a guest, and has no gossip key.
 //!
-//! This command makes the secret. The agent gets only what it needs to recognise it.
+//! An agent that is alone and has no key begins a private cluster first. This command makes the secret. The agent gets only what it needs to recognise it.
 
-use std::time::Duration;
+use std::{
+    io::{self, IsTerminal as _},
+    time::Duration,
+};
 
 use api::schema::{Guest, Instances, Invitation};
 use catalog::Scope;
 use clap::Args;
 use host::{text::counted, values::print_duration};
 use keys::{
-    commands::{GuestOrder, InvitationOrder},
+    commands::{GuestOrder, InvitationOrder, JoinOrder},
     guest_line::GuestLine,
     roster::{GUEST_PREFIX, USES_MAX},
     token::{Invited, JoinToken, Secret, VARIABLE},
@@ -22,10 +25,11 @@ use super::{
     Exit, Failure,
     address::Connection,
     drain::duration_up_to,
+    join::give_line,
     key_agent::KeyAgent,
     output::{Output, tell},
 };
-use crate::config::parse::host_port;
+use crate::config::{AgentFlags, parse::host_port};
 
 /// Time for which a line is valid by default: that of a host, and that of a guest.
 const TTL: Duration = Duration::from_secs(600);
@@ -88,11 +92,15 @@ fn member_address(text: &str) -> Result<String, &'static str> {
     address.ok_or("expected HOST, HOST:PORT, IP or [IPv6]:PORT")
 }
 
-fn no_randomness(error: std::io::Error) -> Failure {
+fn no_randomness(error: io::Error) -> Failure {
     Failure::no(format!("no random numbers: {error}"))
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(
+    options: &Options,
+    flags: &AgentFlags,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
     if options.only.len() > ONLY_MAX {
         return Err(Failure::usage(format!(
             "--only has {} names, expected at most {ONLY_MAX}",
@@ -104,11 +112,34 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     } else {
         "invite"
     };
-    let running = KeyAgent::with_join_line(&options.connection, command).await?;
+    let running = KeyAgent::await_start(&options.connection, command).await?;
+    let running = with_key(running, options, flags)
+        .await?
+        .require_join_line()?;
     match options.guest {
         true => invite_guest(options, &running, output).await,
         false => invite_host(options, &running, output).await,
     }
+}
+
+/// Lets an agent without a key begin a private cluster.
+async fn with_key(
+    running: KeyAgent,
+    options: &Options,
+    flags: &AgentFlags,
+) -> Result<KeyAgent, Failure> {
+    if running.has_key() || running.exclusion.is_some() {
+        return Ok(running);
+    }
+    let order = JoinOrder {
+        line: None,
+        may_leave: false,
+    };
+    let (running, joined) = give_line(running, &options.connection, flags, &order).await?;
+    if joined.restarts {
+        tell("this host has a key now, and is the first of a private cluster");
+    }
+    Ok(running)
 }
 
 async fn invite_guest(
@@ -188,11 +219,15 @@ async fn invite_host(
     };
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
     tell(&format!(
-        "this line admits {} within {}, through the agent of {}; it needs version 0.4.0 or later there, and can stay in \
-         the settings afterwards",
+        "this line admits {} within {}, through the agent of {}: give it to `sidecar join` there, or set it for an agent of \
+         version 0.4.0 or later",
         counted(options.uses, "host"),
         print_duration(ttl),
         invitation.by
     ));
+    if io::stdout().is_terminal() {
+        // Not as a message, which is broken at the terminal's width.
+        let _ = Output::stderr().write(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
+    }
     Ok(Exit::Ok)
 }

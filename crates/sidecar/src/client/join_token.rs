@@ -1,7 +1,7 @@
 //! `sidecar join-token`: prints the line with which hosts join a private cluster, and changes its keys.
 //!
 //! The secret is read from the state directory, and never from the API. The agent changes the keys of the cluster; this
-//! command only asks for it. If an agent with keys runs, the line has a key that this agent accepts, see `key_proof`.
+//! command only asks for it. If an agent with keys runs, the line has a key that this agent accepts, see `keys::ping`.
 //!
 //! The key may also come from the agent's key file or from the variables of this process. Other users cannot read a key
 //! that this command stores. It stores none if an agent runs whose API does not answer. `--without` refuses an unknown name.
@@ -14,6 +14,8 @@ use keys::{
     document::{KeyDocument, Protection, StoredKeys},
     files,
     key_file::{self, GossipKeys},
+    line_file::LINE_FILE,
+    ping::{Receiver, is_accepted},
     token::{JoinToken, VARIABLE},
 };
 
@@ -21,7 +23,6 @@ use super::{
     Exit, Failure,
     address::{Connection, reachable},
     key_agent::{KeyAgent, OTHER_DIRECTORY, seeds, state_directory, trouble},
-    key_proof::is_accepted,
     output::{Output, tell},
     packaged::{Packaged, Role},
 };
@@ -72,10 +73,10 @@ pub(super) async fn run(
             return Ok(Exit::No);
         }
         if options.open {
-            tell(
-                "gossip is in plain text; now remove SIDECAR_JOIN on one host after the other, set SIDECAR_SEEDS, and \
-                 restart the agent",
-            );
+            tell(&format!(
+                "gossip is in plain text; now remove SIDECAR_JOIN on one host after the other, and any {LINE_FILE} in its \
+                 state directory, set SIDECAR_SEEDS, and restart the agent"
+            ));
             return Ok(Exit::Ok);
         }
     }
@@ -134,7 +135,10 @@ async fn current_token(
 ///
 /// # Errors
 /// If a key is written in its file and has no effect: a new one would begin a second cluster.
-async fn service_with_key(flags: &AgentFlags, is_running: bool) -> Result<Option<Config>, Failure> {
+pub(super) async fn service_with_key(
+    flags: &AgentFlags,
+    is_running: bool,
+) -> Result<Option<Config>, Failure> {
     let Some(packaged) = Packaged::find(flags, is_running).await else {
         return Ok(None);
     };
@@ -289,7 +293,13 @@ impl KeyAgent {
             addresses.reverse();
         }
         for address in addresses.into_iter().flatten() {
-            match is_accepted(keys.primary(), &self.config, address).await {
+            let receiver = Receiver {
+                address,
+                name: &self.config.node_name,
+                cluster: &self.config.cluster_name,
+                label: &self.config.gossip_security.label,
+            };
+            match is_accepted(Some(keys.primary()), receiver).await {
                 Some(true) => return KeyTest::Accepted,
                 Some(false) => return KeyTest::Rejected,
                 None => {}
@@ -312,7 +322,9 @@ impl KeyAgent {
                 "these hosts cannot read encrypted gossip and would be lost: {lost}"
             ));
         } else if self.hosts.len() <= 1 {
-            tell("the running agent has no key yet: restart it with this line");
+            tell(
+                "the running agent has no key yet: restart it with this line, or give the line to `sidecar join`",
+            );
         }
         stored_or_new(directory, self.hosts.len() > 1)
     }
@@ -402,7 +414,7 @@ fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Failure
 mod tests {
     use std::fs;
 
-    use keys::store::{HostSettings, KeyStore};
+    use keys::{start::HostSettings, store::KeyStore};
     use serde_json::json;
 
     use super::*;

@@ -1,4 +1,4 @@
-//! The running agent of this host, for the commands that need its state directory: `join-token`, `invite` and `expel`.
+//! The running agent of this host, for the commands that need its state directory: `join`, `join-token`, `invite` and `expel`.
 
 use std::{io, path::Path, time::Duration};
 
@@ -9,12 +9,13 @@ use keys::{
     proof::Proof,
     token::{SEED_PORT, VARIABLE},
 };
+use tokio::time::{Instant, sleep};
 
 use super::{
     Exit, Failure,
     address::Connection,
+    agent_process::AgentProcess,
     api::{Agent, Document},
-    key_proof::AgentProcess,
     settings::Settings,
 };
 use crate::{
@@ -26,6 +27,9 @@ use crate::{
 const SEEDS_MAX: usize = 3;
 /// Time for a change of the keys to reach all hosts.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for an agent that has just been started to answer, and the interval at which it is asked.
+const START_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Reason of a refusal.
 pub(super) const OTHER_DIRECTORY: &str =
     "the running agent does not use the state directory of this shell";
@@ -37,17 +41,48 @@ pub(super) struct KeyAgent {
     pub(super) config: Config,
     /// Its live members, itself first.
     pub(super) hosts: Vec<Host>,
+    /// Reason why it does not have the keys of its cluster.
+    pub(super) exclusion: Option<String>,
     process: Option<AgentProcess>,
     /// The user's command after the program's name, for remedies.
-    command: String,
+    pub(super) command: String,
 }
 
 impl KeyAgent {
-    /// Returns `None` if no agent runs on this host.
+    /// Returns `None` if no agent runs on this host. Fails if its cluster keeps it out.
     pub(super) async fn find(
         connection: &Connection,
         command: &str,
     ) -> Result<Option<Self>, Failure> {
+        let running = Self::find_any(connection, command).await?;
+        running.map(Self::admitted).transpose()
+    }
+
+    /// Returns the agent, which may be starting or restarting. Its cluster may keep it out.
+    pub(super) async fn await_start(
+        connection: &Connection,
+        command: &str,
+    ) -> Result<Self, Failure> {
+        let deadline = Instant::now() + START_WITHIN;
+        loop {
+            let found = Self::find_any(connection, command).await;
+            match found.and_then(|running| running.ok_or_else(no_agent)) {
+                Err(failure) if failure.exit == Exit::Unreachable && Instant::now() < deadline => {
+                    sleep(POLL_INTERVAL).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    fn admitted(self) -> Result<Self, Failure> {
+        match &self.exclusion {
+            Some(reason) => Err(Failure::no(reason)),
+            None => Ok(self),
+        }
+    }
+
+    async fn find_any(connection: &Connection, command: &str) -> Result<Option<Self>, Failure> {
         let agent = Agent::of(connection)?;
         if !agent.place.is_this_host() {
             let name = command.split(' ').next().unwrap_or_default();
@@ -75,9 +110,13 @@ impl KeyAgent {
         connection: &Connection,
         command: &str,
     ) -> Result<Self, Failure> {
-        let absent = "no agent runs on this host: start it, or run the command on another member";
-        let running = Self::find(connection, command).await?;
-        let running = running.ok_or_else(|| Failure::new(Exit::Unreachable, absent))?;
+        let running = Self::find_any(connection, command).await?;
+        running.ok_or_else(no_agent)?.require_join_line()
+    }
+
+    /// Checks that the agent has a join line, and that its cluster does not keep it out.
+    pub(super) fn require_join_line(self) -> Result<Self, Failure> {
+        let running = self.admitted()?;
         if running.has_secret(VARIABLE) {
             return Ok(running);
         }
@@ -99,9 +138,6 @@ impl KeyAgent {
         let config = config.map_err(|_| Failure::no(unknown))?;
         // Older agents lack this document.
         let admissions: Admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
-        if let Some(reason) = admissions.exclusion {
-            return Err(Failure::no(reason));
-        }
         let mut hosts = agent.read::<Hosts>("/api/v2/hosts").await?.hosts;
         hosts.retain(|host| host.state == "alive");
         hosts.sort_by_key(|host| !host.own);
@@ -112,6 +148,7 @@ impl KeyAgent {
             settings,
             config,
             hosts,
+            exclusion: admissions.exclusion,
             process,
             command: command.to_owned(),
         })
@@ -159,7 +196,7 @@ impl KeyAgent {
         // The proof lives until the agent has answered: dropping it removes its file.
         let proof = match Proof::create(directory, content) {
             Ok(proof) => Some(proof),
-            // The agent was started without a join token, and says so itself.
+            // The agent takes no proofs, and says why.
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(trouble(directory, &error)),
         };
@@ -176,10 +213,17 @@ impl KeyAgent {
             settings: serde_json::from_str(r#"{"settings":[]}"#).unwrap(),
             config,
             hosts,
+            exclusion: None,
             process: None,
             command: String::new(),
         }
     }
+}
+
+fn no_agent() -> Failure {
+    let text =
+        "no agent runs on this host: start it, for example with `sudo systemctl start sidecar`";
+    Failure::new(Exit::Unreachable, text)
 }
 
 fn in_container(process: Option<AgentProcess>, command: &str) -> String {

@@ -4,6 +4,7 @@
 //! text once. Text from the network passes `text::printable`, so no control character reaches a terminal.
 
 mod address;
+mod agent_process;
 mod api;
 mod callers;
 mod completions;
@@ -22,9 +23,9 @@ mod finding;
 mod history;
 mod home;
 mod invite;
+mod join;
 mod join_token;
 mod key_agent;
-mod key_proof;
 mod keyboard;
 mod members;
 mod output;
@@ -85,6 +86,8 @@ pub enum ClientCommand {
     JoinToken(join_token::Options),
     /// Print a line that admits a host or guest, without the key.
     Invite(invite::Options),
+    /// Join the cluster whose `sidecar invite` has printed a line.
+    Join(join::Options),
     /// Remove a host or guest for good; change the key.
     Expel(expel::Options),
     /// Explain why a service is or isn't routed; list its callers.
@@ -137,7 +140,8 @@ pub async fn run(
         ClientCommand::Wait(options) => wait::run(options, output).await,
         ClientCommand::History(options) => history::run(options, output).await,
         ClientCommand::JoinToken(options) => join_token::run(options, agent, output).await,
-        ClientCommand::Invite(options) => invite::run(options, output).await,
+        ClientCommand::Invite(options) => invite::run(options, agent, output).await,
+        ClientCommand::Join(options) => join::run(options, agent, output).await,
         ClientCommand::Expel(options) => expel::run(options, output).await,
         ClientCommand::Explain(options) => explain::run(options, agent, output).await,
         ClientCommand::Doctor(options) => doctor::run(options, agent, output).await,

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
 use host::{compact::CompactSort as _, invisible::is_invisible};
+use keys::line_file;
 
 use super::{
     Config, ConfigError, Flags, PREFIX, Purpose,
     row::Argument,
+    stored_line::ReadLine,
     variables::{COMMAND_ADDRESS, VARIABLES, is_setting},
 };
 
@@ -65,7 +67,7 @@ impl FromArgMatches for SettingFlags {
 }
 
 impl AgentFlags {
-    /// Resolves the configuration from these flags and the environment of this process.
+    /// Resolves the configuration from these flags, the environment of this process, and the stored join line.
     ///
     /// # Errors
     /// Returns all errors at once.
@@ -86,8 +88,22 @@ impl AgentFlags {
 
     /// Like [`Self::resolve`], with the requirements of a purpose.
     pub(crate) fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
-        let mut config =
-            Config::resolve_for(purpose, &self.settings.0, &environment(), &hostname())?;
+        self.resolve_with_line(purpose, &line_file::read)
+    }
+
+    /// The same with another stored join line than the one on disk.
+    pub(crate) fn resolve_with_line(
+        &self,
+        purpose: Purpose,
+        read_line: ReadLine<'_>,
+    ) -> Result<Config, Vec<ConfigError>> {
+        let mut config = Config::resolve_with_line(
+            purpose,
+            &self.settings.0,
+            &environment(),
+            &hostname(),
+            read_line,
+        )?;
         // An absolute path is clear in the log without the working directory of this process.
         config.static_file = std::path::absolute(&config.static_file).unwrap_or(config.static_file);
         Ok(config)

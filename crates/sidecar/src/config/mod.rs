@@ -2,6 +2,7 @@
 //!
 //! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a row. Rules between settings
 //! are in `security`, `planes` and `sources`. `service` has the settings of the systemd service, for commands.
+//! `stored_line` adds the join line in the state directory.
 //!
 //! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and the expected
 //! format, before any file or socket is opened.
@@ -16,6 +17,7 @@ pub(crate) mod row;
 mod security;
 pub mod service;
 mod sources;
+pub(crate) mod stored_line;
 pub mod variables;
 
 use std::{
@@ -27,6 +29,7 @@ use std::{
 };
 
 use catalog::Locality;
+use cluster::seeds::LineSource;
 pub use cluster::seeds::Seed;
 use discovery::{
     docker::{EngineEndpoint, Naming},
@@ -34,7 +37,10 @@ use discovery::{
 };
 pub use host::log_format::LogFormat;
 use host::{compact::CompactSort as _, invisible, suggest::Vocabulary};
-use keys::{key_file::GossipKeys, token::SEED_PORT};
+use keys::{
+    key_file::GossipKeys,
+    token::{JoinToken, SEED_PORT},
+};
 use net::http_client::without_credentials;
 use serde::Serialize;
 
@@ -145,6 +151,8 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// Whether a variable with an unknown name was meant to hold the key.
     pub has_misnamed_key: bool,
+    /// Whether `sidecar join` or `invite` has stored a join line, even if a key in the settings takes precedence.
+    pub has_stored_line: bool,
 }
 
 /// One setting as it was given.
@@ -169,6 +177,8 @@ pub enum ValueOrigin {
     Flag(&'static str),
     /// A file and its line, or the unit, of the systemd service.
     Service(String),
+    /// The file with the stored join line, by its path.
+    StoredLine(String),
 }
 
 /// An invalid setting.
@@ -222,10 +232,22 @@ impl Config {
     pub(crate) fn join_settings(&self) -> cluster::seeds::Seeds {
         cluster::seeds::Seeds {
             list: self.seeds.clone(),
-            has_join_line: matches!(self.gossip_security.keys, GossipKeys::Token(_)),
+            line: self.line_source(),
             cluster_name: self.cluster_name.clone(),
             gossip_port: self.gossip_bind.port(),
             api_port: self.http_bind.port(),
+        }
+    }
+
+    /// Returns the source of the join line, if there is one.
+    pub(crate) fn line_source(&self) -> Option<LineSource> {
+        match (
+            &self.gossip_security.keys,
+            &self.setting(JOIN.name())?.origin,
+        ) {
+            (GossipKeys::Token(_), ValueOrigin::StoredLine(_)) => Some(LineSource::Stored),
+            (GossipKeys::Token(_), _) => Some(LineSource::Setting),
+            _ => None,
         }
     }
 
@@ -306,6 +328,7 @@ impl Config {
             has_misnamed_key: environment
                 .iter()
                 .any(|(name, value)| service::is_key_for_unknown_name(name, value)),
+            has_stored_line: false,
         };
         if purpose == Purpose::Agent && config.gossip_security.is_private {
             reader.require_key();
@@ -320,8 +343,7 @@ impl Config {
     /// Adds the content of the join token, the printed settings, and the warnings about valid values.
     fn complete(&mut self, mut reader: Reader<'_>) {
         if let GossipKeys::Token(token) = &self.gossip_security.keys {
-            let addresses = token.seeds.iter().filter_map(|text| parse::host_port(text));
-            for seed in addresses.map(|address| seed(address, SEED_PORT)) {
+            for seed in seeds_of(token) {
                 if !self.seeds.contains(&seed) {
                     self.seeds.push(seed);
                 }
@@ -372,6 +394,12 @@ impl Reader<'_> {
         self.setting(&NODE_NAME).value = name.clone().unwrap_or_default();
         name.unwrap_or_default()
     }
+}
+
+/// Returns the seeds in a join line.
+pub(crate) fn seeds_of(token: &JoinToken) -> Vec<Seed> {
+    let addresses = token.seeds.iter().filter_map(|text| parse::host_port(text));
+    addresses.map(|address| seed(address, SEED_PORT)).collect()
 }
 
 fn seed((host, port): parse::HostPort, default_port: u16) -> Seed {

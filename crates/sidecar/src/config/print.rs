@@ -80,7 +80,7 @@ fn origin(setting: &Setting) -> String {
         ValueOrigin::Variable(name) if *name == setting.name => "environment".to_owned(),
         ValueOrigin::Variable(name) => format!("environment, {name}"),
         ValueOrigin::Flag(flag) => format!("--{flag}"),
-        ValueOrigin::Service(place) => place.clone(),
+        ValueOrigin::Service(place) | ValueOrigin::StoredLine(place) => place.clone(),
     }
 }
 

@@ -13,6 +13,7 @@ use super::{
     Config, ConfigError, Flags, HIDDEN, Purpose, ValueOrigin,
     environment_file::{Content, Entry, is_name, parse},
     flags::normalised,
+    stored_line::ReadLine,
     variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting},
     warnings,
 };
@@ -179,10 +180,20 @@ impl ServiceSettings {
     ///
     /// # Errors
     /// Returns all errors at once, without their values.
-    pub fn resolve(&self, hostname: &str) -> Result<Config, Vec<ConfigError>> {
+    pub(crate) fn resolve(
+        &self,
+        hostname: &str,
+        read_line: ReadLine<'_>,
+    ) -> Result<Config, Vec<ConfigError>> {
         let mut variables = normalised(self.variables.clone());
         variables.retain(|name, value| !is_key_for_unknown_name(name, value));
-        let mut outcome = Config::resolve_for(Purpose::Agent, &Flags::new(), &variables, hostname);
+        let mut outcome = Config::resolve_with_line(
+            Purpose::Agent,
+            &Flags::new(),
+            &variables,
+            hostname,
+            read_line,
+        );
         for error in outcome.as_mut().err().into_iter().flatten() {
             HIDDEN.clone_into(&mut error.value);
         }

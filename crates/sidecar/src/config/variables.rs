@@ -38,7 +38,7 @@ macro_rules! table {
 table! {
     JOIN: Option<JoinToken> = row("SIDECAR_JOIN", "", join_token)
         .help("Join line from `sidecar join-token` or `sidecar invite`. It \
-               replaces SIDECAR_SEEDS and SIDECAR_GOSSIP_KEY");
+               replaces SIDECAR_SEEDS, SIDECAR_GOSSIP_KEY and the line that `sidecar join` has stored");
     SEEDS: Vec<HostPort> = row("SIDECAR_SEEDS", "", seeds)
         .flag(2, Some('c'), "cluster-ip", Many("HOST[:PORT]"), "Host to join; may be repeated")
         .help("Hosts to join, by IP or name with an optional port; one reachable host is enough");

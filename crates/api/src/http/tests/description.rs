@@ -53,6 +53,7 @@ paths! {
     ApiEndpoint::ChangeKeys(KeyChange::Finish) => "/api/v2/gossip-keys/finish",
     ApiEndpoint::ChangeKeys(KeyChange::Open) => "/api/v2/gossip-keys/open",
     ApiEndpoint::Expel(_) | ApiEndpoint::ChangeKeys(KeyChange::Expel) => "/api/v2/hosts/{host}/expel",
+    ApiEndpoint::Join => "/api/v2/host/join",
     ApiEndpoint::Invite => "/api/v2/invitations",
     ApiEndpoint::InviteGuest => "/api/v2/guests",
     // Targets for OPTIONS and for unsupported formats share the path of another target.

@@ -101,6 +101,8 @@ impl LocalApi {
             settings: config::print::document(config).into(),
             encrypted: Arc::new(|| true),
             keys: None,
+            state_directory: Default::default(),
+            join_tx: mpsc::channel(1).0,
             guest: Some(board),
         };
         Self { api, routing_rx }

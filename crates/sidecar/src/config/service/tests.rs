@@ -51,7 +51,7 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
                 .as_bytes(),
         );
         assert!(settings.written_key().is_some(), "{text}");
-        let outcome = settings.resolve("web-01");
+        let outcome = settings.resolve("web-01", &|_| Ok(None));
         let problems = settings.problems(outcome.as_ref().err().map_or(&[], Vec::as_slice));
         let printed = format!(
             "{problems:?} {:?}",
@@ -115,7 +115,7 @@ fn file_of_the_package_has_no_mistake_and_no_key() {
 #[test]
 fn other_settings_are_named_by_their_line() {
     let settings = settings(b"SIDECAR_DNS_BIND=x\nSIDECAR_DNS_BIND=true\nexport SIDECAR_ZONE=a\nSIDECAR_SEDS=a\n#SIDECAR_REGION=b");
-    let problems = settings.problems(&settings.resolve("web-01").unwrap_err());
+    let problems = settings.problems(&settings.resolve("web-01", &|_| Ok(None)).unwrap_err());
     let expected = [
         "file, line 2: SIDECAR_DNS_BIND is not usable",
         "file, line 3: SIDECAR_ZONE is ignored",

@@ -111,6 +111,13 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
             .json(200, "The lists", types.subschema_for::<Admissions>()),
+        Operation::new("POST /api/v2/host/join", "join", &["commands"])
+            .summary("Take the join line in a file of the state directory; for `sidecar join` and `invite`")
+            .secured()
+            .text("query", "proof", "Name of that file.")
+            .json(200, "The host is a member, or starts anew as one", types.subschema_for::<Joined>())
+            .json(409, "Nothing has changed", named("Error"))
+            .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("POST /api/v2/invitations", "invite", &["commands"])
             .summary("Add the invitation in a file of the state directory; for `sidecar invite`")
             .secured()

@@ -1,0 +1,156 @@
+//! The test of a join line for `sidecar join`: the host asks the line's cluster for admission while its agent goes on as before.
+//!
+//! A candidate is a key store without a directory. It calls as the agent would after a restart with the line, and with the key
+//! pair that the agent would have. So an invitation that has admitted the candidate admits that agent again.
+
+use std::{io, net::SocketAddr, sync::Arc};
+
+use cluster::seeds::{EXPELLED, UNINVITED, UNREACHABLE};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use host::state_file::StateDirectory;
+use memberlist::{Handle, JoinError};
+
+use crate::{
+    exchange::{Callee, ExchangeError, Extent, Outcome},
+    ping::{self, Receiver},
+    seeds::{Unadmitted, failure, redeem_at_any, refused},
+    start::{HostSettings, Start, StoredCluster},
+    store::{Candidacy, KeyStore},
+    token::JoinToken,
+    trust::Refusal,
+};
+
+/// A host that tests a join line.
+#[derive(Debug)]
+pub struct Candidate {
+    store: Arc<KeyStore>,
+    /// Relation of the line to the keys on disk.
+    pub cluster: StoredCluster,
+}
+
+/// The consent of a cluster.
+#[derive(Debug, Default)]
+pub struct Admission {
+    /// Error of the member that has tried to connect to the candidate.
+    pub cannot_connect: Option<String>,
+}
+
+impl Candidate {
+    /// Prepares the test beside the running `gossip`. Blocks.
+    ///
+    /// # Errors
+    /// If the system has no random numbers.
+    pub fn new(
+        directory: &StateDirectory,
+        token: &JoinToken,
+        host: HostSettings<'_>,
+        gossip: Handle,
+    ) -> io::Result<Self> {
+        let start = Start::load(directory, token, host)?;
+        let cluster = start.cluster;
+        let mut store = KeyStore::new(StateDirectory::default(), token, start)?;
+        let address = SocketAddr::new(host.ip, gossip.local_addr().port());
+        store.candidacy = Some(Candidacy { gossip, address });
+        let store = Arc::new(store);
+        Ok(Self { store, cluster })
+    }
+
+    /// Whether the line is of a cluster that has expelled this host, with keys from before that.
+    pub fn is_expelled(&self) -> bool {
+        self.store.expulsion().is_some()
+    }
+
+    /// Asks the hosts at these addresses for admission. One is enough.
+    ///
+    /// # Errors
+    /// The most telling error, with the address that it is about; `None` without addresses.
+    pub async fn apply(
+        &self,
+        seeds: &[SocketAddr],
+    ) -> Result<Admission, Option<(SocketAddr, JoinError)>> {
+        let mut error = None;
+        if !self.store.lacks_keys() {
+            match self.show_keys_to_any(seeds).await {
+                Ok(admission) => return Ok(admission),
+                Err(found) => error = found,
+            }
+        }
+        let Some(invited) = self.store.invitation() else {
+            return Err(error);
+        };
+        match redeem_at_any(&self.store, &invited, seeds).await {
+            Ok(holding) => Ok(Admission {
+                cannot_connect: holding.cannot_connect,
+            }),
+            // The inviter comes first in its line.
+            Err(Unadmitted::Refused(error) | Unadmitted::Unanswered(error)) => {
+                Err(seeds.first().map(|seed| (*seed, error)))
+            }
+        }
+    }
+
+    async fn show_keys_to_any(
+        &self,
+        seeds: &[SocketAddr],
+    ) -> Result<Admission, Option<(SocketAddr, JoinError)>> {
+        let call = async |seed| (seed, self.show_keys(seed).await);
+        let mut calls = FuturesUnordered::from_iter(seeds.iter().copied().map(call));
+        let mut found = None;
+        while let Some((seed, outcome)) = calls.next().await {
+            match outcome {
+                Ok(admission) => return Ok(admission),
+                Err(error) if error.kind == UNREACHABLE => found = found.or(Some((seed, error))),
+                // An answer says more than silence.
+                Err(error) => found = Some((seed, error)),
+            }
+        }
+        Err(found)
+    }
+
+    async fn show_keys(&self, seed: SocketAddr) -> Result<Admission, JoinError> {
+        match self.store.exchange(seed, Callee::Any, Extent::News).await {
+            Ok(Outcome::Shared(holding)) => Ok(Admission {
+                cannot_connect: holding.cannot_connect,
+            }),
+            Err(ExchangeError::Untrusted(Refusal::Expelled(_))) => {
+                Err(failure(EXPELLED, "that host was expelled"))
+            }
+            Err(ExchangeError::Refused(refusal) | ExchangeError::Untrusted(refusal)) => {
+                Err(refused(refusal))
+            }
+            Err(ExchangeError::Failed(error)) if is_unreachable(&error) => {
+                Err(failure(UNREACHABLE, error))
+            }
+            // A host whose operator manages its keys does not judge others, and one without a host key closes the call.
+            Ok(Outcome::OwnKeys(_)) | Err(_) => self.ping(seed).await,
+        }
+    }
+
+    async fn ping(&self, address: SocketAddr) -> Result<Admission, JoinError> {
+        let document = self.store.document();
+        let key = document.verifies_outgoing().then(|| document.primary());
+        let (cluster, label) = &self.store.own().cluster;
+        let receiver = Receiver {
+            address,
+            name: "",
+            cluster,
+            label,
+        };
+        if ping::is_accepted(key, receiver).await == Some(true) {
+            return Ok(Admission::default());
+        }
+        let reason = format!(
+            "the host at {address} does not use the key of the line, or its SIDECAR_GOSSIP_LABEL or SIDECAR_GOSSIP_ALLOW \
+             keeps this one out"
+        );
+        Err(failure(UNINVITED, reason))
+    }
+}
+
+fn is_unreachable(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+    matches!(
+        error.kind(),
+        ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+    )
+}

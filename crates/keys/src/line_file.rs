@@ -1,0 +1,71 @@
+//! The join line that `sidecar join` or `sidecar invite` has stored. An agent without a key in its settings starts with it.
+//!
+//! `packaging/prerm` reads the file too.
+
+use std::{io, path::Path};
+
+use host::state_file::{Kind, StateFile};
+use serde::{Deserialize, Serialize};
+
+use crate::token::JoinToken;
+
+/// Name of the file in the state directory.
+pub const LINE_FILE: &str = "join-line.json";
+const LINE: StateFile = StateFile {
+    name: LINE_FILE,
+    version: 1,
+    bytes_max: 64 << 10,
+    kind: Kind::Secret,
+    loss: "the host is outside its cluster",
+};
+
+#[derive(Serialize, Deserialize)]
+struct LineFile {
+    line: String,
+}
+
+/// Reads the line; `None` if there is none. Blocks.
+///
+/// # Errors
+/// If the file exists but cannot be read, or is invalid.
+pub fn read(directory: &Path) -> io::Result<Option<JoinToken>> {
+    LINE.read(directory, |content| {
+        // The parser's message may quote the secret.
+        let damaged = |_| io::Error::other("it is damaged");
+        let file: LineFile = serde_json::from_slice(content).map_err(damaged)?;
+        JoinToken::parse(&file.line).map_err(io::Error::other)
+    })
+}
+
+/// Replaces the line. A write that fails is not repeated later, so its command can say that nothing has changed. Blocks.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn write(directory: &Path, token: &JoinToken) -> io::Result<()> {
+    let line = token.encode().to_string();
+    LINE.write(directory, &LINE.encode(&LineFile { line }), None)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::PermissionsExt as _};
+
+    use super::*;
+    use crate::document::tests::token;
+
+    #[test]
+    fn line_is_secret_and_no_error_quotes_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, file) = (directory.path(), directory.path().join(LINE_FILE));
+        assert_eq!(read(directory).unwrap(), None);
+        write(directory, &token(1)).unwrap();
+        assert_eq!(read(directory).unwrap(), Some(token(1)));
+        let mode = fs::metadata(&file).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        let content = format!(r#"{{"version":1,"line":"{}"}}"#, *token(1).encode());
+        assert_eq!(fs::read_to_string(&file).unwrap(), content);
+
+        fs::write(&file, format!("{:?}", *token(1).encode())).unwrap();
+        assert_eq!(read(directory).unwrap_err().to_string(), "it is damaged");
+    }
+}

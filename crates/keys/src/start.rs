@@ -1,0 +1,125 @@
+//! The key pair, gossip keys and roster with which a host starts, by its state directory and its join line.
+
+use std::{io, net::IpAddr};
+
+use catalog::TunnelKey;
+use host::state_file::StateDirectory;
+use memberlist::Key;
+use net::host_key::fingerprint_of;
+
+use crate::{
+    call::OwnHost,
+    document::KeyDocument,
+    files,
+    host_key_file::{self, Lines},
+    now,
+    roster::Roster,
+    token::JoinToken,
+    trust::Trust,
+};
+
+/// The settings by which other agents know a host.
+#[derive(Debug, Clone, Copy)]
+pub struct HostSettings<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// Its advertised address.
+    pub ip: IpAddr,
+    /// Name of its cluster.
+    pub cluster: &'a str,
+    /// Its gossip label.
+    pub label: &'a str,
+}
+
+/// Loads the key pair of a host whose operator manages its gossip keys. Returns the host, and the seed of its pair. Blocks.
+///
+/// # Errors
+/// If the system has no random numbers.
+pub fn open_host(
+    directory: &StateDirectory,
+    host: HostSettings<'_>,
+) -> io::Result<(OwnHost, TunnelKey)> {
+    open_host_for(directory, host, Lines::default())
+}
+
+fn open_host_for(
+    directory: &StateDirectory,
+    host: HostSettings<'_>,
+    lines: Lines,
+) -> io::Result<(OwnHost, TunnelKey)> {
+    let seed = host_key_file::load_or_make(directory, host.name, host.ip, lines)?;
+    Ok((
+        OwnHost::new(host.name, &seed, host.cluster, host.label)?,
+        seed,
+    ))
+}
+
+/// Relation of a join line to the stored keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoredCluster {
+    /// There are no stored keys.
+    None,
+    /// They are of the cluster of the line, and the host goes on with them.
+    Same,
+    /// They are of another one, or of no use since an expulsion.
+    Other,
+}
+
+/// The state of a host that starts with a join line.
+#[derive(Debug)]
+pub(crate) struct Start {
+    pub(crate) own: OwnHost,
+    /// Seed of the host's pair.
+    pub(crate) seed: TunnelKey,
+    pub(crate) trust: Trust,
+    pub(crate) cluster: StoredCluster,
+    /// The roster on disk.
+    pub(crate) stored_roster: Option<Roster>,
+}
+
+impl Start {
+    /// Reads the state directory. It writes only the key pair for a new line, beside the present one. Blocks.
+    pub(crate) fn load(
+        directory: &StateDirectory,
+        token: &JoinToken,
+        host: HostSettings<'_>,
+    ) -> io::Result<Self> {
+        let (stored, roster) = (files::load_keys(directory), files::load_roster(directory));
+        let is_known = stored
+            .as_ref()
+            .and_then(|keys| keys.resumed(token))
+            .is_some();
+        let id = |key: &Key| fingerprint_of(key.secret_bytes());
+        let lines = Lines {
+            stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
+            new: (!is_known).then(|| id(&token.key)),
+        };
+        let (own, seed) = open_host_for(directory, host, lines)?;
+        // Scripts invite members again, and the line may have expired before they are restarted.
+        let is_invited_again =
+            (token.invited().zip(roster.as_ref())).is_some_and(|(invited, roster)| {
+                roster.hosts.contains_key(&invited.inviter) && !roster.is_expelled_name(host.name)
+            });
+        let mut trust = Trust {
+            document: KeyDocument::of(token),
+            roster: Roster::default(),
+        };
+        let cluster = match stored {
+            Some(stored) if is_known || is_invited_again => {
+                trust.document = stored.document;
+                trust.roster = roster.clone().unwrap_or_default();
+                StoredCluster::Same
+            }
+            Some(_) => StoredCluster::Other,
+            None => StoredCluster::None,
+        };
+        trust.roster.enrol(own.fingerprint, &own.name, now());
+        Ok(Self {
+            own,
+            seed,
+            trust,
+            cluster,
+            stored_roster: roster,
+        })
+    }
+}

@@ -1,0 +1,144 @@
+//! The result of this host's attempts to join, for readiness, the log and the service manager.
+
+use std::sync::Arc;
+
+use cluster::status::SeedStatus;
+use keys::store::{Exclusion, KeyStore};
+use memberlist::Handle;
+use tokio::sync::watch;
+
+use super::Agent;
+
+/// Relation of this host to the cluster that its settings name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum JoinState {
+    /// Other hosts are members.
+    Joined,
+    /// It has had no peer, and its settings name none.
+    First,
+    /// It has lost its peers, or its seeds do not answer. They may only be down.
+    Alone,
+    /// It has had no peer since its start, and a seed or its inviter does not let it in.
+    Refused,
+    /// It knows of its expulsion.
+    Expelled,
+}
+
+/// The other members of this agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Peers {
+    Never,
+    Lost,
+    Present,
+}
+
+impl JoinState {
+    fn of(peers: Peers, seeds: &[SeedStatus], exclusion: Option<Exclusion>) -> Self {
+        match (exclusion, peers) {
+            (Some(Exclusion::Expelled), _) => Self::Expelled,
+            (Some(Exclusion::NotAdmitted), _) => Self::Refused,
+            (None, Peers::Present) => Self::Joined,
+            // The last host of a cluster stays ready if another machine takes the address of its seed.
+            (None, Peers::Lost) => Self::Alone,
+            (None, Peers::Never) if seeds.iter().any(|seed| seed.refuses) => Self::Refused,
+            (None, Peers::Never) if seeds.iter().any(|seed| !seed.joined) => Self::Alone,
+            (None, Peers::Never) => Self::First,
+        }
+    }
+
+    /// Whether the cluster keeps this host out.
+    pub(super) fn is_excluded(self) -> bool {
+        matches!(self, Self::Refused | Self::Expelled)
+    }
+
+    /// Returns the state for operators.
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Self::Joined => "joined the cluster",
+            Self::First => "no other host has joined",
+            Self::Alone => "alone, as no other host answers; see `sidecar doctor`",
+            Self::Refused => "not admitted by the cluster; see `sidecar doctor`",
+            Self::Expelled => "expelled from the cluster; see `sidecar doctor`",
+        }
+    }
+}
+
+impl Agent {
+    /// Publishes the state, and whether it [is excluded](JoinState::is_excluded).
+    pub(super) fn start_join_state(
+        &self,
+        gossip: &Handle,
+        keys: Option<Arc<KeyStore>>,
+    ) -> (watch::Receiver<JoinState>, watch::Receiver<bool>) {
+        let mut members_rx = gossip.members_changed();
+        let mut status_rx = self.statuses.cluster_tx.subscribe();
+        let mut trust_rx = keys.as_ref().map(|keys| keys.subscribe());
+        let exclusion = move || keys.as_ref()?.require_membership().err();
+        let mut peers = Peers::Never;
+        let (state_tx, state_rx) = watch::channel(JoinState::of(peers, &[], exclusion()));
+        let (is_excluded_tx, is_excluded_rx) = watch::channel(state_rx.borrow().is_excluded());
+        self.spawn(async move {
+            loop {
+                if members_rx.borrow_and_update().len() > 1 {
+                    peers = Peers::Present;
+                } else if peers == Peers::Present {
+                    peers = Peers::Lost;
+                }
+                let state = JoinState::of(peers, &status_rx.borrow_and_update().seeds, exclusion());
+                if *state_tx.borrow() != state {
+                    state_tx.send_replace(state);
+                    is_excluded_tx.send_replace(state.is_excluded());
+                }
+                let trust_changes = async { trust_rx.as_mut()?.changed().await.ok() };
+                tokio::select! {
+                    Ok(()) = members_rx.changed() => {}
+                    Ok(()) = status_rx.changed() => {}
+                    Some(()) = trust_changes => {}
+                    else => return,
+                }
+            }
+        });
+        (state_rx, is_excluded_rx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_refusal_or_an_expulsion_excludes() {
+        let seed = |joined, refuses| SeedStatus {
+            seed: "10.0.0.1:7946".to_owned(),
+            joined,
+            refuses,
+            reason: None,
+            remedy: None,
+        };
+        let (own, silent, refusing) = (seed(true, false), seed(false, false), seed(false, true));
+        for (peers, seed, exclusion, expected) in [
+            (Peers::Never, &own, None, JoinState::First),
+            (Peers::Never, &silent, None, JoinState::Alone),
+            (Peers::Never, &refusing, None, JoinState::Refused),
+            (Peers::Lost, &refusing, None, JoinState::Alone),
+            (Peers::Present, &refusing, None, JoinState::Joined),
+            (
+                Peers::Never,
+                &silent,
+                Some(Exclusion::NotAdmitted),
+                JoinState::Refused,
+            ),
+            (
+                Peers::Present,
+                &own,
+                Some(Exclusion::Expelled),
+                JoinState::Expelled,
+            ),
+        ] {
+            assert_eq!(
+                JoinState::of(peers, std::slice::from_ref(seed), exclusion),
+                expected
+            );
+        }
+    }
+}
