@@ -1,9 +1,10 @@
-# An agent on this host. The same command on every host, with the line that `sidecar join-token` prints:
+# An agent on this host. The same command on every host:
 #
-#   SIDECAR_JOIN=… docker compose --file docker/compose.yaml up --detach
+#   docker compose --file docker/compose.yaml up --detach
 #
-# Every later `up` needs the line, too: keep it in the file .env beside this one, with mode 600. In a trusted network,
-# SIDECAR_SEEDS=10.0.0.1 in its place starts a cluster without encryption.
+# Then run `docker exec sidecar sidecar invite` on one host, and `docker exec sidecar sidecar join LINE` on the next.
+# Or keep the line of `sidecar join-token` as SIDECAR_JOIN in the file .env beside this one, with mode 600. In a trusted
+# network, SIDECAR_SEEDS=10.0.0.1 in its place starts a cluster without encryption.
 services:
   sidecar:
     image: sidecar

@@ -18,7 +18,7 @@ use crate::{
 const WORKS: Duration = Duration::from_secs(30);
 /// Timeout after which a command is killed. Its output is kept.
 const ENDS_SECONDS: &str = "45";
-/// Stands for the line that `sidecar join-token` prints.
+/// Stands for the join line that was printed last.
 const JOIN_PLACEHOLDER: &str = "SIDECAR_JOIN=…";
 /// Directories that each host has for itself.
 const OWN: [&str; 3] = ["etc", "run", "var/lib"];
@@ -39,7 +39,7 @@ pub struct Reader<'lab> {
     lab: &'lab Lab,
     home: PathBuf,
     running: Vec<Running>,
-    /// The line that `sidecar join-token` has printed.
+    /// The join line that was printed last.
     join_line: RefCell<Option<String>>,
 }
 

@@ -87,11 +87,6 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/install.md",
-        "sidecar join-token >> /etc/default/sidecar",
-        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
-    ),
-    (
-        "docs/install.md",
         "packaging/pack image",
         "images.rs::compose_files_work_as_their_comments_describe",
     ),
@@ -172,7 +167,7 @@ fn service(name: &str, image: &str, service_port: u16) -> Value {
     })
 }
 
-/// Prints the join line on the first host, as "Getting started" does before all other pages.
+/// Prints a join line on the first host, which the pages presuppose.
 fn private_cluster(lab: &Lab) -> Reader<'_> {
     let reader = Reader::new(lab);
     let printed = reader.types(0, "sidecar join-token", 0);
@@ -218,12 +213,11 @@ fn docker_pages_work_as_shown() {
     let program = stripped(&lab, &sidecar());
     let files = [(Path::new(&program), "usr/local/bin/sidecar")];
     engines[1].import_files(&lab, "sidecar", &files, &changes);
-    for page in [
-        "docs/start.md",
-        "docs/labels.md",
-        "docs/docker.md",
-        "docs/operation.md",
-    ] {
+    follow(&mut reader, "docs/start.md");
+    // The invitation is used up.
+    let printed = reader.types(0, "sidecar join-token", 0);
+    printed.expect("the line is printed");
+    for page in ["docs/labels.md", "docs/docker.md", "docs/operation.md"] {
         follow(&mut reader, page);
     }
     for part in [
@@ -424,14 +418,16 @@ fn readme_sets_up_private_cluster_in_four_commands() {
     let page = Page::read("README.md");
     let blocks = page.part("## Two hosts with Docker").into_iter();
     let commands: Vec<String> = blocks.filter_map(|block| block.script()).collect();
-    let [token, agent, container, requests] = &commands[..] else {
+    let [invite, join, container, requests] = &commands[..] else {
         panic!("{commands:#?}");
     };
     let begun = Instant::now();
-    reader.types(0, token, 0).expect("the line is printed");
     for host in 0..2 {
-        reader.starts(host, agent);
+        reader.starts(host, "sidecar");
+        await_output(&reader, host, "sidecar members", " alive ", 1);
     }
+    reader.types(0, invite, 0).expect("the line is printed");
+    reader.types(1, join, 0).expect("the host joins");
     for host in 0..2 {
         reader
             .types(host, container, 0)

@@ -220,3 +220,27 @@ fn two_commands_start_a_cluster_of_two_hosts() {
         agent_has_minimal_privileges(&sites[0]);
     }
 }
+
+#[test]
+fn invite_and_join_connect_two_containers_for_good() {
+    let lab = Lab::new(&["one", "two"]);
+    let sites = [0, 1].map(|host| Site::start(&lab, host));
+    let (program, files) = (
+        stripped(&lab, &sidecar()),
+        ["compose.yaml", "compose.hello.yaml"],
+    );
+    for site in &sites {
+        site.run("./build", &[("SIDECAR_BIN", &program), ("HAPROXY", "none")]);
+        site.compose(&files, "up --detach", "");
+        site.await_served(1);
+    }
+    let line = sites[0].engine.cli("exec sidecar sidecar invite");
+    let hosts = sites[1]
+        .engine
+        .cli(&format!("exec sidecar sidecar join {line}"));
+    assert_parts(hosts, "one … two");
+    sites[1].await_served(2);
+
+    sites[1].compose(&files, "up --detach --force-recreate sidecar", "");
+    sites[1].await_served(2);
+}

@@ -17,7 +17,7 @@ use crate::{
 const WEB: u16 = 9700;
 const ONLY_THERE: u16 = 9701;
 
-fn state_directory(lab: &Lab, host: usize) -> PathBuf {
+pub(crate) fn state_directory(lab: &Lab, host: usize) -> PathBuf {
     lab.dir().join(format!("state-{}", lab.host(host).name))
 }
 
@@ -37,13 +37,13 @@ pub(crate) fn invite(lab: &Lab, host: usize, flags: &str) -> String {
     line.stdout.trim().replace("SIDECAR_JOIN=", "")
 }
 
-fn await_members(agents: &[Agent], names: &[&str]) {
+pub(crate) fn await_members(agents: &[Agent], names: &[&str]) {
     on_all("all are members", agents, |agent| {
         agent.expect_members(names)
     });
 }
 
-fn await_problem(agent: &Agent, parts: &[&str]) {
+pub(crate) fn await_problem(agent: &Agent, parts: &[&str]) {
     eventually("the agent explains it", SETTLED, || {
         contains(&v2_document(agent, "local")?["problems"].to_string(), parts)
     });

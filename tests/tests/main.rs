@@ -59,6 +59,7 @@ mod host_dies_and_returns;
 mod host_profiles;
 mod images;
 mod invitations;
+mod join;
 mod join_token;
 mod kernel_plane;
 mod kubernetes;

@@ -30,7 +30,7 @@ const SETTINGS: &str = "/etc/default/sidecar";
 const PACKAGE: &str = "/mnt/current.deb";
 const EARLIER_PACKAGE: &str = "/mnt/earlier.deb";
 
-/// A Debian system on the first host of a lab. It has the lab's directory at `/mnt`, with the package under test.
+/// A Debian system on a host of a lab, by default the first. It has the lab's directory at `/mnt`, with the package under test.
 struct System<'lab> {
     lab: &'lab Lab,
     manager: ServiceManager,
@@ -40,6 +40,10 @@ struct System<'lab> {
 
 impl<'lab> System<'lab> {
     fn start(lab: &'lab Lab) -> Self {
+        Self::on(lab, 0)
+    }
+
+    fn on(lab: &'lab Lab, host: usize) -> Self {
         /// Content of the package, which is the same for all tests.
         static PACKED: OnceLock<Vec<u8>> = OnceLock::new();
         let package = PACKED.get_or_init(|| {
@@ -60,7 +64,7 @@ impl<'lab> System<'lab> {
         fs::write(lab.dir().join("current.deb"), package).expect("the directory is writable");
         let mut system = Self {
             lab,
-            manager: ServiceManager::debian(lab, 0),
+            manager: ServiceManager::debian(lab, host),
             clean: BTreeSet::new(),
         };
         system.clean = system.state();

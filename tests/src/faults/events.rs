@@ -247,9 +247,16 @@ impl<'lab> Cluster<'lab> {
             let line = eventually("an invitation", PATIENCE, || {
                 command(self.lab, STEADY_HOST, "invite")
             });
-            node.stop(Signal::USR1);
-            node.token = line.trim().replace("SIDECAR_JOIN=", "");
-            node.start();
+            let line = line.trim().replace("SIDECAR_JOIN=", "");
+            if event.host.is_multiple_of(2) {
+                node.restart_with(line);
+            } else {
+                // A line in the settings would take precedence.
+                if !node.token.is_empty() {
+                    node.restart_with(String::new());
+                }
+                self.insist(event.host, &format!("join --force {line}"));
+            }
             // The next expulsion would cancel an unused invitation.
             node.await_peers();
         });

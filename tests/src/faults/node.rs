@@ -21,7 +21,7 @@ use crate::{
 pub(super) struct Node<'lab> {
     lab: &'lab Lab,
     host: usize,
-    /// Join line from the next start on.
+    /// Join line in the settings; empty for the stored one.
     pub(super) token: String,
     /// Control group for the kernel data plane. Unlike [`Host::control_group`](crate::Host::control_group), it can have the
     /// groups of containers.
@@ -93,6 +93,13 @@ impl<'lab> Node<'lab> {
     pub(super) fn start(&mut self) {
         self.launch();
         self.await_ready();
+    }
+
+    /// Restarts the agent with another value of `SIDECAR_JOIN`.
+    pub(super) fn restart_with(&mut self, token: String) {
+        self.stop(Signal::USR1);
+        self.token = token;
+        self.start();
     }
 
     pub(super) fn await_api(&mut self) {

@@ -75,7 +75,7 @@ kinds! {
         /// A reload of the firewall removes the tables of the proxy.
         FlushFirewall,
         CutPower,
-        /// A host is expelled, and returns by an invitation.
+        /// A host is expelled, and returns by an invitation: in its settings, or through `sidecar join`.
         ExpelAndInvite,
         /// The store is restored on another host while its home is cut off.
         RestoreStore,

@@ -89,8 +89,9 @@ fn agents_are_started_with_the_join_line() {
                 starts += 1;
                 // Go Sidecar cannot be a member of a private cluster.
                 let is_beside_go = page.name == "docs/migration.md";
+                let is_before_join = page.name == "docs/start.md";
                 assert!(
-                    is_beside_go || line.contains("SIDECAR_JOIN=…"),
+                    is_beside_go || is_before_join || line.contains("SIDECAR_JOIN=…"),
                     "{}: {line}",
                     page.name
                 );

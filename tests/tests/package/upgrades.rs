@@ -1,9 +1,15 @@
 //! Upgrades and downgrades of the package. The earlier one has the program of a release, in its own packaging or in the first.
 
-use blackbox::{AgentBuilder, Lab, PROXY_IP, Release, Responder, project, stripped, under_load};
+use blackbox::{
+    AgentBuilder, Lab, PROXY_IP, Release, Responder, eventually, project, stripped, under_load,
+};
 
-use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, System, web};
-use crate::{agent_fixtures::succeeds, upgrade::before};
+use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, SETTLED, System, web};
+use crate::{
+    agent_fixtures::succeeds,
+    cluster_fixtures::{assert_contains, contains},
+    upgrade::before,
+};
 
 /// Makes [`EARLIER_PACKAGE`] with the packaging of this commit.
 fn pack_earlier(lab: &Lab, commit: &str) {
@@ -86,4 +92,58 @@ fn downgrade_of_a_host_with_tunnels_asks_nothing_and_keeps_it_in_the_cluster() {
     assert_eq!(system.mode_of_settings(), "600 root");
     system.await_route(0);
     system.await_route(1);
+}
+
+#[test]
+fn two_commands_join_two_packages_and_a_downgrade_keeps_the_cluster() {
+    let lab = Lab::new(&["packaged", "joining"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let [first, second] = [0, 1].map(|host| System::on(&lab, host));
+    for system in [&first, &second] {
+        system.apt(&format!("install {PACKAGE}"));
+    }
+    first.configure("", &[web()]);
+    let await_status = |text| {
+        eventually("systemd has the status", SETTLED, || {
+            contains(&second.property("StatusText"), &[text])
+        });
+    };
+    await_status("no other host has joined");
+
+    let (agent, line) = (second.property("MainPID"), first.run("sidecar invite"));
+    assert_contains(
+        &second.run(&format!("sidecar join {line}")),
+        &["packaged", "joining"],
+    );
+    second.await_route(1);
+    await_status("ready: joined the cluster");
+    assert_eq!(second.property("MainPID"), agent);
+    assert_contains(
+        &second.run("sidecar config"),
+        &["(/var/lib/sidecar/join-line.json)"],
+    );
+
+    // Older releases need the steps in `docs/operation.md` first.
+    let release = Release::selected();
+    if !release.is_before("0.4.0") {
+        pack_earlier(&lab, release.commit);
+        let output = second.run(&format!("dpkg --install {EARLIER_PACKAGE} 2>&1"));
+        assert_contains(&output, &["the join line is now in /etc/default/sidecar"]);
+        eventually("the earlier agent is a member", SETTLED, || {
+            contains(
+                &second.run("sidecar services web || true"),
+                &["packaged", "Alive"],
+            )
+        });
+        second.apt(&format!("install {PACKAGE}"));
+        second.run(&format!("! grep '^SIDECAR_JOIN' {SETTINGS}"));
+        await_status("ready: joined the cluster");
+    }
+
+    first.run("sidecar expel joining");
+    await_status("not ready: expelled");
+    second.run("systemctl restart sidecar");
+    await_status("not ready: expelled");
+    second.run(&format!("sidecar join {}", first.run("sidecar invite")));
+    second.await_route(1);
 }
