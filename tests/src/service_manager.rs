@@ -18,7 +18,7 @@ export SYSTEMD_LOG_TARGET=console
 /// Changes the root to the Debian system in `$2`, with the lab's directory at `/mnt`. All changes of it are in memory and
 /// end with the namespace. It has no devices of this machine but the harmless ones, and starts only its journal.
 const DEBIAN: &str = r#"
-mkdir changes root
+mkdir -p changes root
 mount -t tmpfs tmpfs changes
 mkdir -m 755 changes/upper changes/work
 mount -t overlay overlay -o "lowerdir=$2,upperdir=$PWD/changes/upper,workdir=$PWD/changes/work" root
@@ -49,10 +49,10 @@ umount --lazy /media
 export SYSTEMD_LOG_TARGET=journal
 "#;
 
-/// Executes systemd as PID 1 of a new namespace. Its control groups are below that of the lab, `$1`.
+/// Executes systemd as PID 1 of a new namespace. Its control groups are below `$1`, which is in that of the lab.
 const BOOT: &str = r#"
 mount -t cgroup2 none /sys/fs/cgroup
-mkdir "/sys/fs/cgroup/$1"
+mkdir -p "/sys/fs/cgroup/$1"
 echo 0 > "/sys/fs/cgroup/$1/cgroup.procs"
 exec unshare --cgroup sh -e -c '
     umount /sys/fs/cgroup
@@ -118,10 +118,12 @@ impl ServiceManager {
     /// Runs a script that prepares the files, with its argument, and then systemd.
     fn boot(lab: &Lab, host: usize, prepare: &str, argument: &str) -> Self {
         let script = format!("{prepare}{BOOT}");
+        let name = &lab.host(host).name;
+        let group = format!("{}/{name}", lab.tag());
         let process = Process::start(
             lab.host(host),
             lab.dir(),
-            "systemd",
+            &format!("systemd-{name}"),
             &[
                 "--mount",
                 "--pid",
@@ -129,7 +131,7 @@ impl ServiceManager {
                 "--kill-child=KILL",
                 "--mount-proc",
             ],
-            &["sh", "-e", "-c", &script, "sh", lab.tag(), argument],
+            &["sh", "-e", "-c", &script, "sh", &group, argument],
             &[("container".to_owned(), "lab".to_owned())],
         );
         let manager = Self { process };
