@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::{
     Request, StatusCode,
@@ -384,24 +385,27 @@ impl HttpClient {
         })
     }
 
-    async fn exchange(
-        &self,
-        target: &HttpUrl,
-        content: &RequestContent,
+    /// Boxed, since each crate that awaits an `async fn` compiles its own copy.
+    fn exchange<'a>(
+        &'a self,
+        target: &'a HttpUrl,
+        content: &'a RequestContent,
         deadline: Deadline,
-    ) -> Result<ExchangeOutcome, HttpError> {
-        let fail = |error| dial_error(target, error);
-        let stream = self.dialer.connect(&target.address, deadline).await;
-        let stream = stream.map_err(fail)?;
-        if target.scheme == Scheme::HTTP {
-            return send_request(stream, target, content, deadline).await;
-        }
-        let stream = self
-            .dialer
-            .encrypt(stream, &target.address.host, Protocol::Http1, deadline)
-            .await
-            .map_err(fail)?;
-        send_request(stream, target, content, deadline).await
+    ) -> BoxFuture<'a, Result<ExchangeOutcome, HttpError>> {
+        Box::pin(async move {
+            let fail = |error| dial_error(target, error);
+            let stream = self.dialer.connect(&target.address, deadline).await;
+            let stream = stream.map_err(fail)?;
+            if target.scheme == Scheme::HTTP {
+                return send_request(stream, target, content, deadline).await;
+            }
+            let stream = self
+                .dialer
+                .encrypt(stream, &target.address.host, Protocol::Http1, deadline)
+                .await
+                .map_err(fail)?;
+            send_request(stream, target, content, deadline).await
+        })
     }
 }
 

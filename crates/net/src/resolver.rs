@@ -21,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use hickory_proto::rr::{Name, RData, RecordType, rdata::SRV};
 use tokio::time::Instant;
 
@@ -243,38 +244,42 @@ enum LookupKind {
 }
 
 /// Queries the candidates for `name` in order, until one has records. Returns them, and the time for which they
-/// may be used.
-async fn search(
-    settings: &ResolvConf,
-    name: &str,
+/// may be used. Boxed, since each crate that awaits an `async fn` compiles its own copy.
+fn search<'a>(
+    settings: &'a ResolvConf,
+    name: &'a str,
     lookup: LookupKind,
-) -> Result<(Vec<RData>, Duration), ResolveError> {
-    let fail = |reason: String, shortage| ResolveError {
-        name: name.to_owned(),
-        reason,
-        shortage,
-    };
-    let candidates = settings.candidates(name);
-    let candidates = candidates.map_err(|reason| fail(reason, None))?;
-    let mut failure = None;
-    for candidate in &candidates {
-        let answer = match lookup {
-            LookupKind::Addresses => addresses(settings, candidate).await,
-            LookupKind::Services => query(settings, candidate, RecordType::SRV).await,
+) -> BoxFuture<'a, Result<(Vec<RData>, Duration), ResolveError>> {
+    Box::pin(async move {
+        let fail = |reason: String, shortage| ResolveError {
+            name: name.to_owned(),
+            reason,
+            shortage,
         };
-        match answer {
-            Ok(answer) if !answer.records.is_empty() => return Ok((answer.records, answer.ttl)),
-            Ok(_) => {}
-            Err(error) if error.is_timeout => return Err(fail(error.reason, error.shortage)),
-            Err(error) => failure = Some((error.reason, error.shortage)),
+        let candidates = settings.candidates(name);
+        let candidates = candidates.map_err(|reason| fail(reason, None))?;
+        let mut failure = None;
+        for candidate in &candidates {
+            let answer = match lookup {
+                LookupKind::Addresses => addresses(settings, candidate).await,
+                LookupKind::Services => query(settings, candidate, RecordType::SRV).await,
+            };
+            match answer {
+                Ok(answer) if !answer.records.is_empty() => {
+                    return Ok((answer.records, answer.ttl));
+                }
+                Ok(_) => {}
+                Err(error) if error.is_timeout => return Err(fail(error.reason, error.shortage)),
+                Err(error) => failure = Some((error.reason, error.shortage)),
+            }
         }
-    }
-    let missing = match lookup {
-        LookupKind::Addresses => "the name servers have no address for it",
-        LookupKind::Services => "the name servers have no SRV record for it",
-    };
-    let (reason, shortage) = failure.unwrap_or_else(|| (missing.to_owned(), None));
-    Err(fail(reason, shortage))
+        let missing = match lookup {
+            LookupKind::Addresses => "the name servers have no address for it",
+            LookupKind::Services => "the name servers have no SRV record for it",
+        };
+        let (reason, shortage) = failure.unwrap_or_else(|| (missing.to_owned(), None));
+        Err(fail(reason, shortage))
+    })
 }
 
 /// The addresses of an absolute name, of both families.
