@@ -122,6 +122,35 @@ fn join_that_fails_names_the_cause_and_changes_nothing() {
 }
 
 #[test]
+fn member_outlives_its_inviter_and_keeps_its_key_from_a_new_cluster() {
+    let lab = Lab::new(&["first", "member", "third"]);
+    let mut agents = [0, 1, 2].map(|host| fresh(&lab, host).start());
+    for host in [1, 2] {
+        operate(&lab, host, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    }
+    eventually("the member has stored the others", SETTLED, || {
+        let roster = fs::read_to_string(state_directory(&lab, 1).join("roster.json"));
+        contains(&roster.unwrap_or_default(), &["first", "third"])
+    });
+    for agent in &mut agents {
+        stop(agent, Signal::TERM);
+    }
+    fs::remove_dir_all(state_directory(&lab, 0)).unwrap();
+    agents[0].restart();
+    agents[1].restart();
+    await_problem(&agents[1], &["was reinstalled, run this here"]);
+    eventually("it is ready", SETTLED, || agents[1].expect_ready());
+    operate(&lab, 0, &format!("join {}", invite(&lab, 1, ""))).prints(0, &["member"]);
+
+    fs::remove_file(state_directory(&lab, 2).join("join-line.json")).unwrap();
+    agents[2].restart();
+    operate(&lab, 2, "invite").fails(
+        1,
+        &["the keys of a cluster with", "delete gossip-keys.json"],
+    );
+}
+
+#[test]
 fn join_warns_of_a_firewall_that_keeps_the_members_out() {
     let lab = Lab::new(&["first", "walled"]);
     let _agents = [0, 1].map(|host| fresh(&lab, host).start());

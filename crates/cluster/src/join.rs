@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::{
-    seeds::{Seed, Seeds, UNRESOLVED, is_refusal},
+    seeds::{LineSource, Seed, Seeds, UNRESOLVED, is_refusal},
     status::{ClusterStatus, SeedStatus},
 };
 use host::backoff::Backoff;
@@ -331,7 +331,9 @@ impl Joiner {
 
         let has_peers = self.gossip.members_changed().borrow().len() > 1;
         let has_joined = (self.joined.iter()).any(|seed| has_peers || !self.own.contains(seed));
-        let problems = self.seed_errors.values().cloned();
+        // The seeds in a stored line were members when it was made. No operator keeps them current.
+        let needs_seeds = !has_peers || self.seeds.line != Some(LineSource::Stored);
+        let problems = self.seed_errors.values().filter(|_| needs_seeds).cloned();
         let problems = problems.map(|problem| {
             if has_joined {
                 problem.demoted()

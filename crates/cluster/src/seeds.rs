@@ -19,6 +19,8 @@ pub const EXPELLED: &str = "expelled";
 pub const NOT_STORED: &str = "not_stored";
 /// Kind of the error of a host whose cluster name or gossip label differs from that of the seed.
 pub const OTHER_SETTINGS: &str = "other_settings";
+/// Kind of the error of a seed that does not belong to the cluster whose keys this host has stored.
+pub const STRANGER: &str = "stranger";
 /// Kind of the error of a host that has the name of a member.
 pub const NAME_TAKEN: &str = "name_taken";
 
@@ -140,6 +142,12 @@ impl Seeds {
                 "give this host another name, or set SIDECAR_NODE_NAME and restart its agent; if it replaces that \
                  member, stop the agent there",
             ),
+            STRANGER => problem
+                .fix(format!(
+                    "if {host} was reinstalled, run this here and give its line to `sidecar join` there; if this host has \
+                     missed a change of the key, run it there, and {replace}"
+                ))
+                .run("sudo sidecar invite"),
             NOT_STORED => problem
                 .fix("make that directory writable and persistent, or use the line of `sidecar join-token`"),
             EXPELLED | UNINVITED => problem

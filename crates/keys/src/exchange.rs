@@ -10,7 +10,13 @@
 //!
 //! Each side judges the other again with the very state that it sends, since an expulsion may arrive during the call.
 
-use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use catalog::Fingerprint;
 use host::task::blocking;
@@ -333,6 +339,9 @@ impl KeyStore {
         }
         if greeting.cluster != self.own().cluster {
             return Err(Refusal::OtherCluster);
+        }
+        if greeting.candidate.is_some() && self.is_moving.load(Ordering::SeqCst) {
+            return Err(Refusal::Moving);
         }
         let namesake = self.gossip().and_then(|gossip| gossip.member(&peer.name));
         let twin =

@@ -3,7 +3,10 @@
 
 use std::{fs, io, path::Path};
 
-use host::state_file::{Kind, StateDirectory, StateFile};
+use host::{
+    state_file::{Kind, StateDirectory, StateFile},
+    text::some_of,
+};
 use memberlist::Key;
 use serde::{Deserialize, Serialize};
 
@@ -61,21 +64,38 @@ pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
     }
 }
 
-/// Returns the key for the host `name`, which begins a private cluster. A stored key comes first, since other hosts may have a
-/// line with it. Blocks.
+/// Reason why a host cannot begin a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum FirstKeyError {
+    /// The stored keys are those of a cluster with these other hosts, and may be this host's only way back.
+    #[error("its state directory has the keys of a cluster with {}", some_of(.0, 4))]
+    InUse(Vec<String>),
+    /// A new key cannot be made or stored.
+    #[error(transparent)]
+    Failed(#[from] io::Error),
+}
+
+/// Returns the key for the host `name`, which begins a private cluster. Blocks.
 ///
 /// # Errors
-/// If a new key cannot be made or stored.
-pub fn first_key(directory: &StateDirectory, name: &str) -> io::Result<Key> {
-    let is_expelled = load_roster(directory).is_some_and(|roster| roster.is_expelled_name(name));
-    if let Some(StoredKeys { document, .. }) = load_keys(directory)
-        && document.protection == Protection::Private
-        && !is_expelled
-    {
-        return Ok(document.primary().clone());
+/// If it has been in another one, or cannot store a key.
+pub fn first_key(directory: &StateDirectory, name: &str) -> Result<Key, FirstKeyError> {
+    if let Some(StoredKeys { document, token }) = load_keys(directory) {
+        // `join-token` has made it, so other hosts may wait for this one with its line.
+        if token.is_none() && document.protection == Protection::Private {
+            return Ok(document.primary().clone());
+        }
+        let roster = load_roster(directory).unwrap_or_default();
+        let names = roster.hosts.values().map(|host| host.name.clone());
+        let others = Vec::from_iter(names.filter(|other| other != name));
+        if !others.is_empty() && !roster.is_expelled_name(name) {
+            return Err(FirstKeyError::InUse(others));
+        }
     }
     let key = crate::random_key()?;
-    let path = directory.path().ok_or(io::ErrorKind::NotFound)?;
+    let path = directory
+        .path()
+        .ok_or(io::Error::from(io::ErrorKind::NotFound))?;
     begin(path, KeyDocument::new(key.clone(), false))?;
     Ok(key)
 }

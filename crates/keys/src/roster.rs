@@ -131,11 +131,6 @@ pub enum InvitationState {
 }
 
 impl Invitation {
-    /// Whether it has admitted this host.
-    pub fn has_admitted(&self, host: Fingerprint) -> bool {
-        self.admitted.iter().any(|act| act.fingerprint == host)
-    }
-
     pub(crate) fn has_uses_left(&self) -> bool {
         self.admitted.len() < self.uses as usize
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use cluster::{
     join::{KeyRenewal, Renewal},
-    seeds::{EXPELLED, NAME_TAKEN, NOT_STORED, OTHER_SETTINGS, UNINVITED, UNREACHABLE},
+    seeds::{EXPELLED, NAME_TAKEN, NOT_STORED, OTHER_SETTINGS, STRANGER, UNINVITED, UNREACHABLE},
 };
 use futures_util::{
     StreamExt as _,
@@ -94,12 +94,18 @@ impl SeedKeys {
         if outcomes.iter().any(Result::is_ok) {
             return Renewal::Renewed;
         }
+        // A host that has missed a change is refused by hosts that still show a pass for its key.
+        let was_member = self.0.trust().roster.hosts.len() > 1;
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {
                 ExchangeError::Refused(refusal @ Refusal::Expelled(_)) => refused(refusal),
                 ExchangeError::Untrusted(Refusal::Expelled(_)) => {
                     failure(EXPELLED, "that host was expelled")
                 }
+                ExchangeError::Untrusted(_) | ExchangeError::Released(_) if was_member => failure(
+                    STRANGER,
+                    "the agent there does not have the key of this host's cluster",
+                ),
                 _ => return None,
             };
             Some((*seed, error))

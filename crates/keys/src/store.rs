@@ -4,7 +4,10 @@ use std::{
     collections::BTreeSet,
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use catalog::{Fingerprint, TunnelKey};
@@ -47,6 +50,8 @@ pub struct KeyStore {
     supplied: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// A key that no other host has, for gossip after an expulsion.
     lone_key: Key,
+    /// Whether this host asks another cluster for admission. Two that admitted each other would both be left without keys.
+    pub(crate) is_moving: AtomicBool,
     /// Present if this store only tests a line, see [`crate::candidate`].
     pub(crate) candidacy: Option<Candidacy>,
     /// Set once gossip has started.
@@ -131,6 +136,7 @@ impl KeyStore {
             missed_call: Notify::new(),
             supplied: Mutex::default(),
             lone_key: random_key()?,
+            is_moving: AtomicBool::new(false),
             candidacy: None,
             gossip: OnceLock::new(),
             attachment_rx: OnceLock::new(),
@@ -221,6 +227,11 @@ impl KeyStore {
         let trust = self.trust();
         let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
         Some(expulsion.made.clone())
+    }
+
+    /// Sets whether this host asks another cluster for admission. Meanwhile it admits no candidate.
+    pub fn set_moving(&self, is_moving: bool) {
+        self.is_moving.store(is_moving, Ordering::SeqCst);
     }
 
     /// Whether the key in the join line admits no host any more.

@@ -8,7 +8,7 @@
 //!
 //! Keys and expulsions always travel together, so a key that was made after an expulsion reaches only hosts that know of it.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use catalog::{Fingerprint, Timestamp};
 use memberlist::Key;
@@ -19,6 +19,9 @@ use crate::{
     document::KeyDocument,
     roster::{Act, Expulsion, Guest, Id, InvitationState, Roster},
 };
+
+/// Time in which an invitation admits the same host again. Later, that would undo the retirement of a key.
+const REPEAT_WITHIN: Duration = Duration::from_secs(120);
 
 /// All that the agents of a cluster share about access to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +71,9 @@ pub enum Refusal {
     /// The live member at this address has its name. Only a [candidate](crate::candidate) is told that.
     #[error("the member at {0} has the name of this host")]
     NameTaken(SocketAddr),
+    /// The other host is a candidate itself. Only a candidate is told that.
+    #[error("that host is joining another cluster at this moment")]
+    Moving,
     /// It is a guest, and this command has expelled it or its inviter.
     #[error("{} ended the invitation in SIDECAR_JOIN at {}", .0.host, to_seconds(.0.at))]
     GuestExpelled(Act),
@@ -160,8 +166,8 @@ impl Trust {
         Ok(())
     }
 
-    /// Spends an invitation of the host `own` on a peer, and gives it the passes of a member. A peer that has lost the answer
-    /// may ask again.
+    /// Spends an invitation of the host `own` on a peer, and gives it the passes of a member. A peer that has lost the answer,
+    /// or has asked as a candidate, may ask again for a short time.
     pub(crate) fn admit(
         &mut self,
         own: Fingerprint,
@@ -173,7 +179,9 @@ impl Trust {
         let invitation = self.roster.invitations.get_mut(&fingerprint_of(secret));
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
         let invitation = invitation.ok_or(Refusal::Forgotten)?;
-        let is_repeated = invitation.has_admitted(peer.fingerprint)
+        let is_recent =
+            |act: &Act| act.fingerprint == peer.fingerprint && now < act.at.plus(REPEAT_WITHIN);
+        let is_repeated = invitation.admitted.iter().any(is_recent)
             && self.roster.hosts.contains_key(&peer.fingerprint);
         match invitation.state(now) {
             _ if is_repeated && now < invitation.until => {}
@@ -279,6 +287,8 @@ impl Trust {
             burned: BTreeSet::new(),
         };
         self.roster.expulsions.insert(own, expulsion);
+        // Also its earlier pairs, which would count as new hosts of that name.
+        self.roster.hosts.retain(|_, host| host.name != name);
         self.roster.apply_expulsions();
     }
 

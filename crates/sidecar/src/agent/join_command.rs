@@ -3,25 +3,27 @@
 //! A command changes one thing, the stored join line, and only after the line's cluster has admitted this host. The agent then
 //! starts anew in its process, as it would with that line in its settings. Its data plane goes on meanwhile.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
 
 use ::api::{http::JoinRequest, schema::Joined};
 use cluster::{
     join::{is_own, resolve},
     known_members::KnownMembers,
+    metadata,
     seeds::{LineSource, Seed, Seeds},
 };
 use host::{state_file::StateDirectory, task::blocking, text::some_of};
 use keys::{
     candidate::{Admission, Candidate},
-    files,
+    commands::JoinOrder,
+    files::{self, FirstKeyError, KEYS_FILE},
     key_file::GossipKeys,
     line_file::{self, LINE_FILE},
     start::StoredCluster,
     store::KeyStore,
     token::JoinToken,
 };
-use memberlist::Handle;
+use memberlist::{Handle, Subnet};
 use problem::Problem;
 use tokio::sync::mpsc;
 use tracing::info;
@@ -37,7 +39,7 @@ const PART: &str = "join";
 /// Maximum number of hosts that a message names.
 const NAMED_MAX: usize = 4;
 
-/// Receiver of the commands. It takes one at a time, and completes it even if its client has gone.
+/// Receiver of the commands. It takes one at a time.
 pub(super) struct JoinCommands {
     requests_rx: mpsc::Receiver<JoinRequest>,
     gossip: Handle,
@@ -49,12 +51,17 @@ pub(super) struct JoinCommands {
 pub(super) struct NewLine {
     /// The configuration with it.
     pub(super) config: Config,
-    /// [`Stop::Leave`] if it is of another cluster than the present members.
+    /// [`Stop::Restart`] if the host stays with its present members.
     pub(super) stop: Stop,
 }
 
-/// The answer to a command, and its effect.
-type Outcome = Result<(Joined, Option<NewLine>), Problem>;
+/// The result of a command's tests.
+enum Decision {
+    /// This host is in the cluster of the line already.
+    Keep,
+    /// It takes the line. Without an admission, it stays in its cluster or is the first host.
+    Take(JoinToken, Box<NewLine>, Option<Admission>),
+}
 
 impl JoinCommands {
     pub(super) fn new(
@@ -74,14 +81,16 @@ impl JoinCommands {
 
     /// Carries out commands until one has stored a line.
     pub(super) async fn next_line(&mut self, agent: &Agent, flags: &AgentFlags) -> NewLine {
-        while let Some(JoinRequest { order, reply_tx }) = self.requests_rx.recv().await {
-            let outcome = match order.line.as_deref().map(JoinToken::parse) {
-                None => self.begin_cluster(agent, flags).await,
-                Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
-                Some(Err(error)) => {
-                    Err(Problem::failed(PART, "the line is not valid").because(error))
-                }
+        while let Some(JoinRequest {
+            order,
+            mut reply_tx,
+        }) = self.requests_rx.recv().await
+        {
+            let decision = tokio::select! {
+                decision = self.decide(agent, flags, order) => decision,
+                () = reply_tx.closed() => Err(Problem::failed(PART, "the command was interrupted")),
             };
+            let outcome = async { self.carry_out(decision?).await }.await;
             let (reply, new_line) = match outcome {
                 Ok((joined, new_line)) => (Ok(joined), new_line),
                 Err(problem) => (Err(problem), None),
@@ -93,6 +102,7 @@ impl JoinCommands {
                 self.requests_rx.close();
                 return new_line;
             }
+            self.set_moving(false);
         }
         std::future::pending().await
     }
@@ -104,11 +114,47 @@ impl JoinCommands {
         }
     }
 
+    async fn decide(
+        &self,
+        agent: &Agent,
+        flags: &AgentFlags,
+        order: JoinOrder,
+    ) -> Result<Decision, Problem> {
+        match order.line.as_deref().map(JoinToken::parse) {
+            None => self.begin_cluster(agent, flags).await,
+            Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
+            Some(Err(error)) => Err(Problem::failed(PART, "the line is not valid").because(error)),
+        }
+    }
+
+    async fn carry_out(&self, decision: Decision) -> Result<(Joined, Option<NewLine>), Problem> {
+        let has_peers = self.has_live_peers();
+        let Decision::Take(token, new_line, admission) = decision else {
+            return Ok((
+                Joined {
+                    has_peers,
+                    ..Joined::default()
+                },
+                None,
+            ));
+        };
+        let directory = self.directory.clone();
+        let write =
+            move || line_file::write(directory.path().ok_or(io::ErrorKind::NotFound)?, &token);
+        blocking(write).await.map_err(not_stored)?;
+        let joined = Joined {
+            restarts: true,
+            has_peers: admission.is_some() || (has_peers && new_line.stop == Stop::Restart),
+            cannot_connect: admission.and_then(|admission| admission.cannot_connect),
+        };
+        Ok((joined, Some(*new_line)))
+    }
+
     /// Makes this host the first one of a private cluster.
-    async fn begin_cluster(&self, agent: &Agent, flags: &AgentFlags) -> Outcome {
+    async fn begin_cluster(&self, agent: &Agent, flags: &AgentFlags) -> Result<Decision, Problem> {
         let config = &agent.config;
         if config.gossip_security.keys != GossipKeys::None {
-            return Ok((Joined::default(), None));
+            return Ok(Decision::Keep);
         }
         let (seeds, unresolved) = resolve(&config.join_settings(), &agent.resolver).await;
         let seeds = seeds
@@ -130,7 +176,7 @@ impl JoinCommands {
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
         let key = blocking(move || files::first_key(&directory, &name)).await;
         let token = JoinToken {
-            key: key.map_err(not_stored)?,
+            key: key.map_err(no_first_key)?,
             is_invitation: false,
             is_open: false,
             is_private: false,
@@ -138,8 +184,12 @@ impl JoinCommands {
             // The others join this host, and it remembers them.
             seeds: Vec::new(),
         };
-        let config = config_with(flags, &token)?;
-        self.store(token, config, Stop::Restart, None).await
+        let (config, stop) = (config_with(flags, &token)?, Stop::Leave);
+        Ok(Decision::Take(
+            token,
+            Box::new(NewLine { config, stop }),
+            None,
+        ))
     }
 
     async fn join(
@@ -148,46 +198,59 @@ impl JoinCommands {
         flags: &AgentFlags,
         token: JoinToken,
         may_leave: bool,
-    ) -> Outcome {
-        let next = config_with(flags, &token)?;
-        let candidate = self.candidate(agent, &token, &next).await?;
-        let seeds = LineSeeds::resolve(agent, &token, &next, &self.gossip).await;
-        let has_live_peers = self.gossip.members().len() > 1;
-        let is_member = self
-            .keys
-            .as_ref()
-            .is_some_and(|keys| keys.require_membership().is_ok());
-        let is_known = candidate.cluster == StoredCluster::Same;
-        // The first host of a cluster takes a line that it has printed itself.
-        let is_own_line = is_known && seeds.has_own;
-        let is_same_privacy =
-            next.gossip_security.is_private == agent.config.gossip_security.is_private;
-        if is_member && is_known && is_same_privacy && (has_live_peers || is_own_line) {
-            let has_peers = has_live_peers;
-            return Ok((
-                Joined {
-                    has_peers,
-                    ..Joined::default()
-                },
+    ) -> Result<Decision, Problem> {
+        let config = config_with(flags, &token)?;
+        let candidate = self.candidate(agent, &token, &config).await?;
+        let hosts = LineHosts::resolve(agent, &token, &config, &self.gossip).await;
+        let has_its_keys = candidate.cluster == StoredCluster::Same && !candidate.is_expelled();
+        let uses_its_keys = has_its_keys
+            && self
+                .keys
+                .as_ref()
+                .is_some_and(|keys| keys.require_membership().is_ok());
+        let is_own_line = has_its_keys && hosts.has_this_host;
+        // A common key does not make one cluster: a machine image may have it.
+        let is_in_its_cluster = uses_its_keys && (hosts.has_peer || hosts.has_this_host);
+        let present = &agent.config.gossip_security;
+        let is_line_in_use = present.keys == GossipKeys::Token(token.clone());
+        let is_repeated = is_line_in_use && uses_its_keys && self.has_live_peers();
+        if is_repeated
+            || (is_in_its_cluster && present.is_private == config.gossip_security.is_private)
+        {
+            return Ok(Decision::Keep);
+        }
+        if config.line_source() != Some(LineSource::Stored) {
+            return Err(key_in_settings(&agent.config));
+        }
+        let converts_plain_text =
+            token.is_open && self.keys.is_none() && (hosts.has_peer || is_own_line);
+        if is_in_its_cluster || converts_plain_text {
+            let stop = Stop::Restart;
+            return Ok(Decision::Take(
+                token,
+                Box::new(NewLine { config, stop }),
                 None,
             ));
         }
-        if next.line_source() != Some(LineSource::Stored) {
-            return Err(key_in_settings(&agent.config));
-        }
-        // A cluster in plain text is converted with a line of one of its hosts.
-        let converts = token.is_open && self.keys.is_none() && (seeds.has_member || is_own_line);
-        let stays = converts || (is_member && is_known);
-        if !stays && !may_leave {
+        let returns_to_its_cluster = uses_its_keys && !self.has_live_peers();
+        if !may_leave && !returns_to_its_cluster {
             self.require_no_peers(agent).await?;
         }
-        let admission = match (converts, is_own_line) {
-            (true, _) => has_live_peers.then(Admission::default),
-            (false, true) if !candidate.is_expelled() => None,
-            _ => Some(seeds.apply(&candidate).await?),
+        self.set_moving(true);
+        let admission = match is_own_line {
+            true => None,
+            false => Some(
+                hosts
+                    .apply(&candidate, &config.gossip_security.allow_from)
+                    .await?,
+            ),
         };
-        let stop = if stays { Stop::Restart } else { Stop::Leave };
-        self.store(token, next, stop, admission).await
+        let stop = Stop::Leave;
+        Ok(Decision::Take(
+            token,
+            Box::new(NewLine { config, stop }),
+            admission,
+        ))
     }
 
     async fn candidate(
@@ -203,24 +266,14 @@ impl JoinCommands {
         candidate.map_err(|error| Problem::failed(PART, "cannot make a key pair").because(error))
     }
 
-    /// Stores a line. Without an `admission`, this is the first host of its cluster.
-    async fn store(
-        &self,
-        token: JoinToken,
-        config: Config,
-        stop: Stop,
-        admission: Option<Admission>,
-    ) -> Outcome {
-        let path = self.directory.path().unwrap_or("".as_ref()).to_owned();
-        blocking(move || line_file::write(&path, &token))
-            .await
-            .map_err(not_stored)?;
-        let joined = Joined {
-            restarts: true,
-            has_peers: admission.is_some(),
-            cannot_connect: admission.and_then(|admission| admission.cannot_connect),
-        };
-        Ok((joined, Some(NewLine { config, stop })))
+    fn has_live_peers(&self) -> bool {
+        self.gossip.members().len() > 1
+    }
+
+    fn set_moving(&self, is_moving: bool) {
+        if let Some(keys) = &self.keys {
+            keys.set_moving(is_moving);
+        }
     }
 
     fn is_own(&self, agent: &Agent, address: SocketAddr) -> bool {
@@ -249,54 +302,69 @@ impl JoinCommands {
             "this host is in a cluster with {}",
             some_of(peers, NAMED_MAX)
         );
-        let problem = Problem::failed(PART, what).because("the line is not of that cluster");
-        Err(problem.fix("to leave it, repeat the command with --force"))
+        let problem = Problem::failed(PART, what).because("the line names no live member of it");
+        Err(problem.fix("to leave it, repeat the command with --force; to add the other host to it, run `sidecar invite` here"))
     }
 }
 
-/// The seeds in a line.
-struct LineSeeds {
-    settings: Seeds,
+/// The hosts in a line.
+struct LineHosts {
+    seeds: Seeds,
     /// The addresses of other hosts.
     addresses: BTreeMap<SocketAddr, Seed>,
     unresolved: Option<Problem>,
-    /// Whether one is this host.
-    has_own: bool,
+    has_this_host: bool,
     /// Whether one is another live member.
-    has_member: bool,
+    has_peer: bool,
 }
 
-impl LineSeeds {
-    async fn resolve(agent: &Agent, token: &JoinToken, next: &Config, gossip: &Handle) -> Self {
-        let settings = Seeds {
+impl LineHosts {
+    async fn resolve(agent: &Agent, token: &JoinToken, config: &Config, gossip: &Handle) -> Self {
+        let seeds = Seeds {
             list: seeds_of(token),
-            ..next.join_settings()
+            ..config.join_settings()
         };
-        let (mut addresses, unresolved) = resolve(&settings, &agent.resolver).await;
-        let count = addresses.len();
+        let (all, unresolved) = resolve(&seeds, &agent.resolver).await;
+        let mut addresses = all.clone();
         addresses.retain(|address, _| !is_own(*address, agent.advertised(), gossip.local_addr()));
-        let members = gossip.members();
+        let (mut has_this_host, mut has_peer) = (addresses.len() < all.len(), false);
+        let inviter = token.invited().map(|invited| invited.inviter);
+        for member in gossip.members() {
+            let is_inviter = inviter.is_some() && metadata::host_key(&member.meta) == inviter;
+            match member.name == config.node_name {
+                true => has_this_host |= is_inviter,
+                false => has_peer |= is_inviter || addresses.contains_key(&member.addr),
+            }
+        }
         Self {
-            has_own: addresses.len() < count,
-            has_member: members
-                .iter()
-                .any(|member| addresses.contains_key(&member.addr)),
-            unresolved: unresolved.into_values().next(),
-            settings,
+            seeds,
             addresses,
+            unresolved: unresolved.into_values().next(),
+            has_this_host,
+            has_peer,
         }
     }
 
-    /// Asks the seeds to admit this host.
-    async fn apply(&self, candidate: &Candidate) -> Result<Admission, Problem> {
+    /// Asks them to admit this host, whose gossip answers the `allowed` networks.
+    async fn apply(&self, candidate: &Candidate, allowed: &[Subnet]) -> Result<Admission, Problem> {
+        let is_allowed = |address: &SocketAddr| {
+            allowed.is_empty() || allowed.iter().any(|subnet| subnet.contains(address.ip()))
+        };
+        if let Some(first) = self.addresses.keys().next()
+            && !self.addresses.keys().any(is_allowed)
+        {
+            let what = format!("SIDECAR_GOSSIP_ALLOW of this host keeps {} out", first.ip());
+            return Err(Problem::failed(PART, what)
+                .fix("add the network of that cluster, and restart the agent"));
+        }
         let mut in_order = Vec::new();
-        for seed in &self.settings.list {
+        for seed in &self.seeds.list {
             let of_seed = self.addresses.iter().filter(|(_, other)| *other == seed);
             in_order.extend(of_seed.map(|(address, _)| *address));
         }
         match candidate.apply(&in_order).await {
             Ok(admission) => Ok(admission),
-            Err(Some((address, error))) => Err(self.settings.problem(&self.addresses[&address], error.kind, error.reason)),
+            Err(Some((address, error))) => Err(self.seeds.problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
                 Problem::failed(PART, "the line names no other host")
                     .because("it was made on a machine with the address of this one, which does not have its key")
@@ -327,7 +395,19 @@ fn key_in_settings(config: &Config) -> Problem {
         .fix("replace it by this line as SIDECAR_JOIN, or remove it and repeat the command; restart the agent after either change")
 }
 
-fn not_stored(error: std::io::Error) -> Problem {
+fn no_first_key(error: FirstKeyError) -> Problem {
+    match error {
+        FirstKeyError::Failed(error) => not_stored(error),
+        in_use @ FirstKeyError::InUse(_) => Problem::failed(PART, "this agent runs without its join line")
+            .because(in_use)
+            .fix(format!(
+                "to return there, give it that line again, or a new one with `sidecar join`; to begin another cluster, delete \
+                 {KEYS_FILE} in SIDECAR_STATE_DIR"
+            )),
+    }
+}
+
+fn not_stored(error: io::Error) -> Problem {
     Problem::failed(PART, "cannot store the line in SIDECAR_STATE_DIR")
         .because(error)
         .fix("make that directory writable, and repeat the command")

@@ -132,10 +132,15 @@ pub(super) async fn give_line(
     let before: Overview = running.agent.read("/api/v2/overview").await?;
     // Plain values can always be encoded.
     let order = Zeroizing::new(serde_json::to_vec(order).unwrap_or_default());
-    let joined: Joined = running
-        .command("/api/v2/host/join", "", &order)
-        .await?
-        .read()?;
+    let joined: Joined = match running.command("/api/v2/host/join", "", &order).await {
+        Err(failure) if failure.is_not_found() => {
+            return Err(Failure::no(format!(
+                "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this program",
+                before.agent_version
+            )));
+        }
+        answer => answer?.read()?,
+    };
     if joined.restarts {
         poll(&running.agent, |overview| {
             overview.started != before.started
