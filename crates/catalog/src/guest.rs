@@ -4,18 +4,28 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Service;
+
 /// The services that a guest sees and reaches: names of services and of projects. Without a name, it is all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope(pub Vec<String>);
 
 impl Scope {
-    /// Whether it has the service of this name.
-    pub fn allows(&self, service: &str) -> bool {
-        let covers = |name: &String| {
-            let rest = service.strip_prefix(name.as_str());
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
-        self.0.is_empty() || self.0.iter().any(covers)
+    /// Whether it has this instance.
+    pub fn allows(&self, instance: &Service) -> bool {
+        self.allows_name(&instance.name, instance.project().is_some())
+    }
+
+    /// Whether it has the instances of this name. The name alone does not tell a project: a container without `ServiceName` is
+    /// named after its image, such as `grafana/loki`.
+    pub fn allows_name(&self, service: &str, is_in_project: bool) -> bool {
+        let project = service.rsplit_once('/').filter(|_| is_in_project);
+        self.names(service) || project.is_some_and(|(project, _)| self.names(project))
+    }
+
+    /// Whether it has everything, or this very name of a service or project.
+    pub fn names(&self, name: &str) -> bool {
+        self.0.is_empty() || self.0.iter().any(|own| own == name)
     }
 }
 
@@ -37,11 +47,13 @@ mod tests {
     fn name_stands_for_a_service_or_a_whole_project() {
         let scope = Scope(vec!["shop".to_owned(), "blog/db".to_owned()]);
         for service in ["shop", "shop/db", "blog/db"] {
-            assert!(scope.allows(service), "{service}");
+            assert!(scope.allows_name(service, true), "{service}");
         }
         for service in ["shop-staging/db", "shopping", "blog", "blog/db2", "db", ""] {
-            assert!(!scope.allows(service), "{service}");
-            assert!(Scope::default().allows(service));
+            assert!(!scope.allows_name(service, true), "{service}");
+            assert!(Scope::default().allows_name(service, false));
         }
+        assert!(!scope.allows_name("shop/loki", false), "an image");
+        assert!(scope.allows_name("blog/db", false));
     }
 }

@@ -50,10 +50,9 @@ impl Feed {
         self.has_begun = true;
         self.expelled_count = expelled.len();
         if self.homes != host.homes {
-            news.homes = Some(
-                host.homes
-                    .filtered(|service| self.welcome.only.allows(service)),
-            );
+            // Only services of projects have a home.
+            let is_allowed = |service: &str| self.welcome.only.allows_name(service, true);
+            news.homes = Some(host.homes.filtered(is_allowed));
             self.homes = host.homes.clone();
         }
         if !Arc::ptr_eq(&self.members, members) {
@@ -76,7 +75,7 @@ impl Feed {
     }
 
     fn allows(&self, record: &Service) -> bool {
-        self.welcome.only.allows(&record.name)
+        self.welcome.only.allows(record)
     }
 
     /// Returns a record without the names of other services that the guest may not see.
@@ -84,7 +83,7 @@ impl Feed {
         let mut visible = record.clone();
         if record
             .project()
-            .is_some_and(|project| !self.welcome.only.allows(project))
+            .is_some_and(|project| !self.welcome.only.names(project))
         {
             visible.traits.hide_project_services();
         }

@@ -140,11 +140,12 @@ impl Reception {
     /// Returns the calls that a guest can have made, so that it adds no names to the figures of the cluster.
     fn plausible(&self, mut calls: Vec<GuestCalls>, guest: &Guest) -> Vec<GuestCalls> {
         let catalog = self.views_rx.borrow().catalog.clone();
-        let names = set_of(catalog.services().map(|record| &*record.name));
+        let allowed = catalog
+            .services()
+            .filter(|record| guest.access.only.allows(record));
+        let names = set_of(allowed.map(|record| &*record.name));
         calls.truncate(REPORTED_MAX);
-        calls.retain(|calls| {
-            guest.access.only.allows(&calls.service) && names.contains(&*calls.service)
-        });
+        calls.retain(|calls| names.contains(&*calls.service));
         calls
     }
 }

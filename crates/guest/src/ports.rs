@@ -257,9 +257,18 @@ impl<'a> LocalPorts<'a> {
             || all().filter(|((_, number), _)| wish.port.is_none_or(|port| port == *number));
         let numbers: BTreeSet<u16> = set_of(all().map(|((_, number), _)| *number));
         let (state, detail) = match (meant().count(), offered) {
-            _ if !only.allows(&wish.service) => (
+            _ if !only.allows_name(&wish.service, true) => (
                 PortState::Forbidden,
                 with_similar(&only.to_string(), &wish.service, offers),
+            ),
+            // The member does not tell of a service with this name outside the project.
+            (0, None) if !only.names(&wish.service) => (
+                PortState::Missing,
+                with_similar(
+                    "no project of the invitation has such a service now",
+                    &wish.service,
+                    offers,
+                ),
             ),
             (0, None) => (
                 PortState::Missing,

@@ -169,6 +169,18 @@ fn guest_gets_no_name_outside_its_invitation() {
 }
 
 #[test]
+fn name_of_a_project_does_not_allow_the_images_of_a_vendor() {
+    let mut pair = Pair::new(&["shop"], "shop/db shop/loki");
+    pair.put(Service {
+        traits: Traits::default(),
+        ..instance("shop/loki", "far", &[(3100, 9100)])
+    });
+    assert!(!pair.send().contains("loki"));
+    let missing = "shop/loki: no project of the invitation has such a service now";
+    assert_eq!(pair.ports(), ["5432 shop/db:5432", missing]);
+}
+
+#[test]
 fn service_ports_get_their_numbers_and_the_member_is_the_last_way() {
     let mut pair = Pair::new(&[], "");
     let unasked = "shop/db:5432: it is not asked for sidecar connect shop/db:5432";

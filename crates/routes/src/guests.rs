@@ -21,10 +21,11 @@ pub(super) fn guest_targets(
     if guests.is_empty() {
         return targets;
     }
-    let is_allowed = |name: &str| guests.values().any(|guest| guest.only.allows(name));
-    let allowed = services.iter().filter(|(name, _)| is_allowed(name));
-    for offer in allowed.flat_map(|(_, instances)| instances.served()) {
+    for offer in services.values().flat_map(ServiceInstances::served) {
         let instance = &offer.service;
+        if !guests.values().any(|guest| guest.only.allows(instance)) {
+            continue;
+        }
         let is_here = instance.hostname == hostname;
         // The published port of any other instance may belong to another service by now.
         let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
@@ -49,6 +50,7 @@ pub(super) fn guest_targets(
             };
             let guest_target = GuestTarget {
                 service: instance.name.clone(),
+                is_standalone: instance.project().is_none(),
                 onward: (!is_here).then_some(onward),
             };
             targets.insert(target.tag(instance), guest_target);

@@ -75,6 +75,9 @@ pub struct Target {
 pub struct GuestTarget {
     /// Name of its service.
     pub service: String,
+    /// Whether its instance is in no project. Proxies of 0.4.0 hand over their targets without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_standalone: bool,
     /// The way to it, if it is on another host. Otherwise it is one of [`Tunnels::targets`].
     pub onward: Option<Onward>,
 }

@@ -36,10 +36,18 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
         .as_ref()
         .map(|guest| Scope(guest.only.clone()));
     let record = match similar(subject, &names).as_slice() {
-        _ if only.as_ref().is_some_and(|only| !only.allows(subject)) => {
+        _ if only
+            .as_ref()
+            .is_some_and(|only| !only.allows_name(subject, true)) =>
+        {
             let only = only.unwrap_or_default();
             Problem::failed("record", "this guest does not see it")
                 .because(format!("its invitation allows only {only}"))
+        }
+        _ if only.as_ref().is_some_and(|only| !only.names(subject)) => {
+            Problem::failed("record", "this guest does not see it")
+                .because("no project of its invitation has such a service now")
+                .run("sidecar services")
         }
         [] if only.is_some() => record
             .because("no service has a similar name")

@@ -146,7 +146,7 @@ async fn invite_guest(
         if !known
             .instances
             .iter()
-            .any(|instance| one.allows(&instance.name))
+            .any(|instance| one.allows_name(&instance.name, instance.project.is_some()))
         {
             tell(&format!(
                 "no service or project is called {one} now; `sidecar services` lists them"

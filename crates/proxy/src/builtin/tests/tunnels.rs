@@ -389,19 +389,25 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
     ];
     let own = member.announce(Protocol::Tcp, echo("own").await).await;
     let secret = member.announce(Protocol::Tcp, echo("secret").await).await;
+    let image = member.announce(Protocol::Tcp, echo("image").await).await;
     let distant = far.announce(Protocol::Tcp, echo("distant").await).await;
     let onward = serde_json::json!({ "protocol": "tcp", "address": distant.address, "tunnel": distant.tunnel });
     let onward = serde_json::from_value(onward).unwrap();
     let targets = [
         (&own, "shop/web", None),
         (&secret, "payroll", None),
+        (&image, "shop/image", None),
         (&distant, "shop/db", onward),
     ];
     let targets = targets.map(|(endpoint, service, onward)| {
         let service = service.to_owned();
         (
             endpoint.tunnel.unwrap().tag,
-            GuestTarget { service, onward },
+            GuestTarget {
+                service,
+                is_standalone: *endpoint == image,
+                onward,
+            },
         )
     });
     let relayed = Endpoint {
@@ -433,6 +439,7 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
         !is_served(&mut guest, &secret).await,
         "outside its invitation"
     );
+    assert!(!is_served(&mut guest, &image).await, "in no project");
     assert!(
         !is_served(&mut guest, &distant).await,
         "a host that does not know it"

@@ -32,7 +32,11 @@ impl Tunnels {
             return settings.targets.contains_key(&tag);
         };
         let both = valid_guest(&settings, guest).zip(settings.guest_targets.get(&tag));
-        both.is_some_and(|(access, target)| access.only.allows(&target.service))
+        both.is_some_and(|(access, target)| {
+            access
+                .only
+                .allows_name(&target.service, !target.is_standalone)
+        })
     }
 
     /// Cuts the connections of guests whose time is over.
