@@ -12,6 +12,9 @@ use std::net::{IpAddr, SocketAddr};
 #[cfg(target_os = "linux")]
 pub use crate::linux::sock_diag::control_group_of;
 
+#[cfg(target_os = "linux")]
+pub use self::tables::of_process;
+
 /// Only Linux has control groups.
 #[cfg(not(target_os = "linux"))]
 pub fn control_group_of(

@@ -100,6 +100,22 @@ fn network(process: &str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/{process}/net/tcp")).ok()?.ino())
 }
 
+/// Returns the local and the remote port of each TCP connection of a process; none if it is in another network. For a process
+/// whose descriptors are hidden, as with file capabilities, they are all those of the network.
+pub fn of_process(process: u32) -> Vec<(u16, u16)> {
+    let other = network(&process.to_string());
+    if other.is_none() || other != network("self") {
+        return Vec::new();
+    }
+    let inodes = set_of(socket_inodes(process));
+    let mut sockets = read("self").unwrap_or_default();
+    sockets.retain(|socket| {
+        socket.state != LISTEN && (inodes.is_empty() || inodes.contains(&socket.inode))
+    });
+    let ports = |socket: &Socket| (socket.local.port(), socket.peer.port());
+    sockets.iter().map(ports).collect()
+}
+
 /// Returns the beginning of the container's ID in the control group of a process.
 fn container_of(process: u32) -> Option<String> {
     let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?;

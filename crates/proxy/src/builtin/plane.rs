@@ -312,7 +312,10 @@ impl BuiltinPlane {
                     has_homes = false;
                     self.shared.lifelines.cut_all_but(Arc::default());
                 }
-                _ = checks.tick() => self.ports.close_unused(),
+                _ = checks.tick() => {
+                    self.ports.close_unused();
+                    self.shared.tunnels.tidy(Instant::now());
+                }
             }
         }
         self.stop().await;

@@ -7,7 +7,8 @@
 //! listeners do. Only one agent drives a worker at a time, the newest.
 //!
 //! If the binary or the settings have changed, the agent starts a new worker, which inherits the listening sockets,
-//! so that the ports stay open. The old worker exits after its last connection closes ([`handover`]).
+//! so that the ports stay open. The old worker exits after its last connection closes ([`handover`]). Until then it learns of
+//! expelled hosts and guests from the current one ([`exclusions`]).
 //!
 //! Tunnels of other hosts arrive at the [`gossip_port`], which agent and worker share.
 //!
@@ -18,6 +19,7 @@
 
 mod calls;
 mod driver;
+mod exclusions;
 mod gossip_port;
 mod handover;
 mod logs;
@@ -63,6 +65,9 @@ pub struct Settings {
     /// Whether the agent may steer connections. A worker keeps the privileges of the agent that has started it.
     #[serde(default)]
     pub can_steer: bool,
+    /// Whether the worker follows [`exclusions`] after its replacement. Later workers read this in its command line.
+    #[serde(default)]
+    pub follows_exclusions: bool,
     /// Options of the built-in proxy.
     #[serde(default)]
     pub options: Options,

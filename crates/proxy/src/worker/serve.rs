@@ -26,18 +26,18 @@ use tracing::{Level, info, warn};
 use super::{
     Settings,
     driver::worker_hello,
-    gossip_port, handover,
+    exclusions, gossip_port, handover,
     logs::Logs,
     messages::{FromWorker, HandoverState, Hello, StatusChange, ToWorker, read, write},
     socket,
 };
 use crate::{
-    builtin::{BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
+    builtin::{Acceptor, BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
     calls::Readout,
     kernel,
     plane::Planes,
 };
-use host::repeated_failure::RepeatedFailure;
+use host::{compact::boxed, repeated_failure::RepeatedFailure};
 use routes::View;
 
 /// Time in which the agent gets the log line about a panic of the data plane, before the worker ends.
@@ -113,6 +113,7 @@ struct Worker {
     outdated: CancellationToken,
     /// See [`ListenerHandover::home_moved`].
     home_moved: CancellationToken,
+    acceptor: Acceptor,
     plane: JoinHandle<()>,
 }
 
@@ -174,6 +175,12 @@ impl Worker {
             });
         });
         tokio::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
+        let enforcing = exclusions::enforce(
+            settings.gossip_port,
+            views_tx.subscribe(),
+            planes.shutdown.clone(),
+        );
+        tokio::spawn(boxed(enforcing));
         Self {
             session: Session {
                 hello: worker_hello(settings),
@@ -184,6 +191,7 @@ impl Worker {
                 meters: plane.meters(),
                 stop,
             },
+            acceptor: plane.acceptor(),
             plane: tokio::spawn(planes.drive(plane)),
             end: planes.shutdown,
             listeners_rx,
@@ -252,6 +260,11 @@ impl Worker {
         self.end.cancel();
         // Fails if the data plane has just stopped.
         let listeners = self.listeners_rx.await.unwrap_or_default();
+        // Only now: the last routes of the data plane would undo an exclusion.
+        tokio::spawn(boxed(exclusions::follow(
+            self.session.gossip_port,
+            self.acceptor,
+        )));
         let routes = self.session.views_tx.borrow().routes.clone();
         let state = HandoverState::of(&routes);
         let (stream, control) = (stream.into_std()?, control.into_std()?);

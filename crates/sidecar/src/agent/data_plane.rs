@@ -209,6 +209,7 @@ impl Agent {
                 threads: config.proxy_threads,
                 open_files: host::descriptors::limit(),
                 can_steer: self.host_tx.borrow().can_steer,
+                follows_exclusions: true,
                 options,
             };
             worker::WorkerPlane::new(settings, crate::logging::write_line, self.shutdown.clone())

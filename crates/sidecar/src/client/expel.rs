@@ -1,6 +1,6 @@
 //! `sidecar expel`: removes a host or a guest from the cluster for good.
 
-use api::schema::{Expelled, HostProblem};
+use api::schema::{Expelled, Host, HostProblem};
 use clap::Args;
 use host::text::{counted, some_of};
 use net::percent_encoded;
@@ -44,6 +44,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.json(&document.text)?;
     } else {
         output.lines(&report(&expelled))?;
+        output.lines(warning_of_earlier(&expelled, &running.hosts).as_slice())?;
     }
     let is_confirmed = expelled.done && expelled.unconfirmed.is_empty();
     Ok(if is_confirmed {
@@ -59,7 +60,7 @@ fn report(expelled: &Expelled) -> Vec<String> {
         keys => format!("{} ({keys})", expelled.name),
     };
     let mut lines = vec![match expelled.done {
-        _ if expelled.guest => format!("{host} is expelled, and its connections are closed"),
+        _ if expelled.guest => format!("{host} is expelled, and its connections close within 10 s"),
         true => format!("{host} is expelled, and the gossip key has changed without it"),
         false => format!(
             "{host} is expelled, but still has the gossip key: solve this, and repeat the command"
@@ -99,11 +100,42 @@ fn report(expelled: &Expelled) -> Vec<String> {
     lines
 }
 
+/// Names the hosts whose replaced proxies do not learn of an expulsion.
+fn warning_of_earlier(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
+    // Versions before 0.4.0 have no expulsions.
+    let earlier = hosts
+        .iter()
+        .filter(|host| host.agent_version.starts_with("0.4.") && host.name != expelled.name);
+    let earlier = Vec::from_iter(earlier.map(|host| &host.name));
+    (!earlier.is_empty()).then(|| {
+        format!(
+            "a replaced proxy of version 0.4 keeps the connections of {}: on {}, end every `sidecar proxy-worker` but the newest",
+            expelled.name,
+            some_of(&earlier, NAMED_MAX)
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
 
     use super::*;
+
+    #[test]
+    fn hosts_with_proxies_that_cannot_be_told_are_named() {
+        let expelled = r#"{"name":"n3","fingerprints":[],"done":true,"confirmed":[],"away":[],"unconfirmed":[],"cancelled_invitations":0}"#;
+        let expelled = serde_json::from_str(expelled).unwrap();
+        let hosts = [("n1", "0.5.0"), ("n3", "0.4.0"), ("n2", "0.4.0")];
+        let hosts = hosts.map(|(name, version)| Host {
+            name: name.to_owned(),
+            agent_version: version.to_owned(),
+            ..Host::default()
+        });
+        assert_eq!(warning_of_earlier(&expelled, &hosts[..2]), None);
+        let warning = warning_of_earlier(&expelled, &hosts).unwrap();
+        assert!(warning.contains("of n3: on n2, end"), "{warning}");
+    }
 
     #[test]
     fn report_names_all_hosts_and_the_lines_to_replace() {

@@ -29,6 +29,10 @@ impl Host {
     }
 
     async fn with(limits: Limits) -> Self {
+        Self::with_handover(limits, None).await
+    }
+
+    async fn with_handover(limits: Limits, handover: Option<ListenerHandover>) -> Self {
         let ip = free_address().ip();
         let listener = TcpListener::bind((ip, 0)).await.unwrap();
         let gossip = listener.local_addr().unwrap();
@@ -38,7 +42,7 @@ impl Host {
             gossip_ip: Some(ip),
             ..Options::default()
         };
-        let rig = Rig::at(free_port(ip), &options, None);
+        let rig = Rig::at(free_port(ip), &options, handover);
         let acceptor = rig.acceptor.clone();
         let accepting = tokio::spawn(async move {
             while let Ok((tunnel, _)) = listener.accept().await {
@@ -458,6 +462,58 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
     member.change(|tunnels| invite(tunnels, soon)).await;
     assert_eq!(read_to_end(&mut open).await.1, RESET.1);
     assert!(!is_served(&mut guest, &own).await);
+}
+
+#[tokio::test]
+async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
+    let (successor_tx, listeners_rx) = oneshot::channel();
+    let relieved = CancellationToken::new();
+    relieved.cancel();
+    let handover = ListenerHandover {
+        inherited: Listeners::default(),
+        successor_tx,
+        relieved,
+        outdated: CancellationToken::new(),
+        home_moved: CancellationToken::new(),
+        stop: CancellationToken::new(),
+    };
+    let mut member = Host::with_handover(quick(), Some(handover)).await;
+    let mut guest = Host::start().await;
+    let own = member.announce(Protocol::Tcp, echo("own").await).await;
+    let fingerprint = guest.fingerprint();
+    let invited_for = |time| {
+        let access = GuestAccess {
+            key: derive_key(b"passes"),
+            until: Timestamp::from(std::time::SystemTime::now()).plus(time),
+            only: Scope::default(),
+        };
+        [(fingerprint, access)].into()
+    };
+    let target = GuestTarget {
+        service: "web".to_owned(),
+        is_standalone: true,
+        onward: None,
+    };
+    let tag = own.tunnel.unwrap().tag;
+    let invite = |tunnels: &mut Tunnels| {
+        tunnels.trust.guests = invited_for(Duration::from_secs(3600));
+        tunnels.guest_targets = [(tag, target.clone())].into();
+    };
+    member.change(invite).await;
+    guest.use_keys(&["passes"]).await;
+    guest.route(ProxyMode::Tcp, vec![own]).await;
+    guest.rig.listening().await;
+    let mut open = guest.rig.connect().await;
+    ping(&mut open).await;
+
+    member.rig.shutdown.cancel();
+    succeed("the ports", listeners_rx).await;
+    ping(&mut open).await;
+    member.rig.acceptor.exclude(&catalog::TunnelTrust {
+        guests: invited_for(Duration::from_millis(300)),
+        ..Default::default()
+    });
+    assert_eq!(read_to_end(&mut open).await.1, RESET.1);
 }
 
 #[tokio::test]

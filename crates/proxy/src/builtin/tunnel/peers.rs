@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Fingerprint, TunnelKey};
+use catalog::{Fingerprint, TunnelKey, TunnelTrust};
 use host::backoff::Backoff;
 use net::host_key::Pass;
 use tokio::time::{sleep_until, timeout};
@@ -196,6 +196,24 @@ impl Tunnels {
         }
         for (address, doubtful) in to_call {
             tokio::spawn(self.clone().renew_trust(address, doubtful));
+        }
+    }
+
+    /// Applies the expulsions and guests of a later proxy. The keys stay: peers renew their passes only at that proxy.
+    pub(in crate::builtin) fn exclude(&self, later: &TunnelTrust) {
+        let mut settings = lock(&self.settings);
+        let trust = &mut Arc::make_mut(&mut settings).trust;
+        let has_expelled = !later.expelled.is_subset(&trust.expelled);
+        trust.expelled.extend(&later.expelled);
+        trust.guests.clone_from(&later.guests);
+        drop(settings);
+        for channel in self.open_channels() {
+            let identity = lock(&channel.peer).identity.clone();
+            // A peer without a host key may be the expelled one.
+            let is_suspect = has_expelled && matches!(identity, Identity::Shared(_));
+            if is_suspect || self.standing(&identity) == Standing::Expelled {
+                channel.cut();
+            }
         }
     }
 

@@ -69,6 +69,11 @@ impl Acceptor {
             }
         });
     }
+
+    /// Closes the tunnels of the peers that `trust` excludes, for a proxy that gets no further routes.
+    pub fn exclude(&self, trust: &catalog::TunnelTrust) {
+        self.0.tunnels.exclude(trust);
+    }
 }
 
 /// Returns the stage of a connection from which nothing was read.

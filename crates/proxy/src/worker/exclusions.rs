@@ -1,0 +1,321 @@
+//! Expulsions and the ends of invitations, for replaced workers. These have no agent, and may keep sessions for weeks.
+//!
+//! Each replaced worker connects to the current one, and again to every later one. It gets the whole state each time, so it
+//! misses nothing when a worker between the two ends. A message is a frame with a [`TunnelTrust`] without the host's key, and must
+//! stay readable in all versions.
+//!
+//! Workers before 0.5.0 do not connect. The current worker stops one of them when an exclusion may concern one of its tunnels.
+//! That also ends its other connections: no other process knows the peers of its tunnels.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use catalog::{Timestamp, TunnelTrust};
+use host::{
+    compact::{boxed, set_of},
+    repeated_failure::RepeatedFailure,
+    task::blocking,
+};
+use net::{connections, port_owner::processes};
+use routes::{Routes, View};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{io::AsyncReadExt as _, net::UnixStream, sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::{
+    messages::{read, write},
+    socket,
+};
+use crate::builtin::Acceptor;
+
+/// Interval of the attempts to open or reach the socket, and of the looks for expired invitations.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which a predecessor may still have the socket. After that, another program has its name.
+const SOCKET_PATIENCE: Duration = Duration::from_secs(5);
+
+fn name(gossip_port: u16) -> String {
+    format!("sidecar-exclusions-{gossip_port}")
+}
+
+/// Side of a replaced worker: applies the exclusions of all later workers, without end.
+pub(super) async fn follow(gossip_port: u16, acceptor: Acceptor) {
+    loop {
+        let stream = socket::connect(&name(gossip_port)).ok();
+        if let Some(Ok(mut stream)) = stream.map(UnixStream::from_std) {
+            while let Ok(trust) = read(&mut stream).await {
+                acceptor.exclude(&trust);
+            }
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Side of the current worker, until `end`. The view still has the inherited routes.
+pub(super) fn enforce(
+    gossip_port: u16,
+    mut views_rx: watch::Receiver<Arc<View>>,
+    end: CancellationToken,
+) -> impl Future<Output = ()> {
+    let inherited = views_rx.borrow().routes.clone();
+    let mut admitted = Admitted::of(&inherited.tunnels.trust);
+    let peer_ports = peer_ports(&inherited, gossip_port);
+    drop(inherited);
+    async move {
+        let (started, mut failure) = (Instant::now(), RepeatedFailure::default());
+        let mut listener = None;
+        loop {
+            if listener.is_none() {
+                listener = socket::listen(&name(gossip_port))
+                    .and_then(socket::adopt)
+                    .ok();
+            }
+            let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
+            if let Some(excluded) = admitted.follow(&tunnels.trust, SystemTime::now().into()) {
+                let search = Search {
+                    gossip_port,
+                    peer_ports: match excluded {
+                        Excluded::Host => peer_ports.clone(),
+                        // No tunnel leads to a guest.
+                        Excluded::Guest => BTreeSet::new(),
+                    },
+                    can_tell: listener.is_some() || started.elapsed() < SOCKET_PATIENCE,
+                };
+                blocking(move || search.stop_untold()).await;
+            }
+            let accepting =
+                async { Some(socket::accept_trusted(listener.as_ref()?, &mut failure).await) };
+            tokio::select! {
+                () = end.cancelled() => return,
+                Some(stream) = accepting => {
+                    tokio::spawn(boxed(tell(stream, views_rx.clone(), end.clone())));
+                }
+                Ok(()) = views_rx.changed() => {}
+                () = sleep(INTERVAL), if listener.is_none() || admitted.has_guests() => {}
+            }
+        }
+    }
+}
+
+/// Sends the exclusions to one replaced worker, until that ends or this one is replaced.
+async fn tell(
+    mut stream: UnixStream,
+    mut views_rx: watch::Receiver<Arc<View>>,
+    end: CancellationToken,
+) {
+    let (mut sent, mut byte) = (TunnelTrust::default(), [0]);
+    loop {
+        let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
+        // A worker without routes knows no guest, and would end them all.
+        if !tunnels.trust.is_empty() && tunnels.trust != sent {
+            sent = tunnels.trust.clone();
+            let message = TunnelTrust {
+                host_key: None,
+                ..sent.clone()
+            };
+            if write(&mut stream, &message).await.is_err() {
+                return;
+            }
+        }
+        tokio::select! {
+            Ok(()) = views_rx.changed() => {}
+            () = end.cancelled() => return,
+            // It sends nothing but the end of the connection.
+            _ = stream.read(&mut byte) => return,
+        }
+    }
+}
+
+/// Returns the ports at which other hosts accept tunnels.
+fn peer_ports(routes: &Routes, gossip_port: u16) -> BTreeSet<u16> {
+    let mut ports = set_of([gossip_port]);
+    let numbered = routes.by_port.values().chain(routes.udp.values());
+    let named = routes.named.values().flat_map(|service| &service.ports);
+    for route in numbered
+        .map(AsRef::as_ref)
+        .chain(named.map(|(_, route)| route))
+    {
+        let tunneled = route
+            .instances()
+            .filter(|endpoint| endpoint.tunnel.is_some());
+        ports.extend(tunneled.map(|endpoint| endpoint.address.port()));
+    }
+    ports
+}
+
+/// Kind of a peer that earlier workers may have admitted, and that is no longer valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Excluded {
+    Guest,
+    /// And perhaps guests.
+    Host,
+}
+
+/// The peers that earlier workers may have admitted: all hosts but the expelled ones, and the guests of that time. Pure.
+#[derive(Debug)]
+struct Admitted(TunnelTrust);
+
+impl Admitted {
+    fn of(inherited: &TunnelTrust) -> Self {
+        Self(inherited.clone())
+    }
+
+    fn has_guests(&self) -> bool {
+        !self.0.guests.is_empty()
+    }
+
+    /// Removes the peers that are not valid `now`, and returns their kind.
+    fn follow(&mut self, current: &TunnelTrust, now: Timestamp) -> Option<Excluded> {
+        let has_lost_host = !current.expelled.is_subset(&self.0.expelled);
+        // Without inherited routes, any guest of the first ones may have been admitted.
+        if has_lost_host || self.0.is_empty() {
+            let was_empty = self.0.is_empty();
+            let earlier = std::mem::replace(&mut self.0, current.clone());
+            if !was_empty {
+                self.0.guests = earlier.guests;
+            }
+        }
+        let count_before = self.0.guests.len();
+        self.0.guests.retain(|guest, _| {
+            let access = current.guests.get(guest);
+            access.is_some_and(|access| now < access.until)
+        });
+        match has_lost_host {
+            true => Some(Excluded::Host),
+            false => (self.0.guests.len() < count_before).then_some(Excluded::Guest),
+        }
+    }
+}
+
+/// Search for the earlier workers that may have a tunnel of an excluded peer, and do not learn of its exclusion.
+#[derive(Debug)]
+struct Search {
+    gossip_port: u16,
+    /// Remote ports of the outgoing tunnels that count.
+    peer_ports: BTreeSet<u16>,
+    /// Whether workers that follow exclusions reach this one.
+    can_tell: bool,
+}
+
+impl Search {
+    /// Blocks: it inspects all processes.
+    fn stop_untold(&self) {
+        let is_tunnel = |(local, remote): &(u16, u16)| {
+            *local == self.gossip_port || self.peer_ports.contains(remote)
+        };
+        let untold = |process: &u32| {
+            *process != std::process::id()
+                && fs::read(format!("/proc/{process}/cmdline"))
+                    .is_ok_and(|command| self.is_untold(&command))
+        };
+        for process in processes().filter(untold) {
+            if !connections::of_process(process).iter().any(is_tunnel) {
+                continue;
+            }
+            let Some(pid) = Pid::from_raw(process.cast_signed()) else {
+                continue;
+            };
+            match kill_process(pid, Signal::TERM) {
+                Ok(()) => warn!(
+                    process,
+                    "stopping a replaced proxy with all its connections: it may have tunnels of an expelled or expired peer, and cannot be told"
+                ),
+                Err(error) => warn!(
+                    %error,
+                    remedy = format!("sudo kill {process}"),
+                    "cannot stop a replaced proxy that may have tunnels of an expelled or expired peer"
+                ),
+            }
+        }
+    }
+
+    /// Whether a command line, with a zero after each word, is that of such a worker of this agent.
+    fn is_untold(&self, command: &[u8]) -> bool {
+        let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
+            return false;
+        };
+        let settings = rest.split(|byte| *byte == 0).next().unwrap_or_default();
+        // Those of other versions have other fields.
+        let settings: serde_json::Value = serde_json::from_slice(settings).unwrap_or_default();
+        let is_told = self.can_tell && settings["follows_exclusions"] == true;
+        settings["gossip_port"] == self.gossip_port && !is_told
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::{Fingerprint, GuestAccess, Scope, TunnelKey};
+
+    use super::*;
+
+    fn at(seconds: u64) -> Timestamp {
+        Timestamp::EPOCH.plus(Duration::from_secs(seconds))
+    }
+
+    /// The invitation of each guest ends at the second of its number.
+    fn trust(expelled: &[u8], guests: &[u8]) -> TunnelTrust {
+        let guest = |number: &u8| {
+            let access = GuestAccess {
+                key: TunnelKey([0; 32]),
+                until: at((*number).into()),
+                only: Scope::default(),
+            };
+            (Fingerprint([*number; 16]), access)
+        };
+        TunnelTrust {
+            host_key: Some(TunnelKey([0; 32])),
+            expelled: expelled
+                .iter()
+                .map(|host| Fingerprint([*host; 16]))
+                .collect(),
+            guests: guests.iter().map(guest).collect(),
+        }
+    }
+
+    #[test]
+    fn only_peers_of_earlier_workers_count_and_each_once() {
+        let mut admitted = Admitted::of(&trust(&[1], &[20, 30]));
+        for (expelled, guests, now, expected) in [
+            (&[1][..], &[10, 20, 30][..], 0, None),
+            (&[1], &[10, 20, 30], 15, None),
+            (&[1], &[20, 30], 20, Some(Excluded::Guest)),
+            (&[1, 2], &[20, 30, 40], 21, Some(Excluded::Host)),
+            (&[1, 2], &[30], 22, None),
+            (&[1, 2], &[], 23, Some(Excluded::Guest)),
+        ] {
+            let excluded = admitted.follow(&trust(expelled, guests), at(now));
+            assert_eq!(excluded, expected, "at {now}");
+        }
+    }
+
+    #[test]
+    fn worker_without_a_predecessor_assumes_the_worst() {
+        let none = TunnelTrust::default();
+        let mut admitted = Admitted::of(&none);
+        assert_eq!(admitted.follow(&none, at(0)), None);
+        let first = trust(&[1], &[20]);
+        assert_eq!(admitted.follow(&first, at(0)), Some(Excluded::Host));
+        assert_eq!(admitted.follow(&first, at(20)), Some(Excluded::Guest));
+    }
+
+    #[test]
+    fn workers_are_recognised_by_their_settings() {
+        let is_untold = |settings: &str, can_tell| {
+            let search = Search {
+                gossip_port: 7946,
+                peer_ports: BTreeSet::new(),
+                can_tell,
+            };
+            let command = format!("sidecar\0proxy-worker\0--settings\0{settings}\0--succeed\0");
+            search.is_untold(command.as_bytes())
+        };
+        let current = r#"{"gossip_port":7946,"follows_exclusions":true}"#;
+        assert!(is_untold(r#"{"gossip_port":7946}"#, true));
+        assert!(!is_untold(r#"{"gossip_port":7947}"#, true));
+        assert!(!is_untold(current, true) && is_untold(current, false));
+    }
+}
