@@ -1,5 +1,7 @@
 //! Laptops that use a cluster through `sidecar connect`. They have no privileges, and accept no connection.
 
+mod replaced_proxies;
+
 use std::{
     io::{ErrorKind, Read as _},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
@@ -25,7 +27,7 @@ const ECHO: u16 = 8400;
 const DB: u16 = 9400;
 
 /// The command line of an ordinary user.
-fn as_user(line: &str, arguments: &str) -> Vec<String> {
+pub(crate) fn as_user(line: &str, arguments: &str) -> Vec<String> {
     let user = "setpriv --reuid=65534 --regid=65534 --clear-groups --pdeathsig=KILL";
     // That user may be unable to enter the directories above the program.
     let program = sidecar();
@@ -163,8 +165,15 @@ fn guest_follows_its_services_directly_and_through_its_member() {
             &[&format!("port {port} is taken")],
         );
     }
+    let at_ipv6 = |port: u16| {
+        let response = laptop(&lab).get((Ipv6Addr::LOCALHOST, port).into(), "/");
+        response.map(|response| response.body).map_err(describe)
+    };
+    assert_eq!(at_ipv6(9502), Ok("far".to_owned()));
+    at_ipv6(9501).expect_err("localhost stays with the other program");
     drop(other_program);
     wait("the free port is served", || answers(&lab, 9501, "near"));
+    wait("at ::1 too", || equals(at_ipv6(9501)?, "near"));
     await_entrance(&lab, "near", 1);
     let socket = udp_socket(laptop(&lab), 0, Duration::from_secs(1));
     wait("datagrams pass the member", || {
@@ -339,7 +348,36 @@ fn lines_of_hosts_and_guests_are_not_interchangeable() {
     );
 }
 
-/// A release before 0.4.0 knows no guests, and is reached through the member.
+#[test]
+fn any_user_of_a_member_gets_its_service_ports_without_a_line() {
+    let lab = Lab::new(&["member"]);
+    let _server = respond(lab.host(0), PORT, "member");
+    respond_udp(lab.host(0), ECHO, |request, _| request.to_vec());
+    types(&lab, "", "connect web").fails(2, &["no agent runs on this host"]);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let services = [service("web", 9500), udp_target("dns", ECHO, DB)];
+    let _agent = private(&lab, 0, &token).services(&services).start();
+    // The container of an agent has the line of its host.
+    let _connect = connect(&lab, &token, "7000:web 7001:dns");
+    wait("the service answers", || answers(&lab, 7000, "member"));
+    let socket = lab.host(0).datagrams((Ipv6Addr::LOCALHOST, 0).into());
+    socket
+        .set_read_timeout(Some(Duration::from_secs(1)))
+        .unwrap();
+    wait("datagrams pass at ::1", || {
+        socket
+            .send_to(b"query", (Ipv6Addr::LOCALHOST, 7001))
+            .map_err(describe)?;
+        equals(receive(&socket)?.0, "query")
+    });
+    assert_ends(
+        &types(&lab, "", "connect wbe -- true"),
+        1,
+        &["no host runs such a service"],
+    );
+}
+
+/// A release before 0.4.0 knows no guests, and is reached through the member. The laptop has no IPv6.
 #[test]
 fn earlier_build_serves_a_guest() {
     let lab = Lab::new(&["gate", "earlier", "laptop"]);
@@ -351,6 +389,7 @@ fn earlier_build_serves_a_guest() {
     wait("both are members", || {
         gate.expect_members(&["gate", "earlier"])
     });
+    laptop(&lab).output(&["ip", "address", "flush", "dev", "lo", "to", "::1"]);
     let mut guest = connect(&lab, &invite(&lab, 0, "--guest --name ana"), "");
     wait("the guest is served", || answers(&lab, 9500, "earlier"));
     operate(&lab, 0, "expel guest-ana").prints(0, &["is expelled"]);

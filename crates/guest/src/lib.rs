@@ -12,9 +12,11 @@
 //! | `search`, `follower` | guest | calls to find a member and to test other hosts; the call that lasts |
 //! | `mirror`, `ports` | guest | the received state; the local ports for it |
 //! | `serving` | guest | views and status, for the proxy and the API |
+//! | `forwarding` | member | the same local ports without an invitation, through the proxy of the host |
 
 mod feed;
 mod follower;
+mod forwarding;
 mod member;
 mod messages;
 mod mirror;
@@ -26,6 +28,7 @@ mod tests;
 
 pub use self::{
     follower::Follower,
+    forwarding::{MemberPort, MemberService},
     member::Reception,
     ports::{GuestPort, PortState, Wish},
     search::Search,

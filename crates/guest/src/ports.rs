@@ -28,6 +28,13 @@ pub struct Wish {
     port: Option<u16>,
 }
 
+impl Wish {
+    /// Whether it asks for this port of a service.
+    pub fn means(&self, service: &str, port: u16) -> bool {
+        self.service == service && self.port.is_none_or(|own| own == port)
+    }
+}
+
 impl FromStr for Wish {
     type Err = String;
 
@@ -163,15 +170,15 @@ fn other_port(port: u16) -> u16 {
 
 /// Kind of an offered port. A service port wins over a named port of the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Offered {
+pub(crate) enum Offered {
     ServicePort,
     Named,
 }
 
 /// The ports of the instances that exist or are down, by the name of their service.
-type Offers<'a> = BTreeMap<&'a str, BTreeMap<PortKey, Offered>>;
+pub(crate) type Offers<'a> = BTreeMap<&'a str, BTreeMap<PortKey, Offered>>;
 
-fn offers(snapshot: &Snapshot) -> Offers<'_> {
+pub(crate) fn offers(snapshot: &Snapshot) -> Offers<'_> {
     let mut offers = Offers::new();
     let existing = snapshot.listed();
     for instance in
@@ -211,7 +218,7 @@ impl<'a> LocalPorts<'a> {
     pub(crate) fn of(
         wishes: &[Wish],
         only: &Scope,
-        snapshot: &Snapshot,
+        offers: &Offers<'_>,
         offered: &'a Routes,
     ) -> Self {
         let mut local = Self {
@@ -227,9 +234,8 @@ impl<'a> LocalPorts<'a> {
             },
             holders: BTreeMap::new(),
         };
-        let offers = offers(snapshot);
         for wish in wishes {
-            local.grant(wish, only, &offers);
+            local.grant(wish, only, offers);
         }
         if wishes.is_empty() {
             // Several services may claim a service port.
@@ -239,7 +245,7 @@ impl<'a> LocalPorts<'a> {
                     ((protocol, *port), (route.service.clone(), Some(*port)))
                 }));
             }
-            for (service, ports) in &offers {
+            for (service, ports) in offers {
                 for (port, kind) in ports {
                     // Several projects have a port 5432, so these get no number by themselves.
                     let local_port = (*kind == Offered::ServicePort).then_some(port.1);

@@ -1,7 +1,7 @@
 //! The outputs of a guest: views for its proxy and its API, and the status of its ports.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Instant,
 };
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use crate::{
     mirror::Mirror,
-    ports::{GuestPort, LocalPorts, PortState, Wish},
+    ports::{GuestPort, LocalPorts, PortState, Wish, offers},
 };
 
 /// Status of a guest.
@@ -60,7 +60,7 @@ pub struct Outputs {
     pub awaited_tx: watch::Sender<Vec<&'static str>>,
     /// The changes of instances.
     pub changes: SharedJournal<Change>,
-    intended_tx: watch::Sender<Intended>,
+    pub(crate) intended_tx: watch::Sender<Intended>,
 }
 
 impl Outputs {
@@ -87,7 +87,7 @@ impl Outputs {
 }
 
 /// The status as the routes with this number would have it, if all ports opened.
-type Intended = Option<(u64, GuestStatus)>;
+pub(crate) type Intended = Option<(u64, GuestStatus)>;
 
 /// Derives the outputs from the state of a guest.
 #[derive(Debug)]
@@ -102,6 +102,8 @@ pub struct Serving {
 impl Serving {
     /// Address of the local ports.
     pub const BIND: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    /// Their second address, which most clients try first for `localhost`.
+    pub const TWIN_BIND: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
     /// Creates the outputs of the guest with this line.
     pub fn new(line: &GuestLine, wishes: Vec<Wish>, outputs: Outputs) -> Self {
@@ -146,7 +148,7 @@ impl Serving {
             ports,
             routes: mut local,
             ..
-        } = LocalPorts::of(&self.wishes, only, &catalog, &routes);
+        } = LocalPorts::of(&self.wishes, only, &offers(&catalog), &routes);
         add_detours(&mut local, link.address);
         local.number = self.version;
         let view = View {
@@ -255,8 +257,17 @@ impl Board {
         for port in &mut status.ports {
             let local = port.local_port.filter(|_| port.state == PortState::Served);
             let listener = local.and_then(|local| plane.of_protocol(port.protocol()).get(&local));
-            if let Some(ListenState::Failed(error)) = listener.map(|listener| &listener.listen) {
+            let Some((local, listener)) = local.zip(listener) else {
+                continue;
+            };
+            if let ListenState::Failed(error) = &listener.listen {
                 (port.state, port.detail) = failure(error);
+            } else if listener.is_twin_taken {
+                port.detail = format!(
+                    "localhost:{local} leads to another program, at {}: use {}:{local}",
+                    Serving::TWIN_BIND,
+                    Serving::BIND
+                );
             }
         }
         Some(status)

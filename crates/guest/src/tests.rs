@@ -10,7 +10,7 @@ use routes::View;
 use tokio::sync::watch;
 
 use crate::{
-    Board, Outputs, Serving,
+    Board, MemberPort, MemberService, Outputs, PortState, Serving,
     feed::Feed,
     messages::{News, Welcome},
     mirror::Mirror,
@@ -264,4 +264,33 @@ fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
     assert_eq!(host_in_use(&mut pair), "far");
     pair.state.end_silence("far");
     assert_eq!(host_in_use(&mut pair), "near");
+}
+
+#[test]
+fn ports_on_a_member_lead_to_its_proxy_and_never_to_themselves() {
+    let service = |name: &str, number, address: &str, is_routed| MemberService {
+        name: name.to_owned(),
+        ports: vec![MemberPort {
+            key: (catalog::Protocol::Tcp, number),
+            is_named: name.contains('/'),
+            is_routed,
+            address: address.parse().ok(),
+        }],
+    };
+    let services = [
+        service("mail", 9025, "127.0.0.1:9025", true),
+        service("shop/db", 5432, "127.0.0.1:40000", false),
+        service("web", 9080, "", false),
+    ];
+    let outputs = Outputs::new(1);
+    let wishes = ["mail", "25:mail", "shop/db", "web"].map(|wish| wish.parse().unwrap());
+    outputs.forward("member", &wishes, &services);
+    let status = outputs.board(watch::channel(Arc::default()).1).status();
+    let states = Vec::from_iter(status.unwrap().ports.iter().map(|port| port.state));
+    let (served, down) = (PortState::Served, PortState::Down);
+    assert_eq!(states, [served, served, down, down]);
+    let view = outputs.plane_views_tx.borrow();
+    let routes = view.routes.by_port.iter();
+    let ways = routes.map(|(port, route)| (*port, route.endpoints[0].address.port()));
+    assert_eq!(Vec::from_iter(ways), [(25, 9025), (5432, 40000)]);
 }

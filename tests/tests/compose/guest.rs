@@ -1,7 +1,7 @@
 //! A developer's laptop runs one service of a project against the cluster's others.
 
 use super::*;
-use crate::invitations::invite;
+use crate::{cluster_fixtures::Run, guests::as_user, invitations::invite};
 
 /// `web` writes to its source directory, waits for a migration, and is called by `worker`.
 fn services() -> String {
@@ -73,4 +73,36 @@ fn laptop_calls_the_cluster_and_gets_none_of_its_traffic() {
         assert_eq!(server.types(&call("worker", "web")), "server");
     }
     assert!(!server.types("sidecar services shop/web").contains("laptop"));
+}
+
+#[test]
+fn root_of_a_member_reaches_a_project_without_a_line() {
+    let lab = Lab::new(&["server"]);
+    let (host, engines) = (
+        lab.host(0),
+        [Engine::start_newest(&lab, lab.host(0), "server")],
+    );
+    let mut agents = agents(&lab, &engines);
+    let project = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let db = format!("image: {IMAGE}, stop_signal: SIGKILL, expose: ['79']");
+    project.write("compose.yaml", &format!("services:\n  db: {{ {db} }}\n"));
+    project.types("sidecar compose db && docker compose up -d && sidecar wait shop/db");
+    let page = project.types("sidecar connect 8080:shop/db:80 -- curl -sSg http://[::1]:8080/");
+    assert_says(&page, &["server"]);
+
+    let command = as_user("", "connect 8080:shop/db:80 -- true");
+    let refused = Run::of(host.run(&Vec::from_iter(command.iter().map(String::as_str))));
+    refused.fails(4, &["only root and the agent's user", "invite --guest"]);
+
+    let command = format!("{} connect 8080:shop/db:80", sidecar().display());
+    let _connect = spawn(&lab, 0, "connect", &command);
+    let answers = || {
+        let response = host.get(([127, 0, 0, 1], 8080).into(), "/");
+        equals(response.map_err(describe)?.body, "server")
+    };
+    wait("the port is served", answers);
+    stop(&mut agents[0], Signal::TERM);
+    start_again(&mut agents[0]);
+    wait("the next proxy serves it", answers);
+    assert_eq!(agents[0].mentions("cannot open a port"), 0);
 }

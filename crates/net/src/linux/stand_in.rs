@@ -27,6 +27,8 @@ pub const VERSION: u32 = 1;
 pub const SOCKET_NAME: &str = "proxy.sock";
 /// Maximum number of ports of a stand-in, including those of earlier instances.
 pub const PORTS_MAX: usize = 256;
+/// Reason in [`Message::Refused`] for a port that `sidecar connect` does not ask for. It is no fault.
+pub const UNWANTED: &str = "it is not asked for";
 /// Word of a hello, which earlier proxies skip like an unknown port.
 const CAN_CLOSE: &str = "can-close";
 /// Maximum length of a message: a hello with the longest name and all ports.

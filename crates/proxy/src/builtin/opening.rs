@@ -186,10 +186,14 @@ impl Opener {
     }
 
     fn bind(&self, protocol: Protocol, number: u16) -> io::Result<OpenSocket> {
-        let address = SocketAddr::new(self.bind, number);
-        Ok(match protocol {
-            Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::bind(address)?)),
-            Protocol::Udp => OpenSocket::Udp(Arc::new(ServiceSocket::bind(address)?)),
-        })
+        bind(protocol, SocketAddr::new(self.bind, number))
     }
+}
+
+/// Opens a socket at this very address.
+pub(super) fn bind(protocol: Protocol, address: SocketAddr) -> io::Result<OpenSocket> {
+    Ok(match protocol {
+        Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::bind(address)?)),
+        Protocol::Udp => OpenSocket::Udp(Arc::new(ServiceSocket::bind(address)?)),
+    })
 }

@@ -168,6 +168,13 @@ impl BuiltinPlane {
         }
     }
 
+    /// Serves each open port at this address too, if the machine has it. For a plane without a hand-over.
+    #[must_use]
+    pub fn also_at(mut self, twin_bind: IpAddr) -> Self {
+        self.ports.twin_bind = Some(twin_bind);
+        self
+    }
+
     /// Returns a receiver of each change of the status, also while the plane ends.
     pub fn status(&self) -> watch::Receiver<Arc<PlaneStatus>> {
         self.status_tx.subscribe()

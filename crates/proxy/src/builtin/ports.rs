@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
     net::{IpAddr, SocketAddr},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -18,7 +19,7 @@ use super::{
     Intake, ListenError, ListenState, PortStatus,
     datagrams::ServiceSocket,
     listener::{self, Listener, OpenSocket},
-    opening::{Opener, Receiver},
+    opening::{self, Opener, Receiver},
     port::ServedPort,
     shared::Shared,
 };
@@ -44,6 +45,8 @@ pub struct Listeners {
 #[derive(Debug)]
 pub(super) struct Ports {
     bind: IpAddr,
+    /// Second address of the ports, as `::1` is for 127.0.0.1.
+    pub(super) twin_bind: Option<IpAddr>,
     shared: Arc<Shared>,
     opener: Opener,
     entries: BTreeMap<PortKey, Entry>,
@@ -64,6 +67,26 @@ pub(super) struct Entry {
     placement: Placement,
     listener: Option<Listener>,
     state: ListenState,
+    twin: Twin,
+}
+
+/// A port at [`Ports::twin_bind`].
+#[derive(Debug)]
+enum Twin {
+    /// The port is closed at the first address, or the machine lacks the second.
+    Absent,
+    Open(Box<Listener>),
+    /// Another program has it.
+    Taken,
+}
+
+impl Twin {
+    fn take(&mut self) -> Option<Listener> {
+        match std::mem::replace(self, Self::Absent) {
+            Self::Open(listener) => Some(*listener),
+            Self::Absent | Self::Taken => None,
+        }
+    }
 }
 
 impl Entry {
@@ -74,6 +97,7 @@ impl Entry {
             listen: self.state.clone(),
             redirected: matches!(intake, Some(Intake::Redirected | Intake::Steered)),
             steered: intake == Some(Intake::Steered),
+            is_twin_taken: self.is_twin_taken(),
             ..self.port.status(now)
         })
     }
@@ -81,7 +105,11 @@ impl Entry {
     /// Returns whether the status may differ from the `published` one, although the route is the same.
     pub(super) fn has_changed(&self, published: Option<&PortStatus>) -> bool {
         match published {
-            Some(published) => self.state != published.listen || self.port.has_changed(published),
+            Some(published) => {
+                self.state != published.listen
+                    || self.is_twin_taken() != published.is_twin_taken
+                    || self.port.has_changed(published)
+            }
             None => !self.is_ceded(),
         }
     }
@@ -91,6 +119,10 @@ impl Entry {
             OpenSocket::Udp(socket) => Some(socket),
             OpenSocket::Tcp(_) => None,
         }
+    }
+
+    fn is_twin_taken(&self) -> bool {
+        matches!(self.twin, Twin::Taken)
     }
 
     fn is_ceded(&self) -> bool {
@@ -112,6 +144,7 @@ impl Ports {
     ) -> Self {
         Self {
             bind,
+            twin_bind: None,
             shared,
             opener: Opener::new(bind, gossip_port),
             entries: BTreeMap::new(),
@@ -188,7 +221,7 @@ impl Ports {
             drop(entry.listener.take_if(|listener| listener.has_ended()));
             if entry.port.vacant_since().is_some_and(is_over) {
                 gone.insert(*key);
-            } else if entry.needs_socket() {
+            } else if entry.needs_socket() || entry.is_twin_taken() {
                 failed.push(*key);
             }
         }
@@ -218,6 +251,7 @@ impl Ports {
             placement,
             listener,
             state: ListenState::Starting,
+            twin: Twin::Absent,
         };
         self.entries.insert(key, entry);
         true
@@ -263,11 +297,13 @@ impl Ports {
         let mut replaced = Vec::new();
         for key in unplaced {
             replaced.extend(self.place(*key).map(|listener| (*key, listener)));
+            replaced.extend(self.place_twin(*key).map(|listener| (*key, listener)));
             consume_budget().await;
         }
         let mut closed = Vec::new();
         for key in gone {
-            if let Some(entry) = self.entries.remove(key) {
+            if let Some(mut entry) = self.entries.remove(key) {
+                replaced.extend(entry.twin.take().map(|listener| (*key, listener)));
                 replaced.extend(entry.listener.map(|listener| (*key, listener)));
                 closed.push(entry.port);
             }
@@ -318,6 +354,26 @@ impl Ports {
                 entry.listener.take()
             }
         }
+    }
+
+    /// Opens a port at the second address while it is open at the first. Otherwise it would take the clients of `localhost` from
+    /// the program that has the first. Returns the listener that it no longer needs.
+    fn place_twin(&mut self, key: PortKey) -> Option<Listener> {
+        let address = SocketAddr::new(self.twin_bind?, key.1);
+        let entry = self.entries.get_mut(&key)?;
+        if entry.listener.is_none() {
+            return entry.twin.take();
+        }
+        if !matches!(entry.twin, Twin::Open(_)) {
+            entry.twin = match opening::bind(key.0, address) {
+                Ok(socket) => Twin::Open(
+                    Listener::start(socket, Intake::Direct, &entry.port, &self.shared).into(),
+                ),
+                Err(error) if error.kind() == ErrorKind::AddrInUse => Twin::Taken,
+                Err(_) => Twin::Absent,
+            };
+        }
+        None
     }
 
     fn announce(&mut self) {
@@ -396,11 +452,12 @@ impl Ports {
     pub(super) async fn close_all(&mut self) {
         self.opener.end_steering();
         let (mut listeners, mut ports) = (Vec::new(), Vec::new());
-        for entry in std::mem::take(&mut self.entries).into_values() {
+        for mut entry in std::mem::take(&mut self.entries).into_values() {
             let replying = entry
                 .udp_socket()
                 .map(|socket| (entry.port.clone(), socket.clone()));
             self.replying.extend(replying);
+            listeners.extend(entry.twin.take());
             listeners.extend(entry.listener);
             ports.push(entry.port);
         }

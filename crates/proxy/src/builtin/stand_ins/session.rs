@@ -8,7 +8,7 @@ use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 use catalog::{Protocol, ProxyMode};
 use host::{compact::boxed, task::until};
 use net::linux::{
-    stand_in::{Message, PORTS_MAX, StandInChannel, VERSION},
+    stand_in::{Message, PORTS_MAX, StandInChannel, UNWANTED, VERSION},
     unix_socket::is_trusted,
 };
 use routes::{Availability, NamedService, PortKey};
@@ -224,6 +224,7 @@ impl StandInSession {
                     patience_end: None,
                 });
             }
+            (Message::Refused(reason), _) if reason == UNWANTED => self.failed.push(port),
             (Message::Refused(reason), _) => {
                 self.failed.push(port);
                 tracing::warn!(

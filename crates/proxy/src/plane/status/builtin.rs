@@ -176,6 +176,9 @@ pub struct PortStatus {
     pub redirected: bool,
     /// Whether connections are steered to that socket.
     pub steered: bool,
+    /// Whether another program has the port at the second address of a guest's proxy.
+    #[serde(skip)]
+    pub is_twin_taken: bool,
     /// Whether an instance has spoken first, which no HTTP server does.
     pub is_foreign: bool,
     /// Connections open now.

@@ -1,18 +1,17 @@
-//! `sidecar connect`: runs a guest in this process, with the built-in proxy at 127.0.0.1 and an API for the other commands.
+//! `sidecar connect`: runs a guest in this process, with the built-in proxy at 127.0.0.1 and ::1, and an API for the other commands.
+//! Without a line, the same ports lead to the proxy of a [`member`].
 //!
-//! It needs no privilege, and nothing that only Linux has. Stand-ins are the exception, and optional.
+//! A guest needs no privilege, and nothing that only Linux has. Stand-ins are the exception, and optional.
 
+#[cfg(target_os = "linux")]
+mod loan;
 mod local_api;
+mod member;
 mod program;
 mod report;
 mod settings;
 
-use std::{
-    ffi::OsString,
-    io::ErrorKind,
-    net::{Ipv6Addr, TcpListener},
-    time::Duration,
-};
+use std::{ffi::OsString, pin::Pin, time::Duration};
 
 use api::http::CHANGES_MAX;
 use clap::Args;
@@ -33,7 +32,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use traffic::{HostTraffic, Recorder};
 
-use self::{local_api::LocalApi, program::Stops, settings::GuestSettings};
+use self::{local_api::LocalApi, member::Member, program::Stops, settings::GuestSettings};
 use super::{Exit, Failure, Output, output::tell};
 use crate::logging;
 
@@ -56,13 +55,21 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let mut stops = Stops::listen()
         .map_err(|error| Failure::no(format!("cannot listen for signals: {error}")))?;
-    let has_program = !options.program.is_empty();
-    let settings = GuestSettings::read(has_program)?;
-    logging::start(settings.config.log_level, settings.config.log_format);
+    let member = match GuestSettings::are_given() {
+        true => None,
+        false => Member::find().await?,
+    };
     raise_descriptor_limit();
-    let proxy_shutdown = CancellationToken::new();
-    let (guest, proxy) = start(&settings, options.wishes.clone(), proxy_shutdown.clone())?;
-    let end = connect(options, &settings, guest, &mut stops, output).await;
+    let (wishes, proxy_shutdown) = (options.wishes.clone(), CancellationToken::new());
+    let (session, proxy) = match member {
+        Some(member) => start_on_member(member, wishes, proxy_shutdown.clone()),
+        None => {
+            let settings = GuestSettings::read(!options.program.is_empty())?;
+            logging::start(settings.config.log_level, settings.config.log_format);
+            start_guest(settings, wishes, proxy_shutdown.clone())?
+        }
+    };
+    let end = connect(options, session, &mut stops, output).await;
     // The proxy resets its connections. The end of the process would close them, as if their data were complete.
     proxy_shutdown.cancel();
     let _ = proxy.await;
@@ -73,7 +80,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
 }
 
-/// The end of a guest that has not failed.
+/// The end of a session that has not failed.
 enum End {
     /// By a signal.
     Stopped(Exit),
@@ -81,20 +88,33 @@ enum End {
     OfProgram(i32),
 }
 
+/// A run of the command, whose proxy has started.
+struct Session {
+    /// Publishes the ports, until it fails.
+    following: Pin<Box<dyn Future<Output = Failure> + Send>>,
+    board: Board,
+    role: Role,
+}
+
+enum Role {
+    /// With its API, and the settings, which hold the directory for stand-ins.
+    Guest(Box<(LocalApi, GuestSettings)>),
+    /// With the name of this host.
+    Member(String),
+}
+
 async fn connect(
     options: &Options,
-    settings: &GuestSettings,
-    guest: Guest,
+    session: Session,
     stops: &mut Stops,
     output: &mut Output,
 ) -> Result<End, Failure> {
-    let Guest {
-        follower,
+    let Session {
+        mut following,
         mut board,
-        local_api,
-    } = guest;
+        role,
+    } = session;
     let has_program = !options.program.is_empty();
-    let mut following = boxed(follower.run());
     let patience = if has_program {
         PROGRAM_PATIENCE
     } else {
@@ -102,51 +122,75 @@ async fn connect(
     };
     let first = tokio::select! {
         first = timeout(patience, board.next()) => first.map_err(|_| Failure::new(Exit::Unreachable, "no member has answered"))?,
-        refusal = &mut following => return Err(ended(refusal)),
+        failure = &mut following => return Err(failure),
         _ = stops.next() => return Ok(End::Stopped(Exit::No)),
     };
     require_ports(&first.ports, options)?;
     // The standard output is the program's.
     let mut errors = Output::stderr();
     let output = if has_program { &mut errors } else { output };
-    let name = local_api.name();
-    local_api.start(settings.config.http_bind).await;
+    let (heading, _held) = match role {
+        Role::Guest(guest) => {
+            let (local_api, settings) = *guest;
+            let heading = report::heading(&local_api.name(), &first);
+            local_api.start(settings.config.http_bind).await;
+            (heading, settings.stand_ins)
+        }
+        Role::Member(name) => (report::heading_of_member(&name, &first), None),
+    };
     logging::flush();
-    output.lines(&[report::heading(&name, &first)])?;
+    output.lines(&[heading])?;
     output.table(&report::table(&first.ports))?;
-    warn_of_localhost(&first.ports);
     if has_program {
-        tokio::spawn(boxed(
-            async move { tell(&ended(following.await).to_string()) },
-        ));
+        tokio::spawn(boxed(async move { tell(&following.await.to_string()) }));
         return Ok(End::OfProgram(program::run(&options.program, stops).await));
     }
     tokio::select! {
         never = print_changes(board, first, output) => match never {},
-        refusal = following => Err(ended(refusal)),
+        failure = following => Err(failure),
         _ = stops.next() => Ok(End::Stopped(Exit::Ok)),
     }
 }
 
-/// A guest whose proxy runs.
-struct Guest {
-    follower: Follower,
-    board: Board,
-    local_api: LocalApi,
+/// Returns the proxy for the local ports, and its inputs.
+fn local_proxy(
+    mut options: builtin::Options,
+    outputs: &Outputs,
+    shutdown: CancellationToken,
+) -> (BuiltinPlane, Planes) {
+    options.limits.drain_deadline = Duration::ZERO;
+    let planes = Planes {
+        // Their remedies are those for a host. The table has those for this command.
+        reports_problems: false,
+        ..Planes::new(outputs.plane_views_tx.subscribe(), shutdown)
+    };
+    let plane = BuiltinPlane::new(&options, Serving::BIND, None);
+    (plane.also_at(Serving::TWIN_BIND), planes)
 }
 
-/// Starts the proxy and the recorder of its calls. Returns the guest, and the task of its proxy.
-fn start(
-    settings: &GuestSettings,
+/// Starts the proxy. Returns the session, and the task of its proxy.
+fn start_on_member(
+    member: Member,
     wishes: Vec<Wish>,
     proxy_shutdown: CancellationToken,
-) -> Result<(Guest, JoinHandle<()>), Failure> {
+) -> (Session, JoinHandle<()>) {
     let outputs = Outputs::new(CHANGES_MAX);
-    let planes = Planes {
-        // Their remedies are those for a host. The table has the guest's.
-        reports_problems: false,
-        ..Planes::new(outputs.plane_views_tx.subscribe(), proxy_shutdown)
+    let (plane, planes) = local_proxy(builtin::Options::default(), &outputs, proxy_shutdown);
+    let session = Session {
+        board: outputs.board(plane.status()),
+        role: Role::Member(member.hostname.clone()),
+        following: boxed(member.follow(wishes, outputs)),
     };
+    (session, tokio::spawn(boxed(planes.drive(plane))))
+}
+
+/// Starts the proxy and the recorder of its calls. Returns the session, and the task of its proxy.
+fn start_guest(
+    settings: GuestSettings,
+    wishes: Vec<Wish>,
+    proxy_shutdown: CancellationToken,
+) -> Result<(Session, JoinHandle<()>), Failure> {
+    let outputs = Outputs::new(CHANGES_MAX);
     let stand_in_directory = settings
         .stand_ins
         .as_ref()
@@ -154,13 +198,12 @@ fn start(
     let plane_options = builtin::Options {
         limits: builtin::Limits {
             response_timeout: settings.config.proxy_response_timeout,
-            drain_deadline: Duration::ZERO,
             ..builtin::Limits::default()
         },
         stand_in_directory: stand_in_directory.clone(),
         ..builtin::Options::default()
     };
-    let plane = BuiltinPlane::new(&plane_options, Serving::BIND, None);
+    let (plane, planes) = local_proxy(plane_options, &outputs, proxy_shutdown);
     let (paths, plane_rx) = (plane.paths(), plane.status());
     let proxy = tokio::spawn(boxed(planes.drive(plane)));
 
@@ -189,28 +232,12 @@ fn start(
         traffic,
         calls_rx,
     };
-    let guest = Guest {
-        follower,
+    let session = Session {
+        following: boxed(async { ended(follower.run().await) }),
         board,
-        local_api,
+        role: Role::Guest(Box::new((local_api, settings))),
     };
-    Ok((guest, proxy))
-}
-
-/// Names the ports that another program has at ::1. Clients try that address first for `localhost`.
-fn warn_of_localhost(ports: &[GuestPort]) {
-    let served = ports
-        .iter()
-        .filter(|port| port.state == PortState::Served && !port.udp);
-    for port in served.filter_map(|port| port.local_port) {
-        let bound = TcpListener::bind((Ipv6Addr::LOCALHOST, port));
-        if bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
-            tell(&format!(
-                "localhost:{port} leads to another program, at ::1: use {}:{port}",
-                Serving::BIND
-            ));
-        }
-    }
+    Ok((session, proxy))
 }
 
 fn ended(refusal: Refusal) -> Failure {

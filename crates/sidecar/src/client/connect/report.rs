@@ -8,12 +8,22 @@ use crate::client::{table::Table, text::printable};
 
 pub(super) fn heading(name: &str, status: &GuestStatus) -> String {
     let (only, until) = (Scope(status.only.clone()), to_seconds(status.until));
-    let nothing = if status.ports.is_empty() {
-        "; none runs now"
-    } else {
-        ""
-    };
+    let nothing = nothing(status);
     printable(&format!("{name} may use {only} until {until}{nothing}"))
+}
+
+pub(super) fn heading_of_member(name: &str, status: &GuestStatus) -> String {
+    let nothing = nothing(status);
+    printable(&format!(
+        "the proxy of {name} serves these services to all users of this host{nothing}"
+    ))
+}
+
+fn nothing(status: &GuestStatus) -> &'static str {
+    match status.ports.is_empty() {
+        true => "; none runs now",
+        false => "",
+    }
 }
 
 pub(super) fn table(ports: &[GuestPort]) -> Table {
@@ -55,7 +65,8 @@ fn cells(port: &GuestPort) -> [String; 3] {
         (Some(local), _) => format!("{}:{local}", Serving::BIND),
     };
     let state = match port.problem() {
-        None => "served".to_owned(),
+        None if port.detail.is_empty() => "served".to_owned(),
+        None => format!("served, but {}", port.detail),
         Some(problem) if problem.advice().is_empty() => problem.cause,
         Some(problem) => format!("{} → {}", problem.cause, problem.advice()),
     };

@@ -6,7 +6,10 @@ use std::{
     path::PathBuf,
 };
 
-use keys::{guest_line::GuestLine, token::VARIABLE};
+use keys::{
+    guest_line::GuestLine,
+    token::{JoinToken, VARIABLE},
+};
 use net::connector::Address;
 
 use crate::{
@@ -45,13 +48,23 @@ pub(super) struct HeldDirectory {
 }
 
 impl GuestSettings {
+    /// Whether the user has given a line, other than that of a host. The container of an agent has that one in its variables.
+    pub(super) fn are_given() -> bool {
+        let all = environment();
+        all.get(VARIABLE)
+            .is_some_and(|text| !text.is_empty() && JoinToken::parse(text).is_err())
+    }
+
     /// Reads the variables. A guest that runs a program logs only warnings.
     pub(super) fn read(has_program: bool) -> Result<Self, Failure> {
         let all = environment();
         let expected = "expected the line that `sidecar invite --guest` prints on a member";
         let text = all.get(VARIABLE).filter(|text| !text.is_empty());
-        let text =
-            text.ok_or_else(|| Failure::usage(format!("{VARIABLE} is not set: {expected}")))?;
+        let text = text.ok_or_else(|| {
+            Failure::usage(format!(
+                "{VARIABLE} is not set, and no agent runs on this host: {expected}"
+            ))
+        })?;
         let line = GuestLine::parse(text).map_err(|error| {
             Failure::usage(format!("{VARIABLE} is not usable: {error}; {expected}"))
         })?;

@@ -1,0 +1,126 @@
+//! The local ports of `sidecar connect` on a member. They lead to the proxy of that host, which selects the instances.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use catalog::{Protocol, ProxyMode, Scope, Timestamp};
+use routes::{Endpoint, PortKey, Route, Routes, View};
+
+use crate::{
+    ports::{LocalPorts, Offered, Offers, PortState, Wish},
+    serving::{GuestStatus, Outputs, Serving},
+};
+
+/// A service, as the agent of this host knows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberService {
+    /// Its name.
+    pub name: String,
+    /// Its service ports, and its ports in a project.
+    pub ports: Vec<MemberPort>,
+}
+
+/// A port of such a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberPort {
+    /// Protocol and number.
+    pub key: PortKey,
+    /// Whether it is a port in a project, and no service port.
+    pub is_named: bool,
+    /// Whether it leads to an instance of this service now.
+    pub is_routed: bool,
+    /// Address at which the proxy of this host accepts its clients, and those of no other service.
+    pub address: Option<SocketAddr>,
+}
+
+impl Outputs {
+    /// Gives the `wishes` their ports on the member `hostname`.
+    pub fn forward(&self, hostname: &str, wishes: &[Wish], services: &[MemberService]) {
+        let (offers, offered) = offers(hostname, services);
+        let LocalPorts {
+            mut ports,
+            mut routes,
+            ..
+        } = LocalPorts::of(wishes, &Scope::default(), &offers, &offered);
+        for port in ports
+            .iter_mut()
+            .filter(|port| port.state == PortState::Served)
+        {
+            // A port of a project stays open without an instance: its clients wait through a deploy, as those of a stand-in do.
+            let key = (port.protocol(), port.port.unwrap_or_default());
+            let same = services
+                .iter()
+                .filter(|service| service.name == port.service);
+            let mut same = same.flat_map(|service| &service.ports);
+            if !same.any(|other| other.key == key && other.is_routed) {
+                port.state = PortState::Down;
+            }
+        }
+        remove_loops(&mut routes);
+        let number = self.plane_views_tx.borrow().routes.number + 1;
+        routes.number = number;
+        self.plane_views_tx.send_replace(View::of_routes(routes));
+        let status = GuestStatus {
+            member: Some(hostname.to_owned()),
+            until: Timestamp::EPOCH,
+            only: Vec::new(),
+            ports,
+        };
+        self.intended_tx.send_replace(Some((number, status)));
+    }
+}
+
+/// Returns the ports of the `services`, and routes to their addresses.
+fn offers<'a>(hostname: &str, services: &'a [MemberService]) -> (Offers<'a>, Routes) {
+    let (mut offers, mut routes) = (Offers::new(), Routes::default());
+    for MemberService { name, ports } in services {
+        let kinds = offers.entry(name).or_default();
+        for port in ports {
+            let kind = match port.is_named {
+                true => Offered::Named,
+                false => Offered::ServicePort,
+            };
+            let known = kinds.entry(port.key).or_insert(kind);
+            *known = kind.min(*known);
+            let Some(address) = port.address else {
+                continue;
+            };
+            let endpoint = Endpoint {
+                hostname: hostname.to_owned(),
+                id: name.clone(),
+                address,
+                tunnel: None,
+                residence: None,
+                weight: 1,
+            };
+            let route = Route {
+                service: name.clone(),
+                mode: ProxyMode::Tcp,
+                endpoints: vec![endpoint],
+                ..Route::default()
+            };
+            match (kind, port.key) {
+                (Offered::Named, key) => {
+                    let named = Arc::make_mut(&mut routes.named).entry(name.clone());
+                    Arc::make_mut(named.or_default()).ports.push((key, route));
+                }
+                (_, (Protocol::Tcp, number)) => {
+                    drop(routes.by_port.insert(number, Arc::new(route)));
+                }
+                (_, (Protocol::Udp, number)) => drop(routes.udp.insert(number, Arc::new(route))),
+            }
+        }
+    }
+    (offers, routes)
+}
+
+/// Leaves a port to the proxy of this host if that serves it at the same address, as one without its bind address does.
+fn remove_loops(routes: &mut Routes) {
+    for by_port in [&mut routes.by_port, &mut routes.udp] {
+        for (port, route) in &by_port.clone() {
+            let own = SocketAddr::new(Serving::BIND, *port);
+            if route.instances().any(|endpoint| endpoint.address == own) {
+                by_port.remove(port);
+            }
+        }
+    }
+}
