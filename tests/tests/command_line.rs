@@ -106,7 +106,9 @@ fn explain_shows_routes_and_problems_of_agent() {
         "503",
         "→ curl -i http://127.0.0.1:8300/health",
     ];
-    run(lab.host(1), "explain lame --addr 10.88.0.1").prints(1, &failing);
+    run(host, "explain lame").prints(1, &failing);
+    let concealed = ["not routed on alpha", "status 503", "send the API token"];
+    run(lab.host(1), "explain lame --addr 10.88.0.1").prints(1, &concealed);
     assert_eq!(run(host, "explain lame --json").json(1)["routed"], false);
 }
 

@@ -10,6 +10,7 @@ mod agent_fixtures;
 mod agents_meet_through_serf;
 mod alerts;
 mod api_access;
+mod api_secrets;
 mod api_shapes;
 mod api_v2;
 mod bad_input;

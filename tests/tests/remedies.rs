@@ -1,6 +1,7 @@
 //! Mistakes of operators and their printed remedies. Each test makes a mistake, types the command that `doctor` or
 //! `explain` prints, and expects that the problem is gone.
 
+mod api;
 mod checks;
 mod cluster;
 mod explain;

@@ -4,6 +4,7 @@
 //! receives them through a queue.
 
 pub mod api_tokens;
+mod audience;
 pub mod durations;
 pub mod explain;
 pub mod http;

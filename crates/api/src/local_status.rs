@@ -12,7 +12,8 @@ use health::Checks;
 use proxy::{builtin::PlaneStatus, plane::Reports};
 
 use crate::{
-    schema::{Local, SourceStatus},
+    audience::Audience,
+    schema::{CheckStatus, Local, SourceStatus},
     webhooks::ListenerStatus,
 };
 
@@ -66,14 +67,34 @@ impl LocalStatus {
             .collect()
     }
 
+    /// Current problems, failures first.
+    pub(crate) fn problems_for(&self, audience: Audience) -> Vec<problem::Problem> {
+        let problems = (self.problems)().into_iter();
+        problems.map(|problem| audience.problem(problem)).collect()
+    }
+
+    /// The check of an instance of this host.
+    pub(crate) fn check(&self, id: &str, audience: Audience) -> Option<CheckStatus> {
+        Some(audience.check(self.checks_rx.borrow().by_instance.get(id)?))
+    }
+
     /// Returns the document.
-    pub(crate) fn document(&self) -> Local {
+    pub(crate) fn document(&self, audience: Audience) -> Local {
         let (planes, sources) = (&self.planes, self.sources());
+        let mut checks = BTreeMap::new();
+        for (id, check) in &self.checks_rx.borrow().by_instance {
+            checks.insert(id.clone(), audience.check(check));
+        }
         Local {
-            problems: (self.problems)(),
+            concealed: audience == Audience::Anonymous,
+            problems: self.problems_for(audience),
             sources,
-            remarks: self.sources_rx.borrow().remarks(),
-            checks: self.checks_rx.borrow().by_instance.clone(),
+            remarks: match audience {
+                Audience::Operator => self.sources_rx.borrow().remarks(),
+                // They repeat the problems of the sources as plain texts.
+                Audience::Anonymous => Vec::new(),
+            },
+            checks,
             listeners: self.listeners_rx.borrow().clone(),
             cluster: Some(self.cluster_rx.borrow().clone()),
             envoy: planes.envoy().map(Arc::unwrap_or_clone),

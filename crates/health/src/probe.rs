@@ -21,7 +21,7 @@ use net::{
 /// The result of a check that passed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ProbeSuccess {
-    /// Short description.
+    /// Short description. Every reader of the API sees it, so it quotes neither arguments nor output.
     pub(super) summary: String,
     /// Beginning of the output.
     pub(super) output: String,
@@ -100,6 +100,24 @@ pub(super) enum ProbeFailure {
 }
 
 impl ProbeFailure {
+    /// The failure without any part of the check's arguments or output, which may be secret.
+    pub(super) fn verdict(&self) -> String {
+        let verdict = match self {
+            Self::Status { status, .. } => return format!("status {status}"),
+            Self::External(CommandError::Failed { status, .. }) => return status.to_string(),
+            Self::Docker { .. } | Self::Kubernetes { .. } | Self::Crashed(_) => {
+                return self.to_string();
+            }
+            Self::External(CommandError::Start { .. }) => "the command cannot be started",
+            Self::External(CommandError::Timeout { .. }) => "the command did not end in time",
+            Self::Http(_) => "no HTTP response",
+            Self::Tcp { .. } | Self::NoListener { .. } => "accepts no connections",
+            Self::Grpc { .. } => "does not report SERVING",
+            Self::Unusable { .. } => "the check cannot run",
+        };
+        verdict.to_owned()
+    }
+
     /// Beginning of the output of the instance or the command; empty if there is none.
     pub(super) fn output(&self) -> &str {
         match self {

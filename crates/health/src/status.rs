@@ -26,7 +26,7 @@ pub struct CheckStatus {
     pub service: String,
     /// `HttpGet`, `Tcp` and so on.
     pub kind: Cow<'static, str>,
-    /// The argument as evaluated, without credentials.
+    /// The argument as evaluated, without credentials of URLs.
     pub args: String,
     /// Notices for its owner.
     pub notices: Vec<String>,
@@ -74,6 +74,9 @@ pub struct CheckEvidence {
     pub took: Duration,
     /// Status code, exit status or error, in a few words.
     pub summary: String,
+    /// The same without any part of the arguments or the output.
+    #[serde(skip)]
+    pub verdict: String,
     /// Beginning of the output of the instance or the command; empty if there is none.
     pub output: String,
 }
@@ -183,6 +186,7 @@ mod tests {
             ended: Instant::now(),
             took: Duration::from_millis(20),
             summary: "status 503".to_owned(),
+            verdict: String::new(),
             output: "busy".to_owned(),
         }
     }

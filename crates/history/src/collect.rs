@@ -171,6 +171,7 @@ mod tests {
 
     fn checks(healthy: bool) -> Checks {
         let last = CheckEvidence {
+            verdict: String::new(),
             healthy,
             at: at(9).to_string(),
             ended: Instant::now(),

@@ -20,6 +20,7 @@ pub mod namespace;
 pub mod pem;
 pub mod port_owner;
 pub mod port_trouble;
+pub mod public_address;
 pub mod residence;
 pub mod resolver;
 #[cfg(any(test, feature = "testing"))]

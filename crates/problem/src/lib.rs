@@ -68,6 +68,9 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub code: Option<Code>,
+    /// Replaces all texts for readers who may not see the arguments and output of checks; `None` if no text can quote them.
+    #[serde(skip)]
+    pub headline: Option<Box<str>>,
 }
 
 impl Problem {
@@ -124,6 +127,13 @@ impl Problem {
     #[must_use]
     pub fn coded(mut self, code: Code) -> Self {
         self.code = Some(code);
+        self
+    }
+
+    /// Marks a problem whose texts may quote the arguments or the output of a check. The `headline` must not.
+    #[must_use]
+    pub fn confidential(mut self, headline: &str) -> Self {
+        self.headline = Some(headline.into());
         self
     }
 

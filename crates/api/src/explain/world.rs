@@ -1,9 +1,12 @@
 //! The documents that an explanation is made from.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use discovery::docker::{ContainerDiagnosis, EngineEndpoint, Naming, diagnose_containers};
-use net::resolver::Resolver;
+use net::{public_address::is_public, resolver::Resolver};
 use problem::{Code, Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, as_step, port_of};
@@ -142,7 +145,9 @@ impl World {
         let host = self
             .host(&instance.hostname)
             .filter(|_| self.overview.guest.is_none());
-        let Some(ip) = host.and_then(Host::ip) else {
+        // The other host is most likely closed, too.
+        let is_open = |ip: &IpAddr| !(self.overview.closed_to_public && is_public(*ip));
+        let Some(ip) = host.and_then(Host::ip).filter(is_open) else {
             let place = format!("on {}", instance.hostname);
             return problem.fix(place).run(command);
         };

@@ -2,9 +2,10 @@
 //! refusal.
 //!
 //! Requests that change state are accepted from programs on this host and from clients with a token. Read requests need
-//! a token only if the operator requires one. A page of another origin cannot change state. No page can reach this host
-//! under a name of its own (DNS rebinding): a browser that resolves `evil.example` to 127.0.0.1 sends that name in
-//! `Host`.
+//! a token if the operator requires one, or if the host is closed to public addresses and the client may have one. The
+//! files of the page need none, as the page asks for it. A page of another origin cannot change state. No page can reach
+//! this host under a name of its own (DNS rebinding): a browser that resolves `evil.example` to 127.0.0.1 sends that name
+//! in `Host`.
 //!
 //! A client is local if both ends of its connection are addresses of this host, unless it comes through a data plane:
 //! those connect to the [entrance](net::api_entrance). A token is accepted under any name of the host, as no page can
@@ -23,10 +24,10 @@ use axum::{
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::response::error;
-use crate::{api_tokens::Tokens, schema::CommandAccess};
+use super::response::{error, with_header};
+use crate::{api_tokens::Tokens, audience::Audience, schema::CommandAccess};
 use host::log_limiter::LogLimiter;
-use net::api_entrance::is_entrance;
+use net::{api_entrance::is_entrance, public_address::is_public};
 
 /// Interval between log lines about wrong tokens from one address.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
@@ -52,11 +53,20 @@ impl ClientAddresses {
     }
 }
 
+/// Returns `true` unless the client is known to be on this host or in a local network. A data plane does not pass on the
+/// address of its client. Members of the cluster are no exception, as agents do not use each other's API.
+fn may_be_public(client: Option<ClientAddresses>) -> bool {
+    client.is_none_or(|client| {
+        is_entrance(client.local.ip()) || (is_public(client.peer.ip()) && !client.is_local())
+    })
+}
+
 /// The access rules.
 #[derive(Debug)]
 pub struct Access {
     tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
     token_reads: bool,
+    closed_to_public: watch::Receiver<bool>,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
 }
@@ -68,7 +78,9 @@ enum Permission {
     Probe,
     /// Read access to the documents of Go Sidecar.
     Read,
-    /// Read access to the web page and the documents it uses.
+    /// The files of the web page, which contain no data.
+    PageFile,
+    /// Read access to the documents that the web page uses.
     Page,
     /// Changing state, or making the agent work for a while.
     Change,
@@ -82,8 +94,8 @@ impl Permission {
             _ if *method == Method::OPTIONS => Self::Probe,
             _ if !is_read || path.starts_with("/debug/") => Self::Change,
             "/" | "/health" | "/ready" => Self::Probe,
-            "/ui" => Self::Page,
-            _ if path.starts_with("/ui/") || path.starts_with("/api/v2/") => Self::Page,
+            _ if path == "/ui" || path.starts_with("/ui/") => Self::PageFile,
+            _ if path.starts_with("/api/v2/") => Self::Page,
             _ => Self::Read,
         }
     }
@@ -98,6 +110,10 @@ pub(super) enum AccessError {
     Misdirected(String),
     /// Only programs on this host may do this, as no tokens are configured.
     NotLocal,
+    /// The client may have a public address, and no tokens are configured.
+    Closed,
+    /// The client may have a public address, and the request has no token.
+    PublicWithoutToken,
     /// The request has no token.
     NoToken,
     /// The token is invalid.
@@ -115,8 +131,43 @@ impl Access {
         Self {
             tokens_rx,
             token_reads,
+            closed_to_public: watch::channel(false).1,
             names,
             warnings: Mutex::new(LogLimiter::new(WARN_INTERVAL)),
+        }
+    }
+
+    /// Adds the rule that clients with public addresses need a token while `closed_to_public` is `true`.
+    #[must_use]
+    pub fn with_closed_to_public(self, closed_to_public: watch::Receiver<bool>) -> Self {
+        Self {
+            closed_to_public,
+            ..self
+        }
+    }
+
+    /// Returns `true` if clients with public addresses need a token to read.
+    pub(super) fn is_closed_to_public(&self) -> bool {
+        self.token_reads || *self.closed_to_public.borrow()
+    }
+
+    /// Returns a future that ends when the host becomes closed to this client. Its connection has to end then, since a
+    /// stream is authorised only once. A client with a token reconnects.
+    pub(super) fn closing(
+        &self,
+        client: Option<ClientAddresses>,
+    ) -> impl Future<Output = ()> + use<> {
+        let mut closed_rx = self.closed_to_public.clone();
+        let mut was_closed = *closed_rx.borrow_and_update();
+        async move {
+            while may_be_public(client) && closed_rx.changed().await.is_ok() {
+                let is_closed = *closed_rx.borrow_and_update();
+                if is_closed && !was_closed {
+                    return;
+                }
+                was_closed = is_closed;
+            }
+            std::future::pending::<()>().await;
         }
     }
 
@@ -125,18 +176,55 @@ impl Access {
     pub(super) fn reject(&self, head: &Parts) -> Option<Response> {
         let client = head.extensions.get::<ClientAddresses>().copied();
         let refused = self.authorize(client, head).err()?;
-        if let (AccessError::WrongToken, Some(client)) = (&refused, client) {
-            let peer = client.peer.ip().to_canonical();
-            let mut warnings = host::lock(&self.warnings);
-            if warnings.allows(&peer.to_string(), Instant::now()) {
-                warn!(%peer, remedy = "set the same SIDECAR_API_TOKEN", "refused a request with a wrong API token");
-            }
+        if refused == AccessError::WrongToken {
+            self.log_wrong_token(client);
         }
-        let status = match refused {
-            AccessError::Misdirected(_) => StatusCode::MISDIRECTED_REQUEST,
-            _ => StatusCode::FORBIDDEN,
-        };
-        Some(error(status, &self.explain(&refused)))
+        let message = self.explain(&refused, client);
+        Some(match refused {
+            AccessError::Misdirected(_) => error(StatusCode::MISDIRECTED_REQUEST, &message),
+            // The header tells the page that a token would help (RFC 6750, section 3).
+            AccessError::PublicWithoutToken | AccessError::NoToken | AccessError::WrongToken => {
+                let response = error(StatusCode::FORBIDDEN, &message);
+                with_header(response, header::WWW_AUTHENTICATE, "Bearer")
+            }
+            AccessError::Origin | AccessError::NotLocal | AccessError::Closed => {
+                error(StatusCode::FORBIDDEN, &message)
+            }
+        })
+    }
+
+    /// Returns the reader of the answer to a permitted request.
+    pub(super) fn audience(&self, head: &Parts) -> Audience {
+        let client = head.extensions.get::<ClientAddresses>().copied();
+        let token = bearer(&head.headers);
+        if client.is_some_and(ClientAddresses::is_local) || self.accepts(token) {
+            return Audience::Operator;
+        }
+        // The answer shows whether a guess was right, so guesses belong in the log.
+        if token.is_some() && self.tokens_rx.is_some() {
+            self.log_wrong_token(client);
+        }
+        Audience::Anonymous
+    }
+
+    fn accepts(&self, token: Option<&[u8]>) -> bool {
+        matches!((token, &self.tokens_rx), (Some(token), Some(valid)) if valid.borrow().accept(token))
+    }
+
+    fn log_wrong_token(&self, client: Option<ClientAddresses>) {
+        let Some(client) = client else { return };
+        let peer = client.peer.ip().to_canonical();
+        let mut warnings = host::lock(&self.warnings);
+        if warnings.allows(&peer.to_string(), Instant::now()) {
+            warn!(%peer, remedy = "set the same SIDECAR_API_TOKEN", "a request has a wrong API token");
+        }
+    }
+
+    /// Returns `true` if this client cannot read without a token.
+    fn needs_token_to_read(&self, client: Option<ClientAddresses>) -> bool {
+        let is_remote = !client.is_some_and(ClientAddresses::is_local);
+        (self.token_reads && is_remote)
+            || (*self.closed_to_public.borrow() && may_be_public(client))
     }
 
     /// Returns what the client of a request needs to change state. A token in the request is ignored: the answer must
@@ -165,17 +253,26 @@ impl Access {
             return Err(AccessError::Origin);
         }
         let token = bearer(&head.headers);
-        let has_good_token = matches!((token, &self.tokens_rx), (Some(token), Some(valid)) if valid.borrow().accept(token));
+        let has_good_token = self.accepts(token);
         // No page can have a token, so a valid one makes the check of `Host` unnecessary.
         if permission != Permission::Read && !has_good_token {
             self.check_host_header(&head.headers)?;
         }
-        let needs_token = permission == Permission::Change || self.token_reads;
+        let needs_token = match permission {
+            Permission::Probe | Permission::PageFile => false,
+            Permission::Read | Permission::Page => self.needs_token_to_read(client),
+            Permission::Change => true,
+        };
         if !needs_token || has_good_token {
             return Ok(());
         }
+        let is_for_address = permission != Permission::Change && !self.token_reads;
         match (self.without_token(client), token) {
             (CommandAccess::Allowed, _) => Ok(()),
+            (CommandAccess::LocalOnly, _) if is_for_address => Err(AccessError::Closed),
+            (CommandAccess::NeedToken, None) if is_for_address => {
+                Err(AccessError::PublicWithoutToken)
+            }
             (CommandAccess::LocalOnly, _) => Err(AccessError::NotLocal),
             (CommandAccess::NeedToken, None) => Err(AccessError::NoToken),
             (CommandAccess::NeedToken, Some(_)) => Err(AccessError::WrongToken),
@@ -210,14 +307,26 @@ impl Access {
         })
     }
 
-    fn explain(&self, refused: &AccessError) -> String {
+    fn explain(&self, refused: &AccessError, client: Option<ClientAddresses>) -> String {
         let text = match refused {
             AccessError::Misdirected(host) => {
+                let names = match self.needs_token_to_read(client) {
+                    true => "one of its own names".to_owned(),
+                    false => self.names.join(", "),
+                };
                 return format!(
-                    "{host:?} is not a known name of this host: use an IP address or {}, or add the \
-                     name to SIDECAR_API_HOSTS",
-                    self.names.join(", ")
+                    "{host:?} is not a known name of this host: use an IP address or {names}, or add the \
+                     name to SIDECAR_API_HOSTS"
                 );
+            }
+            AccessError::Closed => {
+                "clients with public addresses need a token, as do clients of a service port, but this agent has \
+                 none: restart it with one in SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE, and send it as \
+                 Authorization: Bearer TOKEN"
+            }
+            AccessError::PublicWithoutToken => {
+                "clients with public addresses need a token, as do clients of a service port: send one from the \
+                 agent's SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE as Authorization: Bearer TOKEN"
             }
             AccessError::Origin => "a web page of another origin may not change the state",
             AccessError::NotLocal => {

@@ -69,6 +69,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    audience::{Audience, HIDDEN},
     explain::Engine,
     local_status::LocalStatus,
     schema::{Failures, Plane},
@@ -154,17 +155,42 @@ pub struct Api {
 
 impl Api {
     /// Returns the evidence of the failed checks of the first unhealthy instances, as far as their hosts answer.
-    async fn failures(&self, snapshot: &Snapshot, mut services: Vec<&Arc<Service>>) -> Failures {
+    async fn failures(
+        &self,
+        snapshot: &Snapshot,
+        mut services: Vec<&Arc<Service>>,
+        audience: Audience,
+    ) -> Failures {
         services.retain(|service| service.status == Status::Unhealthy);
         let mut questions = Vec::new();
         for service in services.into_iter().take(EVIDENCE_MAX) {
             let key = (service.hostname.clone(), service.id.clone());
-            let failure = self
-                .history
-                .last_failure(&self.local.checks_rx, snapshot, service);
+            let failure = self.failure(snapshot, service, audience);
             questions.push(async { Some((key, failure.await?)) });
         }
         join_all(questions).await.into_iter().flatten().collect()
+    }
+
+    async fn failure(
+        &self,
+        snapshot: &Snapshot,
+        service: &Service,
+        audience: Audience,
+    ) -> Option<String> {
+        if audience == Audience::Operator {
+            let checks_rx = &self.local.checks_rx;
+            return self
+                .history
+                .last_failure(checks_rx, snapshot, service)
+                .await;
+        }
+        // Other hosts send their evidence as one text, of which no part is known to be harmless.
+        let is_own = *service.hostname == *snapshot.hostname;
+        let check = self.local.check(&service.id, audience).filter(|_| is_own);
+        let last = check
+            .and_then(|check| check.last)
+            .filter(|last| !last.healthy);
+        Some(last.map_or_else(|| HIDDEN.to_owned(), |last| last.summary))
     }
 
     /// Reason why the data plane with the oldest routes does not apply new ones.

@@ -1,6 +1,7 @@
 //! Tests of the API from the client's side: a real server on a loopback port against recorded
 //! answers, and single connections with virtual time for timeouts.
 
+mod closed;
 mod commands;
 mod description;
 mod events;
@@ -195,6 +196,7 @@ pub(crate) fn passed_check(id: &str) -> std::collections::BTreeMap<String, Check
             ended: tokio::time::Instant::now(),
             took: Duration::from_millis(20),
             summary: "status 200".to_owned(),
+            verdict: "status 200".to_owned(),
             output: String::new(),
         }),
         damped: None,

@@ -34,6 +34,9 @@ pub struct Overview {
     pub instances: Counts,
     /// Services with at least one instance that is not removed.
     pub services: usize,
+    /// Whether clients with public addresses need a token to read; missing if not, and for older agents.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub closed_to_public: bool,
     /// Only in the API of `sidecar connect`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestStatus>,
@@ -99,6 +102,10 @@ pub struct StandInDirectory {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Local {
+    /// Whether the arguments, notices and output of checks, the details of their problems, and all remarks are left out,
+    /// because the client is remote and has no token; missing if not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub concealed: bool,
     /// Current problems, failures first.
     pub problems: Vec<Problem>,
     pub sources: BTreeMap<String, SourceStatus>,

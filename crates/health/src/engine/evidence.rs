@@ -25,6 +25,10 @@ pub(super) fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -
         ended: now,
         took: outcome.took,
         summary,
+        verdict: match &outcome.result {
+            Ok(success) => success.summary.clone(),
+            Err(failure) => failure.verdict(),
+        },
         output: truncate(output).to_owned(),
     }
 }

@@ -55,8 +55,11 @@ impl MonitoredInstance {
 
     fn mistakes(&self) -> Option<Problem> {
         let texts: Vec<&str> = self.notices().map(|notice| &*notice.text).collect();
-        let problem =
-            (!texts.is_empty()).then(|| self.warning(&format!(": {}", texts.join("; "))))?;
+        if texts.is_empty() {
+            return None;
+        }
+        let mut problem = self.warning(" has a mistake in its check");
+        problem.what = format!("{}: {}", self.title(), texts.join("; "));
         // A check may be unusable only because of a wrong label of its port.
         let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
         let has_edits = self.notices().any(|notice| !notice.edits.is_empty());
@@ -141,9 +144,16 @@ impl MonitoredInstance {
         })
     }
 
-    fn warning(&self, fault: &str) -> Problem {
+    fn title(&self) -> String {
         let (name, id) = (&self.service.name, &self.service.id);
-        Problem::warning("check", format!("instance {id} of service {name:?}{fault}")).about(id)
+        format!("instance {id} of service {name:?}")
+    }
+
+    /// The start of each problem. Every reader sees the constant `fault`, and only operators see all later additions.
+    fn warning(&self, fault: &'static str) -> Problem {
+        let what = self.title() + fault;
+        let problem = Problem::warning("check", &what).about(&self.service.id);
+        problem.confidential(&what)
     }
 
     /// Adds the source's correction of the instance.

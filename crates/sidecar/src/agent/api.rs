@@ -170,7 +170,9 @@ impl Agent {
                 Some(tokens_rx)
             }
         };
+        let closed_to_public = watch::channel(false).1;
         Access::new(tokens_rx, api.token_reads, api.names.clone())
+            .with_closed_to_public(closed_to_public)
     }
 
     fn start_tls(&self) -> Option<Tls> {

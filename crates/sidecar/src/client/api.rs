@@ -198,7 +198,12 @@ impl Agent {
             (401 | 403 | 421, reason) => {
                 let what = format!("the agent at {place} rejects the request");
                 let reason = reason.unwrap_or_else(|| format!("status {status}"));
-                let problem = Problem::failed("agent", what).because(reason);
+                let mut problem = Problem::failed("agent", what).because(reason);
+                if status == 403 && place.token.is_none() && !place.is_this_host() {
+                    problem = problem.fix(
+                        "pass the token with --token-file or SIDECAR_API_TOKEN, or run the command on that host",
+                    );
+                }
                 return Err(Failure::of(Exit::Refused, problem));
             }
             (_, reason) => {

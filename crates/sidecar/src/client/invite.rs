@@ -105,6 +105,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         "invite"
     };
     let running = KeyAgent::with_join_line(&options.connection, command).await?;
+    super::open_api::warn(&running.agent).await;
     match options.guest {
         true => invite_guest(options, &running, output).await,
         false => invite_host(options, &running, output).await,

@@ -27,6 +27,7 @@ mod key_agent;
 mod key_proof;
 mod keyboard;
 mod members;
+mod open_api;
 mod output;
 mod packaged;
 mod preview;

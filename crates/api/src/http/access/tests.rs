@@ -86,13 +86,7 @@ fn reads_need_a_token_only_if_configured() {
     let read = |token_reads, client, path, headers: &[_]| {
         access(Some(TOKEN), token_reads).authorize(client, &head("GET", path, headers))
     };
-    let documents = [
-        "/api/state.json",
-        "/watch",
-        "/metrics",
-        "/api/v2/routes",
-        "/ui/",
-    ];
+    let documents = ["/api/state.json", "/watch", "/metrics", "/api/v2/routes"];
     for path in documents {
         assert_eq!(read(false, elsewhere(), path, &[]), Ok(()), "{path}");
         let decision = read(true, elsewhere(), path, &[]);
@@ -100,7 +94,7 @@ fn reads_need_a_token_only_if_configured() {
         assert_eq!(read(true, elsewhere(), path, &[BEARER]), Ok(()), "{path}");
         assert_eq!(read(true, loopback(), path, &[]), Ok(()), "{path}");
     }
-    for path in ["/health", "/ready"] {
+    for path in ["/health", "/ready", "/ui/", "/ui/main.js"] {
         assert_eq!(read(true, elsewhere(), path, &[]), Ok(()), "{path}");
     }
 }
@@ -180,7 +174,7 @@ fn rejections_name_the_remedy() {
     use AccessError::{Misdirected, NoToken, NotLocal, WrongToken};
     let access = access(Some(TOKEN), false);
     let check = |refusal, fragments: &[&str]| {
-        let message = access.explain(&refusal);
+        let message = access.explain(&refusal, elsewhere());
         let has_all = fragments.iter().all(|fragment| message.contains(fragment));
         assert!(has_all && !message.contains("0123"), "{message}");
     };

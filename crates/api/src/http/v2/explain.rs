@@ -7,6 +7,7 @@ use host::{compact::boxed, task::blocking};
 
 use super::{overview, uncached_json};
 use crate::{
+    audience::Audience,
     explain::{World, explain},
     http::{
         Api,
@@ -34,16 +35,18 @@ impl RequestHandler {
         let (api, documents) = (self.api.clone(), self.document_cache.latest());
         let client = head.extensions.get::<ClientAddresses>().copied();
         let api_port = client.map_or(0, |client| client.local.port());
+        let audience = api.access.audience(head);
         // A task of its own keeps the permit until the work is done, even if the client disconnects.
         let explaining = tokio::spawn(boxed(async move {
             let (_permit, sources) = (permit, (api.clone(), documents.clone()));
-            let mut world = blocking(move || world(&sources.0, &sources.1, api_port)).await;
+            let mut world =
+                blocking(move || world(&sources.0, &sources.1, api_port, audience)).await;
             let snapshot = &documents.snapshot;
             let elsewhere = world.selected_elsewhere(&subject).into_iter();
             let elsewhere =
                 elsewhere.filter_map(|other| snapshot.service(&other.hostname, &other.id));
             let elsewhere = elsewhere.collect();
-            world.failures = api.failures(snapshot, elsewhere).await;
+            world.failures = api.failures(snapshot, elsewhere, audience).await;
             if let Some(engine) = api.engine.as_ref().filter(|_| world.is_missing(&subject)) {
                 world.containers = engine.containers().await;
             }
@@ -56,7 +59,7 @@ impl RequestHandler {
     }
 }
 
-fn world(api: &Api, documents: &CachedDocuments, api_port: u16) -> World {
+fn world(api: &Api, documents: &CachedDocuments, api_port: u16, audience: Audience) -> World {
     let (snapshot, routes) = (&documents.snapshot, api.views_rx.borrow().routes.clone());
     World {
         overview: overview::document(api, snapshot, documents.counts()),
@@ -68,7 +71,7 @@ fn world(api: &Api, documents: &CachedDocuments, api_port: u16) -> World {
         hosts: api.hosts.document().list.hosts.clone(),
         homes: crate::http::homes::document(api),
         routes: routes_document::document(&routes),
-        local: api.local.document(),
+        local: api.local.document(audience),
         proxy: proxy_document::document(&api.local.proxy()),
         api_port,
         is_tls: api.tls.is_some(),

@@ -8,7 +8,7 @@ use std::{
 use axum::http::request::Parts;
 use catalog::Timestamp;
 use history::{
-    LIFESPAN,
+    Incident, LIFESPAN,
     collect::{EVENTS_MAX, Question},
     merge::merge,
 };
@@ -16,6 +16,7 @@ use host::compact::CompactSort as _;
 
 use super::{admissions, uncached_json};
 use crate::{
+    audience::{Audience, HIDDEN},
     http::{Api, query::Query, response::Outcome},
     schema::{History, encode},
 };
@@ -41,10 +42,22 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
     }
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.compact_sort();
+    let mut events = merge(&collected.reports, service, EVENTS_MAX);
+    if api.access.audience(head) == Audience::Anonymous {
+        for merged in &mut events {
+            if let Incident::Instance {
+                reason: Some(evidence),
+                ..
+            } = &mut merged.event.incident
+            {
+                HIDDEN.clone_into(evidence);
+            }
+        }
+    }
     Ok(uncached_json(encode(&History {
         since,
         hosts,
         unanswered: collected.unanswered,
-        events: merge(&collected.reports, service, EVENTS_MAX),
+        events,
     })))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::StatusCode;
+use axum::http::{StatusCode, request::Parts};
 use catalog::{Protocol, Service};
 use host::compact::set_of;
 use routes::{Endpoint, Exclusion, Routes};
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Answers a request for an instance. It has no entity tag: the result of a health check differs each time.
-pub(super) async fn handle(api: &Api, hostname: &str, id: &str) -> Outcome {
+pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) -> Outcome {
     let view = api.views_rx.borrow().clone();
     let dead = view.catalog.departed.get(hostname);
     let of_dead_host = || dead?.instances.iter().find(|instance| instance.id == id);
@@ -26,8 +26,9 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str) -> Outcome {
         let message = format!("there is no instance {id} on host {hostname}");
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let failures = api.failures(&view.catalog, vec![service]).await;
-    let check = api.local.checks_rx.borrow().by_instance.get(id).cloned();
+    let audience = api.access.audience(head);
+    let failures = api.failures(&view.catalog, vec![service], audience).await;
+    let check = api.local.check(id, audience);
     let is_own = *hostname == *view.catalog.hostname;
     let claims = service.port_list().iter();
     let claims =

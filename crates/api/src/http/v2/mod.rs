@@ -142,7 +142,7 @@ impl RequestHandler {
             V2Endpoint::Services => self.services(head).await,
             V2Endpoint::Service(name) => self.service(&name, head),
             V2Endpoint::Instances => self.instances(head).await,
-            V2Endpoint::Instance(host, id) => instance::handle(&self.api, &host, &id).await,
+            V2Endpoint::Instance(host, id) => instance::handle(&self.api, &host, &id, head).await,
             V2Endpoint::Hosts => {
                 let hosts = encode(&self.api.hosts.document().list);
                 Ok(json_with_etag(hosts, head))
@@ -151,7 +151,10 @@ impl RequestHandler {
             V2Endpoint::Admissions => Ok(uncached_json(encode(&admissions::document(&self.api)))),
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.
-            V2Endpoint::Local => Ok(json(encode_indented(&self.api.local.document()))),
+            V2Endpoint::Local => {
+                let audience = self.api.access.audience(head);
+                Ok(json(encode_indented(&self.api.local.document(audience))))
+            }
             // Not open to pages of other origins: it contains paths and addresses.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
             V2Endpoint::Access => {

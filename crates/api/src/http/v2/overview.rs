@@ -7,15 +7,16 @@ use catalog::{Snapshot, Timestamp};
 use super::AGENT_VERSION;
 use crate::http::service_documents::Totals;
 use crate::{
+    audience::Audience,
     http::Api,
     schema::{AgentStatus, Overview},
 };
 use problem::Severity;
 
-/// Returns the status of the agent.
+/// Returns the status of the agent. All clients get the same, as they share its events.
 pub(super) fn status(api: &Api) -> AgentStatus {
     let awaited = api.ready_rx.borrow().clone();
-    let problems = (api.local.problems)();
+    let problems = api.local.problems_for(Audience::Anonymous);
     let failures = problems.iter();
     let failures = failures.filter(|problem| problem.severity == Severity::Failed);
     AgentStatus {
@@ -42,6 +43,7 @@ pub(super) fn document(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overv
         hosts: api.hosts.document().counts(),
         instances: totals.instances,
         services: totals.services,
+        closed_to_public: api.access.is_closed_to_public(),
         guest: api.guest.as_ref().and_then(guest::Board::status),
     }
 }

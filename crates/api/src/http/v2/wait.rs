@@ -20,6 +20,7 @@ use tokio::{
 
 use super::{millis, uncached_json};
 use crate::{
+    audience::Audience,
     http::{
         Api,
         query::{Query, invalid},
@@ -155,7 +156,8 @@ pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> Outcome 
     let until = Instant::now() + within;
     let applied = wait(api, &condition, until).await;
     let view = api.views_rx.borrow().clone();
-    let document = document(api, &condition, &view, applied).await;
+    let audience = api.access.audience(head);
+    let document = document(api, &condition, &view, applied, audience).await;
     Ok(uncached_json(document))
 }
 
@@ -195,6 +197,7 @@ async fn document(
     condition: &Condition,
     view: &View,
     applied: Option<Applied>,
+    audience: Audience,
 ) -> String {
     let mut instances = condition.instances(&view.catalog);
     if !condition.is_gone {
@@ -215,7 +218,9 @@ async fn document(
         None if !are_routed => "excluded",
         None => "missing",
     };
-    let mut failures = api.failures(&view.catalog, instances.clone()).await;
+    let mut failures = api
+        .failures(&view.catalog, instances.clone(), audience)
+        .await;
     let standby = standby(&view.routes);
     let waited = instances.iter().map(|service| {
         let excluded =

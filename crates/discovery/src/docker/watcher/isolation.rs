@@ -174,6 +174,8 @@ impl PrivatePorts {
             ports.join(", ")
         );
         let problem = problems::warning(container, &fault);
+        // The command repeats the whole container, with its checks.
+        let problem = problem.clone().confidential(&problem.what);
         if self.target.addresses.is_empty() && self.engine != EnginePlace::Remote {
             return Some(
                 problem

@@ -195,7 +195,9 @@ pub(super) fn warning(container: &Container, fault: &str) -> Problem {
 pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Problem> {
     let truncated = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
     let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(truncated).collect();
-    (!texts.is_empty()).then(|| warning(container, &texts.join("; ")))
+    // A remark may quote `HealthCheckArgs`, and the remedy repeats the whole container.
+    let headline = warning(container, "it has a mistake in its settings").what;
+    (!texts.is_empty()).then(|| warning(container, &texts.join("; ")).confidential(&headline))
 }
 
 /// The problem of a container with [`labels::unpublishable_ports`] on a host without tunnels.

@@ -27,6 +27,7 @@ use super::{
     Exit, Failure,
     address::{Connection, Place},
     api::Agent,
+    open_api,
     output::{Colour, Output},
     packaged::Packaged,
     settings::Settings,
@@ -146,6 +147,9 @@ async fn look(
     };
     let is_elsewhere = settings.is_some_and(Settings::is_of_another_network);
     findings.extend(container::look(&config, is_elsewhere).map(Finding::from));
+    if let Some((running, settings)) = running.as_ref().zip(settings) {
+        findings.extend(open_api::look(&running.overview, settings).map(Finding::from));
+    }
     if running.is_none() {
         findings.extend(host::look(&config).await);
         findings.extend(sources::look(&config).await);

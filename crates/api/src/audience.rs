@@ -1,0 +1,68 @@
+//! Concealment of the arguments and output of checks from remote clients without a token. Pure.
+//!
+//! A command line, a header or a URL may hold a password, and errors, output and remedies repeat them in any form. So no
+//! text is searched for secrets: each one that derives from a check is replaced as a whole. All accessors of such texts
+//! take an [`Audience`].
+
+use health::{CheckEvidence, CheckStatus};
+use problem::Problem;
+
+/// Replacement of a concealed text.
+pub(crate) const HIDDEN: &str = "(hidden without the API token)";
+
+/// The reader of a document.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// A program of this host, or a client with a token.
+    Operator,
+    /// Any other client.
+    Anonymous,
+}
+
+impl Audience {
+    /// Returns a check as this audience may see it.
+    pub(crate) fn check(self, check: &CheckStatus) -> CheckStatus {
+        if self == Self::Operator {
+            return check.clone();
+        }
+        // Each field is named, so that a new one needs a decision.
+        CheckStatus {
+            service: check.service.clone(),
+            kind: check.kind.clone(),
+            args: if check.args.is_empty() { "" } else { HIDDEN }.to_owned(),
+            notices: Vec::new(),
+            interval_ms: check.interval_ms,
+            timeout_ms: check.timeout_ms,
+            rise: check.rise,
+            fall: check.fall,
+            status: check.status,
+            in_a_row: check.in_a_row,
+            last: check.last.as_ref().map(|last| CheckEvidence {
+                healthy: last.healthy,
+                at: last.at.clone(),
+                ended: last.ended,
+                took: last.took,
+                summary: last.verdict.clone(),
+                verdict: last.verdict.clone(),
+                output: String::new(),
+            }),
+            damped: check.damped.clone(),
+        }
+    }
+
+    /// Returns a problem as this audience may see it.
+    pub(crate) fn problem(self, problem: Problem) -> Problem {
+        let (Self::Anonymous, Some(headline)) = (self, &problem.headline) else {
+            return problem;
+        };
+        Problem {
+            severity: problem.severity,
+            code: problem.code,
+            ..Problem::failed(&problem.part, &**headline)
+                .about(&problem.subject)
+                .fix(
+                    "for cause and remedy, send the API token, or run `sidecar doctor` on its host",
+                )
+        }
+    }
+}
