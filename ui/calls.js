@@ -69,7 +69,9 @@ export class Calls {
       this.failures = 0;
       pause = Math.min(Math.max((report.refresh_ms || 0) * this.readers(), PAUSE_MS_MIN), PAUSE_MS_MAX);
     } catch (error) {
-      this.take(null, { TimeoutError: "the agent does not respond", TypeError: "the agent cannot be reached" }[error.name] || error.message);
+      const trouble = { TimeoutError: "the agent does not respond", TypeError: "the agent cannot be reached" }[error.name] || error.message;
+      // The page asks for the token elsewhere.
+      this.take(null, error.needsToken ? "" : trouble);
       pause = RETRY_MS[Math.min(this.failures++, RETRY_MS.length - 1)];
     }
     this.due = Date.now() + pause;

@@ -2,7 +2,8 @@
 
 import { $, icon, make, place, write } from "./dom.js";
 import { copyable } from "./explanation.js";
-import { ask } from "./feed.js";
+import { ask, credentials } from "./feed.js";
+import { REFUSAL, SOURCE, tokenField } from "./token.js";
 
 // Time that the agent waits for other hosts to confirm the change.
 const WAIT = "10s";
@@ -10,9 +11,6 @@ const ANSWER_WITHIN_MS = 30_000;
 const TOAST_MS = 12_000;
 const TOASTS_MAX = 4;
 const TIMES = [["", "until it is undrained or stops"], ["10m", "for 10 minutes"], ["1h", "for an hour"], ["8h", "for 8 hours"]];
-
-// The API token that the user has typed. It is never stored, so it ends with the page.
-let token = "";
 
 // Shows the result of a command.
 export function toast(good, words) {
@@ -31,13 +29,14 @@ async function command(app, instance, verb, time) {
   app.dirty();
   try {
     const path = `/api/v2/instances/${encodeURIComponent(instance.id)}/${verb}?wait=${WAIT}${time && `&timeout=${time}`}`;
-    const headers = token ? { Authorization: `Bearer ${token}` } : {};
-    toast(true, outcome(app, instance, await ask(path, { method: "POST", headers, signal: AbortSignal.timeout(ANSWER_WITHIN_MS) })));
+    toast(true, outcome(app, instance, await ask(path, { method: "POST", signal: AbortSignal.timeout(ANSWER_WITHIN_MS) })));
+    // The token of a command also shows the details of checks.
+    if (app.store.local.concealed) app.feed.local.soon();
   } catch (error) {
     const words = error.name === "TimeoutError" ? `no answer within ${ANSWER_WITHIN_MS / 1000} s` : error.message;
-    if (error.status === 403 && token) {
-      token = "";
-      confirm(app, instance, verb, { commands: "need_token", time, refusal: "The agent does not accept this token." });
+    if (error.status === 403 && credentials.token) {
+      credentials.token = "";
+      confirm(app, instance, verb, { commands: "need_token", time, refusal: REFUSAL });
     } else {
       toast(false, `Cannot ${verb} ${instance.name} ${instance.id}: ${words}`);
     }
@@ -77,7 +76,7 @@ export function drain(app, instance) {
 // Asks the agent whether it accepts commands from this browser, so that no dialog leads to a refusal.
 async function begin(app, instance, verb) {
   try {
-    const { commands } = token ? { commands: "allowed" } : await ask("/api/v2/access");
+    const { commands } = credentials.token ? { commands: "allowed" } : await ask("/api/v2/access");
     if (verb === "undrain" && commands === "allowed") await command(app, instance, verb, "");
     else confirm(app, instance, verb, { commands, time: "", refusal: "" });
   } catch (error) {
@@ -93,16 +92,14 @@ function confirm(app, instance, verb, { commands, time, refusal }) {
   const [line, ...copy] = copyable("");
   const showLine = () => write(line, `sidecar ${verb} ${shellWord(instance.id)}${times.value && ` --timeout ${times.value}`} --wait`);
   const times = make("select", { id: "drain-time", change: showLine }, ...TIMES.map(([value, text]) => make("option", { value, text, selected: value === time })));
-  // Other characters cannot be sent in a header.
-  const secret = make("input", { id: "token", type: "password", required: true, pattern: "\\s*[!-~]+\\s*", autocomplete: "off", autofocus: true });
+  const [secret, secretRow] = tokenField();
   const host = app.store.ownHost();
   const rows = [make("h2", { id: "ask-title", text: `${title} ${instance.name}?` }), make("p", {}, make("span", { class: "mono", text: instance.id }), ` on ${instance.hostname}`)];
   if (verb === "drain") rows.push(consequence(app, instance), make("p", {}, make("label", { for: "drain-time", text: "Duration " }), times));
   if (commands === "need_token") {
-    rows.push(make("p", {}, make("label", { for: "token", text: "API token " }), secret));
+    rows.push(secretRow);
     if (refusal) rows.push(make("p", { class: "why", role: "alert", text: refusal }));
-    const exposure = location.protocol === "https:" ? "" : ", and is sent without encryption";
-    rows.push(make("p", { class: "faint", text: `The token is in the agent's SIDECAR_API_TOKEN${exposure}. Without it, type this on ${host}:` }));
+    rows.push(make("p", { class: "faint", text: `${SOURCE} Without it, type this on ${host}:` }));
   } else if (commands !== "allowed") {
     rows.push(make("p", { text: `The agent has no SIDECAR_API_TOKEN, so it accepts commands only from its own host. Type this on ${host}:` }));
   }
@@ -116,7 +113,7 @@ function confirm(app, instance, verb, { commands, time, refusal }) {
   dialog.returnValue = "";
   dialog.onclose = () => {
     if (dialog.returnValue !== verb) return;
-    token ||= secret.value.trim();
+    credentials.token ||= secret.value.trim();
     command(app, instance, verb, times.value);
   };
   dialog.showModal();

@@ -12,18 +12,45 @@ const RETRY_MS = [250, 500, 1000, 2000, 3000];
 // A hidden page closes its connection after this time: browsers open at most six to each agent.
 const UNSEEN_MS = 5000;
 
-export async function ask(path, options = {}) {
-  const answer = await fetch(path, { cache: "no-cache", signal: AbortSignal.timeout(ANSWER_WITHIN_MS), ...options });
+// The API token that the user has typed. It is never stored, so it ends with the page.
+export const credentials = { token: "" };
+
+async function parse(answer) {
   const text = await answer.text();
-  let document = null;
-  try { document = JSON.parse(text); } catch { /* Not all errors are JSON. */ }
-  if (!answer.ok) {
-    const error = new Error(document?.message || `${answer.status} ${answer.statusText || "without a message"}`);
-    error.status = answer.status;
-    throw error;
-  }
+  // Not all errors are JSON.
+  try { return JSON.parse(text); } catch { return null; }
+}
+
+// Returns a successful response, or throws the agent's reason.
+async function request(path, options) {
+  const headers = credentials.token ? { Authorization: `Bearer ${credentials.token}` } : {};
+  const answer = await fetch(path, { headers, ...options });
+  if (answer.ok) return answer;
+  const error = new Error((await parse(answer))?.message || `${answer.status} ${answer.statusText || "without a message"}`);
+  error.status = answer.status;
+  error.needsToken = answer.headers.has("WWW-Authenticate");
+  throw error;
+}
+
+export async function ask(path, options = {}) {
+  const document = await parse(await request(path, { cache: "no-cache", signal: AbortSignal.timeout(ANSWER_WITHIN_MS), ...options }));
   if (document === null) throw new Error(`${path}: not JSON`);
   return document;
+}
+
+// Passes the fields of each server-sent event to `take`, until the stream ends. An EventSource cannot send the token.
+async function follow(path, signal, take) {
+  const answer = await request(path, { cache: "no-store", signal });
+  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    const events = (rest + part.value).split("\n\n");
+    rest = events.pop();
+    for (const event of events) {
+      if (signal.aborted) return;
+      take(Object.fromEntries(event.split("\n").map(line => line.split(/: ?(.*)/s))));
+    }
+  }
 }
 
 // Reloads a document soon, at a limited rate.
@@ -59,8 +86,10 @@ class Refresh {
 }
 
 export class Feed {
-  // `connecting` until the first data, then `live` or `lost`.
+  // `connecting` until the first data, then `live` or `lost`; `locked` while the agent demands a token.
   phase = "connecting";
+  // Whether the agent answers, but not to this browser.
+  refused = false;
   since = Date.now();
   retryAt = 0;
   trouble = "";
@@ -74,7 +103,9 @@ export class Feed {
   loading = 0;
   greeted = false;
 
-  constructor(store, traffic, changed) {
+  // `locked` is called when the agent demands a token, or another one.
+  constructor(store, traffic, changed, locked) {
+    this.locked = locked;
     this.store = store;
     this.traffic = traffic;
     this.changed = changed;
@@ -106,14 +137,14 @@ export class Feed {
     document.addEventListener("visibilitychange", () => {
       clearTimeout(unseen);
       if (document.hidden) unseen = setTimeout(() => this.close(), UNSEEN_MS);
-      else if (!this.stream) this.open();
-      else this.refreshSmall();
+      else if (this.stream) this.refreshSmall();
+      else if (this.phase !== "locked") this.open();
     });
   }
 
   close() {
     clearTimeout(this.timer);
-    this.stream?.close();
+    this.stream?.abort();
     this.stream = null;
   }
 
@@ -123,57 +154,53 @@ export class Feed {
     this.open();
   }
 
+  // Reconnects with another token, and loads all documents again.
+  signIn(token) {
+    credentials.token = token;
+    this.epoch = "";
+    this.now();
+  }
+
   open() {
     this.close();
     const resume = this.lastId ? `&last_event_id=${encodeURIComponent(this.lastId)}` : "";
-    const stream = new EventSource(EVENTS + resume);
+    const stream = new AbortController();
     this.stream = stream;
     // Timeout of the attempt.
     this.timer = setTimeout(() => this.failed(new Error("the agent does not respond")), ANSWER_WITHIN_MS);
-    const on = (name, take) => stream.addEventListener(name, event => {
-      if (stream !== this.stream) return;
-      this.heard = performance.now();
-      if (event.lastEventId) this.lastId = event.lastEventId;
-      const greeted = this.greeted;
-      this.greeted = name === "hello";
-      take(event.data ? JSON.parse(event.data) : null, greeted);
-      this.changed();
-    });
-    on("hello", hello => this.hello(hello));
-    // After the hello of a new agent, the documents are loading already.
-    on("reset", (_, greeted) => {
-      if (!greeted || !this.early) this.load();
-    });
-    on("change", change => this.take(change));
-    on("hosts", hosts => {
-      this.store.setHosts(hosts.hosts || hosts);
-      if (!this.early && this.store.lacksInstances()) this.load();
-      this.routes.soon();
-    });
-    on("agent", it => this.takeAgent(it));
-    on("traffic", it => this.traffic.take(it));
-    stream.onerror = () => {
-      if (stream !== this.stream) return;
-      this.failed(new Error("the connection ended"));
-      this.explain();
+    const ended = error => {
+      if (stream === this.stream) this.failed(error?.status ? error : new Error("the connection ended"));
     };
+    follow(EVENTS + resume, stream.signal, event => this.receive(event)).then(ended, ended);
   }
 
-  // An event stream does not show why it was refused; an ordinary request does.
-  async explain() {
-    const turn = this.loading;
-    const asked = new AbortController();
+  receive({ id, event, data }) {
+    // A comment.
+    if (!event) return;
+    this.heard = performance.now();
+    if (id) this.lastId = id;
+    const greeted = this.greeted;
+    this.greeted = event === "hello";
+    // A fault in one event must not look like a lost connection.
     try {
-      const answer = await fetch(EVENTS, { signal: asked.signal });
-      if (answer.ok || turn !== this.loading) return;
-      const text = await answer.text();
-      let words = "";
-      try { words = JSON.parse(text).message; } catch { /* The error then has the HTTP status. */ }
-      this.trouble = words || `the agent returns HTTP status ${answer.status}`;
-      this.changed();
-    } catch { /* The agent cannot be reached. */ } finally {
-      asked.abort();
+      const it = data ? JSON.parse(data) : null;
+      if (event === "hello") this.hello(it);
+      // After the hello of a new agent, the documents are loading already.
+      else if (event === "reset" && (!greeted || !this.early)) this.load();
+      else if (event === "change") this.take(it);
+      else if (event === "hosts") this.takeHosts(it);
+      else if (event === "agent") this.takeAgent(it);
+      else if (event === "traffic") this.traffic.take(it);
+    } catch (error) {
+      reportError(error);
     }
+    this.changed();
+  }
+
+  takeHosts(hosts) {
+    this.store.setHosts(hosts.hosts || hosts);
+    if (!this.early && this.store.lacksInstances()) this.load();
+    this.routes.soon();
   }
 
   hello(hello) {
@@ -220,6 +247,8 @@ export class Feed {
         take("/api/v2/changes", it => this.store.setChanges(it)),
       ]);
       if (turn !== this.loading) return;
+      // An agent with open reads does not refuse a wrong token, but ignores it.
+      if (credentials.token && this.store.local.concealed) this.locked();
       const early = this.early;
       this.early = null;
       for (const change of early) this.store.apply(change);
@@ -256,9 +285,17 @@ export class Feed {
     this.loading++;
     // Load incomplete documents again.
     if (this.phase !== "live") this.epoch = "";
+    if (error.needsToken) {
+      // Another attempt would only repeat the refusal.
+      this.phase = "locked";
+      this.locked();
+      this.changed();
+      return;
+    }
     if (this.phase !== "lost") this.since = Date.now();
     this.phase = "lost";
     this.trouble = error.message;
+    this.refused = error.status === 403;
     const wait = RETRY_MS[Math.min(this.attempt++, RETRY_MS.length - 1)];
     this.retryAt = Date.now() + wait;
     this.timer = setTimeout(() => this.open(), wait);

@@ -68,7 +68,7 @@ export class InstanceTable {
     const own = store.owns(it);
     const check = own ? store.local.checks[it.id] : null;
     const excluded = store.excludedOf.get(it.key) || [];
-    const evidence = check ? `${check.last?.at}|${check.damped?.until}|${check.status}` : "";
+    const evidence = check ? `${check.args}|${check.last?.at}|${check.damped?.until}|${check.status}` : "";
     const stamp = `${own}|${evidence}|${excluded.map(x => x.service_port + x.explanation).join()}|${app.hostPage(it.hostname)}|${app.busy.has(it.key)}`;
     if (row.shown === it && row.stamp === stamp) return;
     row.shown = it;
@@ -151,10 +151,10 @@ class Detail {
 
   draw(it) {
     const { store } = this.app;
-    const stamp = `${it.key}|${it.updated}|${it.status}|${store.revision.routes}|${store.owns(it) ? store.revision.local : ""}`;
+    const stamp = `${it.key}|${it.updated}|${it.status}|${store.revision.routes}|${store.owns(it) ? store.revision.local : store.local.concealed}`;
     if (this.asked === stamp) return;
     this.asked = stamp;
-    this.explanation.draw(it.id, `${it.status}|${store.revision.routes}`, `${it.name} ${it.id} at ${it.hostname}`);
+    this.explanation.draw(it.id, `${it.status}|${store.revision.routes}|${store.local.concealed}`, `${it.name} ${it.id} at ${it.hostname}`);
     if (!this.box.firstChild) this.show(it, null, "");
     const path = `/api/v2/instances/${encodeURIComponent(it.hostname)}/${encodeURIComponent(it.id)}`;
     ask(path).then(document => this.show(it, document, ""), error => this.show(it, null, error.message))

@@ -13,6 +13,7 @@ import { OverviewView } from "./overview.js";
 import { RoutesView } from "./routes.js";
 import { ServicesView } from "./services.js";
 import { Store } from "./store.js";
+import { demandToken, offerToken } from "./token.js";
 import { Traffic } from "./traffic.js";
 
 const LATE_MS = 500;
@@ -27,7 +28,7 @@ const ADDRESS_AFTER_MS = 250;
 class App {
   store = new Store();
   traffic = new Traffic();
-  feed = new Feed(this.store, this.traffic, () => this.dirty());
+  feed = new Feed(this.store, this.traffic, () => this.dirty(), () => demandToken(this.feed));
   calls = new Calls(() => this.dirty());
   // The figures of each open service, by name.
   callsTo = new Map();
@@ -48,6 +49,7 @@ class App {
     $("gone").checked = this.state.gone;
     $("filter").addEventListener("input", () => this.type());
     $("gone").addEventListener("change", () => this.go({ gone: $("gone").checked }));
+    $("sign-in").addEventListener("click", () => offerToken(this.feed));
     $("search").addEventListener("submit", event => event.preventDefault());
     addEventListener("popstate", () => this.came());
     addEventListener("hashchange", () => this.came());
@@ -73,7 +75,7 @@ class App {
   draw() {
     const { tab } = this.state;
     for (const name of address.TABS) $(name).hidden = name !== tab;
-    this.calls.want(WITH_CALLS.includes(tab) ? this.state.window : "");
+    this.calls.want(WITH_CALLS.includes(tab) && this.feed.phase !== "locked" ? this.state.window : "");
     if (tab !== "services") this.wantCallsTo([]);
     this.views[tab] ||= new VIEWS[tab]($(tab), this);
     this.views[tab].draw();
@@ -200,15 +202,17 @@ class App {
     }
     const it = store.overview;
     write($("cluster"), it ? `${it.cluster_name} · ${it.hostname}` : "");
-    const title = `${feed.phase === "lost" ? "unreachable – " : ""}${it ? `${it.cluster_name} – ${it.hostname} – ` : ""}sidecar`;
+    const words = { connecting: "connecting", live: "live", lost: feed.refused ? "refused" : "unreachable", locked: "needs a token" }[feed.phase];
+    const away = feed.phase === "lost" || feed.phase === "locked";
+    const title = `${away ? `${words} – ` : ""}${it ? `${it.cluster_name} – ${it.hostname} – ` : ""}sidecar`;
     if (document.title !== title) document.title = title;
-    const words = { connecting: "connecting", live: "live", lost: "unreachable" }[feed.phase];
     const live = $("live");
-    if (live.dataset.phase !== feed.phase) {
+    if (live.dataset.phase !== feed.phase || live.textContent !== words) {
       live.dataset.phase = feed.phase;
-      live.replaceChildren(icon({ connecting: "unknown", live: "alive", lost: "unhealthy" }[feed.phase]), words);
+      live.replaceChildren(icon({ connecting: "unknown", live: "alive", lost: "unhealthy", locked: "suspect" }[feed.phase]), words);
     }
-    document.body.classList.toggle("stale", feed.phase === "lost" && Boolean(it));
+    document.body.classList.toggle("stale", away && Boolean(it));
+    $("sign-in").hidden = away || !store.local.concealed;
   }
 
   banners() {
@@ -218,9 +222,16 @@ class App {
       const host = store.ownHost() || location.host;
       const wait = Math.max(0, Math.ceil((feed.retryAt - Date.now()) / 1000));
       found.push({
-        key: "lost", kind: "bad", role: "alert", title: `Can't reach the agent on ${host}`,
+        key: "lost", kind: "bad", role: "alert", title: feed.refused ? `The agent on ${host} refuses this browser` : `Can't reach the agent on ${host}`,
         words: `since ${new Date(feed.since).toLocaleTimeString([], { hour12: false })} (${lasting(1000 * Math.floor((Date.now() - feed.since) / 1000))}): ${feed.trouble}. ${store.overview ? "The page shows the last known data. " : ""}${wait ? `Next attempt in ${wait} s.` : "Connecting …"}`,
         action: ["Retry now", () => feed.now()],
+      });
+    }
+    if (feed.phase === "locked") {
+      found.push({
+        key: "locked", kind: "warn", role: "alert", title: "This agent needs its API token",
+        words: store.overview ? "The page shows the last known data." : "Without it, the agent shows nothing to this browser.",
+        action: ["Enter the token", () => demandToken(feed)],
       });
     }
     const away = [...store.hosts.values()].filter(host => host.state === "dead" || host.state === "suspect");

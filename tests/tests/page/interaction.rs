@@ -179,6 +179,53 @@ fn page_of_another_machine_asks_for_the_token() {
 }
 
 #[test]
+fn page_asks_for_the_token_to_read() {
+    let token = "a-token-for-the-page-of-this-test";
+    let site = Site::start(3, |lab, host| {
+        let builder = AgentBuilder::new(lab, host).services(&services(host));
+        let builder = builder.env("SIDECAR_API_TOKEN", token);
+        builder.env("SIDECAR_API_TOKEN_READS", &(host == 1).to_string())
+    });
+    let browser = &site.browser;
+    let enter = |text: &str| {
+        site.until(
+            "one('#ask').open && document.activeElement.id === 'token' && !one('#token').value",
+        );
+        browser.type_text(text);
+        browser.press(&[Key::Enter]);
+    };
+    let is_refused = "one('#ask').open && text('#ask [role=alert]').includes('not accept')";
+    browser.open("http://10.88.0.2:7777/ui/#services");
+    enter("wrong");
+    site.until(is_refused);
+    browser.click("#ask .quiet");
+    site.until("!one('#ask').open && visibleText('#banners').includes('needs its API token')");
+    browser.click("#banners button");
+    enter(token);
+    site.until(
+        "visibleText('#live').trim() === 'live' && one('#services [data-key=only-beta]') !== null",
+    );
+    // Only the event stream brings this change.
+    add_newcomer(&site);
+    site.until("one('#services [data-key=newcomer]') !== null");
+
+    // Where reads are open, the token adds the details of checks.
+    browser.open("http://10.88.0.3:7777/ui/#services?open=shared");
+    let has_title =
+        |part| format!("all('.of-check [title]').some(cell => cell.title.includes('{part}'))");
+    site.until(&has_title("hidden without"));
+    site.until("!one('#sign-in').hidden");
+    browser.click("#sign-in");
+    enter("wrong");
+    site.until(is_refused);
+    enter(token);
+    site.until(&format!(
+        "one('#sign-in').hidden && {}",
+        has_title("/health")
+    ));
+}
+
+#[test]
 fn banners_report_unreachable_agent_and_hosts() {
     let mut site = Site::cluster();
     site.open_cluster("#services");

@@ -154,6 +154,7 @@ files! {
     "routes.js" SCRIPT,
     "services.js" SCRIPT,
     "store.js" SCRIPT,
+    "token.js" SCRIPT,
     "traffic.js" SCRIPT,
 }
 
