@@ -116,6 +116,7 @@ pub(super) async fn run(
     let running = with_key(running, options, flags)
         .await?
         .require_join_line()?;
+    super::open_api::warn(&running.agent).await;
     match options.guest {
         true => invite_guest(options, &running, output).await,
         false => invite_host(options, &running, output).await,

@@ -28,6 +28,7 @@ mod join_token;
 mod key_agent;
 mod keyboard;
 mod members;
+mod open_api;
 mod output;
 mod packaged;
 mod preview;
