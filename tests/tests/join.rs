@@ -2,7 +2,7 @@
 
 use std::{fs, thread};
 
-use blackbox::{Agent, AgentBuilder, GOSSIP_PORT, Lab, Responder, eventually};
+use blackbox::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Lab, Responder, eventually};
 use rustix::process::Signal;
 
 use crate::{
@@ -148,6 +148,23 @@ fn member_outlives_its_inviter_and_keeps_its_key_from_a_new_cluster() {
         1,
         &["the keys of a cluster with", "delete gossip-keys.json"],
     );
+}
+
+#[test]
+fn both_commands_close_the_api_to_public_addresses() {
+    let lab = Lab::in_subnet([203, 0, 113], &["first", "second", "stranger"]);
+    let agents = [0, 1].map(|host| fresh(&lab, host).start());
+    let status = |host: usize, path| {
+        let api = (lab.host(host).ip, API_PORT).into();
+        lab.host(2).get(api, path).unwrap().status
+    };
+    assert_eq!(status(0, "/api/v2/services"), 200);
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    await_members(&agents, &["first", "second"]);
+    for host in 0..2 {
+        assert_eq!(status(host, "/api/v2/services"), 403);
+        assert_eq!(status(host, "/health"), 200);
+    }
 }
 
 #[test]

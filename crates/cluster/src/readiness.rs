@@ -249,6 +249,7 @@ mod tests {
             view_rx,
             following_rx,
             watch::channel(true).1,
+            watch::channel(false).1,
             ready_tx,
         ));
         let awaits = |part| move |awaited: &Vec<&str>| *awaited == [part];

@@ -66,7 +66,7 @@ fn may_be_public(client: Option<ClientAddresses>) -> bool {
 pub struct Access {
     tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
     token_reads: bool,
-    closed_to_public: watch::Receiver<bool>,
+    closed_to_public: bool,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
 }
@@ -131,15 +131,15 @@ impl Access {
         Self {
             tokens_rx,
             token_reads,
-            closed_to_public: watch::channel(false).1,
+            closed_to_public: false,
             names,
             warnings: Mutex::new(LogLimiter::new(WARN_INTERVAL)),
         }
     }
 
-    /// Adds the rule that clients with public addresses need a token while `closed_to_public` is `true`.
+    /// Adds the rule that clients with public addresses need a token, if `closed_to_public`.
     #[must_use]
-    pub fn with_closed_to_public(self, closed_to_public: watch::Receiver<bool>) -> Self {
+    pub fn with_closed_to_public(self, closed_to_public: bool) -> Self {
         Self {
             closed_to_public,
             ..self
@@ -148,27 +148,7 @@ impl Access {
 
     /// Returns `true` if clients with public addresses need a token to read.
     pub(super) fn is_closed_to_public(&self) -> bool {
-        self.token_reads || *self.closed_to_public.borrow()
-    }
-
-    /// Returns a future that ends when the host becomes closed to this client. Its connection has to end then, since a
-    /// stream is authorised only once. A client with a token reconnects.
-    pub(super) fn closing(
-        &self,
-        client: Option<ClientAddresses>,
-    ) -> impl Future<Output = ()> + use<> {
-        let mut closed_rx = self.closed_to_public.clone();
-        let mut was_closed = *closed_rx.borrow_and_update();
-        async move {
-            while may_be_public(client) && closed_rx.changed().await.is_ok() {
-                let is_closed = *closed_rx.borrow_and_update();
-                if is_closed && !was_closed {
-                    return;
-                }
-                was_closed = is_closed;
-            }
-            std::future::pending::<()>().await;
-        }
+        self.token_reads || self.closed_to_public
     }
 
     /// Returns the refusal of a request, or `None` if it is permitted. The client's addresses are in the request's
@@ -223,8 +203,7 @@ impl Access {
     /// Returns `true` if this client cannot read without a token.
     fn needs_token_to_read(&self, client: Option<ClientAddresses>) -> bool {
         let is_remote = !client.is_some_and(ClientAddresses::is_local);
-        (self.token_reads && is_remote)
-            || (*self.closed_to_public.borrow() && may_be_public(client))
+        (self.token_reads && is_remote) || (self.closed_to_public && may_be_public(client))
     }
 
     /// Returns what the client of a request needs to change state. A token in the request is ignored: the answer must

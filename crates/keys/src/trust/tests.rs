@@ -203,6 +203,8 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     for number in [7, 8, 8] {
         a.admit(b"two", number, NOW).unwrap();
     }
+    let later = NOW.plus(REPEAT_WITHIN);
+    assert!(matches!(a.admit(b"two", 8, later), Err(Refusal::UsedUp(_))));
     assert!(matches!(a.admit(b"two", 9, NOW), Err(Refusal::UsedUp(names)) if names.len() == 2));
 
     a.invite(b"open", 1);

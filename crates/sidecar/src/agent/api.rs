@@ -184,9 +184,9 @@ impl Agent {
                 Some(tokens_rx)
             }
         };
-        let closed_to_public = watch::channel(false).1;
+        // Hosts that were set up by settings stay open, as scripts may rely on that.
         Access::new(tokens_rx, api.token_reads, api.names.clone())
-            .with_closed_to_public(closed_to_public)
+            .with_closed_to_public(self.config.has_stored_line)
     }
 
     fn start_tls(&self) -> Option<Tls> {

@@ -9,14 +9,13 @@ const OWN: &str = "203.0.113.1";
 const STRANGER: &str = "203.0.113.9";
 const OVERVIEW: &str = "/api/v2/overview";
 
-/// A host that is open until the sender closes it.
-fn host(token: Option<&str>) -> (Arc<RequestHandler>, watch::Sender<bool>, Agent) {
-    let ((mut api, agent), (closed_tx, closed_rx)) = (api(empty()), watch::channel(false));
+fn host(token: Option<&str>, is_closed: bool) -> (Arc<RequestHandler>, Agent) {
+    let (mut api, agent) = api(empty());
     let tokens_rx = token.map(|token| watch::channel(Arc::new(Tokens::one(token).unwrap())).1);
     let access = Access::new(tokens_rx, false, vec!["web-01".to_owned()]);
-    api.access = Arc::new(access.with_closed_to_public(closed_rx));
+    api.access = Arc::new(access.with_closed_to_public(is_closed));
     let handler = RequestHandler::new(api, WATCHERS, CancellationToken::new());
-    (Arc::new(handler), closed_tx, agent)
+    (Arc::new(handler), agent)
 }
 
 fn client(peer: &str, local: &str) -> ClientAddresses {
@@ -33,7 +32,7 @@ fn request(client: ClientAddresses, path: &str, headers: &[(&str, &str)]) -> Par
 
 #[tokio::test]
 async fn only_clients_that_may_be_public_need_the_token() {
-    let (handler, closed_tx, _agent) = host(Some(TOKEN));
+    let (open, closed) = (host(Some(TOKEN), false), host(Some(TOKEN), true));
     for (peer, local, closed_status) in [
         (STRANGER, OWN, 403),
         // Behind NAT.
@@ -54,7 +53,7 @@ async fn only_clients_that_may_be_public_need_the_token() {
             (true, &[], closed_status),
             (true, &[BEARER], 200),
         ] {
-            closed_tx.send_replace(is_closed);
+            let (handler, _) = if is_closed { &closed } else { &open };
             let reply = handler
                 .send(request(client(peer, local), OVERVIEW, headers))
                 .await;
@@ -64,13 +63,12 @@ async fn only_clients_that_may_be_public_need_the_token() {
             );
         }
     }
-    assert_eq!(handler.document(OVERVIEW).await["closed_to_public"], true);
+    assert_eq!(closed.0.document(OVERVIEW).await["closed_to_public"], true);
 }
 
 #[tokio::test]
 async fn public_client_gets_only_probes_and_the_files_of_the_page() {
-    let (handler, closed_tx, _agent) = host(Some(TOKEN));
-    closed_tx.send_replace(true);
+    let (handler, _agent) = host(Some(TOKEN), true);
     let description = handler.document("/api/v2/openapi.json").await;
     let mut open = Vec::new();
     for (template, operations) in description["paths"].as_object().unwrap() {
@@ -118,8 +116,7 @@ async fn refusal_names_the_remedy_and_not_the_host() {
         ),
         (None, &[("host", "other.example")], 421, "API_HOSTS", ""),
     ] {
-        let (handler, closed_tx, _agent) = host(token);
-        closed_tx.send_replace(true);
+        let (handler, _agent) = host(token, true);
         let reply = handler
             .send(request(client(STRANGER, OWN), OVERVIEW, headers))
             .await;
@@ -127,31 +124,4 @@ async fn refusal_names_the_remedy_and_not_the_host() {
         assert_eq!(reply.header("www-authenticate"), challenge);
         assert!(!reply.text().contains("web-01"), "{}", reply.text());
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn closing_ends_the_open_streams_of_public_clients() {
-    let (handler, closed_tx, _agent) = host(Some(TOKEN));
-    let follow = async |peer, header: &str| {
-        let (mut near, far) = tokio::io::duplex(1 << 16);
-        let (client, stop) = (Some(client(peer, OWN)), CancellationToken::new());
-        let task = tokio::spawn(connection::serve(far, client, handler.clone(), None, stop));
-        let request = format!("GET /api/v2/events HTTP/1.1\r\n{header}\r\n");
-        near.write_all(request.as_bytes()).await.unwrap();
-        let mut status = [0; 12];
-        near.read_exact(&mut status).await.unwrap();
-        assert_eq!(&status, b"HTTP/1.1 200");
-        (near, task)
-    };
-    let (public, private) = (follow(STRANGER, "").await, follow("10.0.0.2", "").await);
-    closed_tx.send_replace(true);
-    let patience = Duration::from_secs(1);
-    timeout(patience, public.1).await.unwrap().unwrap();
-
-    // Neither the same value again nor the end of its sender ends a stream.
-    let with_token = follow(STRANGER, &format!("Authorization: Bearer {TOKEN}\r\n")).await;
-    closed_tx.send_replace(true);
-    drop(closed_tx);
-    assert!(timeout(patience, private.1).await.is_err());
-    assert!(timeout(patience, with_token.1).await.is_err());
 }
