@@ -9,8 +9,10 @@ pub struct LocalProjects {
     pub uncovered: BTreeMap<String, Uncovered>,
     /// Services for which a stand-in may still wait, by `PROJECT/SERVICE`, each with all known services of its project.
     pub awaited: BTreeMap<String, BTreeSet<String>>,
-    /// Services whose stand-in runs or has a running caller, by `PROJECT/SERVICE`.
+    /// Services with a running stand-in, by `PROJECT/SERVICE`.
     pub stand_ins: BTreeSet<String>,
+    /// Services with a running caller, whose stand-in for such callers is stopped or missing.
+    pub absent_stand_ins: BTreeSet<String>,
 }
 
 /// A container that this host's choice does not cover.

@@ -6,7 +6,7 @@
 use api::schema::{Home, Instance};
 use catalog::HomeReason;
 
-use crate::plan::Plan;
+use crate::{plan::Plan, project::Mount};
 
 impl<'a> Plan<'a> {
     /// The recorded home of a service, unless the service has no data any more.
@@ -33,6 +33,17 @@ impl<'a> Plan<'a> {
     pub fn home_elsewhere(&self, name: &str) -> Option<&'a Home> {
         let home = self.home(name).filter(|_| self.is_announced(name))?;
         (home.host != self.cluster.hostname).then_some(home)
+    }
+
+    /// The mount in which a local service would start without data. One that runs does not start, and an anonymous volume
+    /// stays with the container.
+    pub fn empty_mount(&self, name: &str) -> Option<&'a Mount> {
+        let mount = self.project.services[name].data_mount()?;
+        let container = self.container(name).filter(|own| !own.is_stand_in);
+        let is_kept = container.is_some_and(|own| {
+            own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
+        });
+        (!mount.is_filled && !is_kept).then_some(mount)
     }
 
     /// Whether the cluster would learn of an instance on this host.

@@ -9,44 +9,32 @@ use crate::{
     programs::{failure, run},
 };
 
-/// The tag is the version of the stand-in's messages and command line, so an upgrade recreates no container.
-pub(crate) const NAME: &str = "sidecar-stand-in:1";
-/// The image of new containers where 0.4.0 has made [`NAME`], whose program takes no locks and closes no ports. A new image of
-/// that name would make Compose recreate the stand-ins.
-pub const SECOND: &str = "sidecar-stand-in:2";
-/// Comment of an image that has the program of lock containers.
-const WITH_LOCKS: &str = "stand-ins and locks";
+/// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for
+/// `up --pull always` and after a prune.
+///
+/// A new image of an existing name would make Compose recreate the stand-ins. So an upgrade keeps the image, and a program with
+/// a new command line needs another name. That of 0.4.0 is `sidecar-stand-in:1`.
+pub const NAME: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose";
 /// Path of the program in it.
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Returns the image for new containers.
-pub async fn current() -> &'static str {
-    let inspect = ["docker", "image", "inspect", "--format={{.Comment}}", NAME];
-    match run(&inspect, &[]).await {
-        Ok(comment) if comment.trim() != WITH_LOCKS => SECOND,
-        Ok(_) | Err(_) => NAME,
-    }
-}
-
-/// Makes an image, unless the engine has it.
-pub async fn provide(name: &str) -> Result<(), Failure> {
-    if run(&["docker", "image", "inspect", name], &[])
+/// Makes the image, unless the engine has it.
+pub async fn provide() -> Result<(), Failure> {
+    if run(&["docker", "image", "inspect", NAME], &[])
         .await
         .is_ok()
     {
         return Ok(());
     }
-    let fail = |cause: String| failure(&format!("cannot make the image {name}"), &cause);
+    let fail = |cause: String| failure(&format!("cannot make the image {NAME}"), &cause);
     let archive = archive().map_err(|error| fail(error.to_string()))?;
     let import = [
         "docker",
         "import",
-        "--message",
-        WITH_LOCKS,
         "--change=ENV LD_LIBRARY_PATH=/lib",
         "-",
-        name,
+        NAME,
     ];
     run(&import, &archive).await.map(drop).map_err(fail)
 }

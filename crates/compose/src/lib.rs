@@ -14,6 +14,7 @@ mod builds;
 pub mod choice;
 mod contents;
 pub mod coverage;
+pub mod differences;
 mod failure;
 pub mod files;
 pub mod guards;

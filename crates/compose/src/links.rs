@@ -97,6 +97,14 @@ impl<'a> Plan<'a> {
             && (self.cluster.is_guest || (has_target && !self.previous.doubled.contains(name)))
     }
 
+    /// The service of the override file to which the links to a service lead.
+    pub(crate) fn called_stand_in(&self, name: &str) -> Option<String> {
+        match self.doubles.contains(name) {
+            true => Some(self.double_of(name)),
+            false => self.is_linked_in_place(name).then(|| name.to_owned()),
+        }
+    }
+
     /// A container of 0.4.0 is not recreated for them.
     fn has_named_targets(&self, name: &str) -> bool {
         let container = match self.doubles.contains(name) {

@@ -58,6 +58,11 @@ pub(crate) fn fixed_in(project: &Project, network: &str) -> BTreeSet<IpAddr> {
         .collect()
 }
 
+/// Whether a service's settings for one network have a fixed address.
+pub(crate) fn has_fixed_address(attachment: &Value) -> bool {
+    attachment[IPV4].is_string() || attachment[IPV6].is_string()
+}
+
 pub(crate) fn key(address: IpAddr) -> &'static str {
     if address.is_ipv4() { IPV4 } else { IPV6 }
 }

@@ -4,7 +4,7 @@
 //! of a local service and of a double do not depend on the hosts on which services run.
 
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
-use net::linux::stand_in::port_text;
+use net::linux::stand_in::{PARTNER, PARTNERS_MAX, port_text};
 use serde_json::{Value, json};
 
 use crate::{
@@ -12,10 +12,11 @@ use crate::{
     builds,
     choice::StandInChoice,
     image, jobs,
+    networks::items,
     plan::Plan,
     project::{Project, aliases},
     stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
-    targets::PROJECT_VARIABLE,
+    targets::{PROJECT_VARIABLE, sides},
 };
 
 /// Program, command and service, in the entry point of a stand-in.
@@ -128,6 +129,17 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Value {
             start_after(&mut settings, callee);
         }
     }
+    // Compose restarts a container with each one in its `links`. That is due only for a new version, as on one host: its
+    // calls pass a stand-in that stays.
+    for (callee, _) in service.links.iter().map(|link| sides(link)) {
+        if let Some(dependency) = service.depends_on.get(callee)
+            && plan.doubles.contains(callee)
+            && (!plan.is_here(callee) || plan.is_recreated_by_plan(callee))
+        {
+            settings["depends_on"][callee] = dependency.clone();
+            settings["depends_on"][callee]["restart"] = json!(false);
+        }
+    }
     // Compose then removes the container that has its name first.
     for other in project.namesakes(name) {
         if !plan.is_here(other) && (plan.is_active(other) || plan.successor(other).is_some()) {
@@ -152,7 +164,7 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Value {
     ];
     entrypoint.extend(project.ports(name).into_iter().map(port_text));
     json!({
-        "image": plan.image,
+        "image": image::NAME,
         "pull_policy": "never",
         "entrypoint": entrypoint,
         "restart": "unless-stopped",
@@ -176,6 +188,16 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Value {
 fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Value {
     let (project, service) = (plan.project, &plan.project.services[name]);
     settings["image"] = json!(plan.image_of(name));
+    if let Some(words) = settings["entrypoint"].as_array_mut() {
+        match plan.lasting(name) {
+            Some(container) => {
+                let is_partner =
+                    |word: &&Value| word.as_str().is_some_and(|word| word.starts_with(PARTNER));
+                words.extend(items(&container.entrypoint).filter(is_partner).cloned());
+            }
+            None => words.extend(partners(project, name)),
+        }
+    }
     for (label, value) in &service.labels {
         if settings["labels"][label].is_null() {
             settings["labels"][label] = value.clone();
@@ -228,14 +250,16 @@ fn double(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
         settings["networks"][network] = json!({ "aliases": plan.link_aliases(name, network) });
     }
     settings["image"] = json!(plan.image_of(&plan.double_of(name)));
-    // It opens further ports when the proxy asks for them.
-    if let Some(kept) = plan
-        .lasting(&plan.double_of(name))
-        .and_then(|container| container.entrypoint.as_array())
-        && let Some(words) = settings["entrypoint"].as_array_mut()
-    {
-        words.truncate(WORDS_BEFORE_PORTS);
-        words.extend(kept.iter().skip(WORDS_BEFORE_PORTS).cloned());
+    if let Some(words) = settings["entrypoint"].as_array_mut() {
+        let lasting = plan.lasting(&plan.double_of(name));
+        match lasting.and_then(|container| container.entrypoint.as_array()) {
+            // It opens further ports when the proxy asks for them, and a new partner names it.
+            Some(kept) => {
+                words.truncate(WORDS_BEFORE_PORTS);
+                words.extend(kept.iter().skip(WORDS_BEFORE_PORTS).cloned());
+            }
+            None => words.extend(partners(plan.project, name)),
+        }
     }
     if !plan.is_active(name) {
         settings["profiles"] = json!(service.profiles);
@@ -243,6 +267,18 @@ fn double(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
     // Traefik publishes every container by default.
     settings["labels"]["traefik.enable"] = json!("false");
     settings
+}
+
+/// The arguments of a stand-in that name the services with one of its host names.
+fn partners(project: &Project, name: &str) -> Vec<Value> {
+    let names = project.host_names(name);
+    let partners = project
+        .callees(name)
+        .filter(|other| !project.host_names(other).is_disjoint(&names));
+    partners
+        .take(PARTNERS_MAX)
+        .map(|other| json!(format!("{PARTNER}{}", cluster_name(project, other))))
+        .collect()
 }
 
 /// A container that succeeds at once, in the place of a job.

@@ -12,7 +12,6 @@ use api::schema::{AgentStatus, Homes, Instance};
 
 use crate::{
     choice::{Choice, StandInChoice},
-    image,
     programs::LocalContainer,
     project::Project,
 };
@@ -51,8 +50,6 @@ pub struct Plan<'a> {
     pub recreated: BTreeMap<&'a str, Option<Drawback>>,
     /// Drawbacks of the containers that stay.
     pub drawbacks: Vec<(&'a str, Drawback)>,
-    /// See [`image::current`].
-    pub image: &'static str,
     pub choice: Choice,
     /// Empty at the first call.
     pub previous: Choice,
@@ -95,7 +92,6 @@ impl<'a> Plan<'a> {
             doubles: BTreeSet::new(),
             recreated: BTreeMap::new(),
             drawbacks: Vec::new(),
-            image: image::NAME,
             choice: Choice {
                 project: project.name.clone(),
                 services,

@@ -100,6 +100,7 @@ impl<'a> Plan<'a> {
                 && !self.was_active(name)
                 && project.ports(name).is_empty()
                 && !is_server()
+                && !self.is_addressed(name)
         });
         let mut open = Vec::from_iter(
             project
@@ -112,6 +113,15 @@ impl<'a> Plan<'a> {
             open.extend(dependencies.filter(|dependency| commands.remove(dependency.as_str())));
         }
         commands
+    }
+
+    /// Whether another service has the address of this one in its settings. One that has run here as a tool stays one, since no
+    /// other host may run it.
+    fn is_addressed(&self, name: &str) -> bool {
+        let (project, hosts) = (self.project, self.project.host_names(name));
+        let mut others = project.callees(name).map(|other| &project.services[other]);
+        self.container(name).is_none_or(|own| own.is_stand_in)
+            && others.any(|other| hosts.iter().any(|host| other.addresses(host)))
     }
 
     /// The service on whose host a command has to run; `None` if this host has all that it uses.

@@ -408,6 +408,18 @@ impl ComposeService {
         words.any(|word| word == host)
     }
 
+    /// Whether it has a host as an address: in a URL, or in a variable such as `SMTP_HOST`. A mere word, such as `test`, is none.
+    pub(crate) fn addresses(&self, host: &str) -> bool {
+        let is_for_hosts = |name: &str| {
+            let name = name.to_ascii_uppercase();
+            let mut endings = ["HOST", "HOSTNAME", "SERVER", "ADDR", "ADDRESS"].iter();
+            endings.any(|ending| name.ends_with(ending))
+        };
+        let mut variables = self.environment.iter();
+        variables.any(|(name, value)| *value == host && is_for_hosts(name))
+            || self.texts().any(|text| host_of_url(text) == Some(host))
+    }
+
     /// The values of its variables, and the words of its command.
     fn texts(&self) -> impl Iterator<Item = &str> {
         let words = self.command.as_array().into_iter().flatten();
@@ -455,6 +467,10 @@ impl ComposeService {
 impl Mount {
     pub fn is_named_volume(&self) -> bool {
         self.kind == "volume" && !self.source.is_empty()
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.source.is_empty()
     }
 
     /// Whether it shows the data of another mount.
@@ -505,6 +521,12 @@ fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16
             text[at + prefix.len()..].split(['/', ' ', ',', ';', '?', ')', '}', '"', '\'']);
         rest.next()?.parse().ok().filter(|_| !is_inside_word)
     })
+}
+
+fn host_of_url(text: &str) -> Option<&str> {
+    let authority = text.split_once("://")?.1.split('/').next()?;
+    let address = authority.rsplit('@').next()?;
+    address.split(|char| !is_in_host_name(char)).next()
 }
 
 fn is_in_host_name(char: char) -> bool {

@@ -11,6 +11,7 @@ use net::linux::stand_in::port_text;
 
 use crate::{
     choice::Guesses,
+    image,
     links::Meaning,
     plan::{Drawback, Plan},
     programs::LocalContainer,
@@ -101,7 +102,16 @@ impl<'a> Plan<'a> {
         let kept = self
             .lasting(name)
             .and_then(|container| container.image.as_deref());
-        kept.unwrap_or(self.image)
+        kept.unwrap_or(image::NAME)
+    }
+
+    /// Whether a stand-in keeps the image of an earlier version. Then no container may protect the present one from a prune.
+    pub fn keeps_earlier_image(&self) -> bool {
+        let mut stand_ins = self
+            .containers
+            .iter()
+            .filter(|container| container.is_stand_in);
+        stand_ins.any(|stand_in| self.image_of(&stand_in.service) != image::NAME)
     }
 
     pub(crate) fn choose_guesses(&mut self) {
@@ -132,6 +142,11 @@ impl<'a> Plan<'a> {
         let has_network = !self.project.services[name].networks.is_empty();
         let ports = self.project.implied_ports(name).into_iter();
         ports.filter(|_| has_network).map(port_text).collect()
+    }
+
+    /// Whether `up` recreates a service for a move or a drawback, neither of which exists on one host.
+    pub(crate) fn is_recreated_by_plan(&self, name: &str) -> bool {
+        self.is_moving(name) || self.recreated.get(name).is_some_and(Option::is_some)
     }
 
     /// Whether a stand-in takes the place of the service's container, or the reverse.

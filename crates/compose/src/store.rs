@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use discovery::docker::choice::{
-    ChoiceBody, ChoiceHead, LABEL, StoredChoice, VERSION, VOLUME_PREFIX,
+    ChoiceBody, ChoiceHead, LABEL, Peer, StoredChoice, VERSION, VOLUME_PREFIX,
 };
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -116,7 +116,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
     let tools = plan.tools.iter().filter(|name| !kept.contains(**name));
     let services = plan.project.services.iter();
     let file = first_file.file_name().unwrap_or_default();
-    ChoiceBody {
+    let mut body = ChoiceBody {
         file: file.to_string_lossy().into_owned(),
         local: plan.local.iter().map(owned).chain(kept.clone()).collect(),
         tools: tools.map(owned).collect(),
@@ -124,7 +124,20 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
             .map(|(name, service)| (name.clone(), service.shows_data()))
             .collect(),
         decisions: json!(plan.choice),
+        ..ChoiceBody::default()
+    };
+    for (name, service) in &plan.project.services {
+        let stand_in = plan.called_stand_in(name).filter(|_| plan.is_active(name));
+        if stand_in.is_some() || plan.local.contains(name.as_str()) {
+            let networks = service.networks.keys().cloned().collect();
+            body.peers.push(Peer {
+                service: name.clone(),
+                networks,
+                stand_in,
+            });
+        }
     }
+    body
 }
 
 /// Returns the choice of the last call. Pure.

@@ -348,6 +348,51 @@ fn tool_has_its_own_program_or_names_the_right_host() {
 }
 
 #[test]
+fn service_in_a_profile_is_no_tool_if_another_has_its_address() {
+    let profiled = json!({ "profiles": ["x"] });
+    let project = project(json!({
+        "web": { "environment": { "SMTP_HOST": "mail", "URL": "redis://me:test@cache/0", "NODE_ENV": "test" } },
+        "mail": profiled, "cache": profiled, "test": profiled,
+    }));
+    let cluster = cluster(&[]);
+    let tools = |containers| Plan::new(&project, names("web"), None, &cluster, containers).tools;
+    assert_eq!(tools(&[]), ["test"].into());
+    let has_run = [LocalContainer {
+        service: "mail".into(),
+        ..LocalContainer::default()
+    }];
+    assert_eq!(tools(&has_run), ["mail", "test"].into());
+}
+
+#[test]
+fn differences_from_one_host_are_named() {
+    let fixed = json!({ "networks": { "default": { "ipv4_address": "10.0.0.2" } } });
+    let of_host = json!({ "network_mode": "host", "networks": {} });
+    for (other, chosen, expected) in [
+        (json!({}), "web", ""),
+        (fixed.clone(), "web", "not from the fixed address of other"),
+        (fixed, "other", ""),
+        (
+            json!({ "expose": ["21"] }),
+            "web",
+            "other looks like an FTP",
+        ),
+        (
+            of_host.clone(),
+            "web",
+            "other uses the network of another host",
+        ),
+        (of_host, "other", "other uses the network of the host"),
+    ] {
+        let (project, cluster) = (project(json!({ "web": {}, "other": other })), cluster(&[]));
+        let plan = Plan::new(&project, names(chosen), None, &cluster, &[]);
+        let notes = crate::differences::notes(&plan).concat();
+        assert!(notes.contains(expected), "{notes}");
+        assert_eq!(notes.is_empty(), expected.is_empty(), "{notes}");
+    }
+}
+
+#[test]
 fn stand_ins_take_no_fixed_address() {
     let at = |address: &str| json!({ "networks": { "net": { "ipv4_address": address } } });
     let mut project = project(

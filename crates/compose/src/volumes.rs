@@ -43,7 +43,7 @@ pub async fn find_data(
     let mut doubtful = BTreeSet::from_iter(services.flat_map(|name| project.data_volumes(name)));
     doubtful.retain(|volume| filled.contains(volume));
     if !doubtful.is_empty() {
-        image::provide(image::NAME).await?;
+        image::provide().await?;
     }
     let mut warnings = Vec::new();
     for volume in doubtful {

@@ -7,7 +7,11 @@
 
 use std::{
     env,
-    io::{self, Write as _},
+    io::{
+        self,
+        ErrorKind::{TimedOut, WouldBlock},
+        Write as _,
+    },
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _},
     thread,
     time::Duration,
@@ -58,7 +62,7 @@ fn serve(identity: &str, ports: &[String]) -> io::Result<()> {
 fn ask(target: &str) -> io::Result<()> {
     for address in target.to_socket_addrs()? {
         let answer = match answer_of(address) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => "hangs".to_owned(),
+            Err(error) if matches!(error.kind(), WouldBlock | TimedOut) => "hangs".to_owned(),
             outcome => outcome.unwrap_or_default(),
         };
         if !answer.is_empty() {

@@ -32,7 +32,7 @@ fn files_of_the_user_and_of_other_projects_stay() {
     shop.write(".env", line);
     assert_says(
         &shop.types("sidecar compose; docker compose config"),
-        &["Apply it", "mine", "sidecar-stand-in:1"],
+        &["Apply it", "mine", "sidecar-stand-in-never-pull"],
     );
     assert_says(
         &shop.types("sidecar compose --off"),

@@ -166,6 +166,55 @@ fn assert_ends(mut client: TcpStream) {
 }
 
 #[test]
+fn connect_waits_for_the_next_instance_which_may_be_one_of_run() {
+    let (lab, engine, _agent) = host();
+    let project = shop(&lab, &engine, "");
+    listen(&project, "80");
+    await_answer(&project, 80);
+    let (_, address) = stand_in(&engine);
+    project.types("docker stop shop-db-1");
+    wait("a port loop waits", || {
+        let connected = lab.host(0).connect(address);
+        equals(
+            connected.err().map(|error| error.kind()),
+            Some(ErrorKind::TimedOut),
+        )
+    });
+    project.types("docker compose run -d --use-aliases db /bin/busybox httpd -f -h /www -p 80");
+    await_answer(&project, 80);
+}
+
+#[test]
+fn shared_alias_does_not_wait_for_a_stopped_service_and_a_missing_stand_in_is_reported() {
+    let (lab, engine, _agent) = host();
+    let project = ProjectDirectory::new(&lab, 0, &engine, "shop");
+    // In this mode, the port of any other service would stay open.
+    project.write(
+        "compose.yaml",
+        &format!(
+            "services:
+  web: {{ image: {IMAGE}, stop_signal: SIGKILL }}
+  db: &db {{ image: {IMAGE}, stop_signal: SIGKILL, labels: [ProxyMode=http], networks: {{ default: {{ aliases: [pool] }} }} }}
+  spare: *db
+"
+        ),
+    );
+    project.types("sidecar compose web db spare && docker compose up -d --no-deps web db spare");
+    await_doctor(&project, "a stand-in has no proxy or does not run");
+    project.types("docker compose up -d");
+    await_answer(&project, 80);
+    let (_, address) = stand_in(&engine);
+    project.types("docker stop shop-db-1");
+    wait("clients are refused", || {
+        let connected = lab.host(0).connect(address);
+        equals(
+            connected.err().map(|error| error.kind()),
+            Some(ErrorKind::ConnectionRefused),
+        )
+    });
+}
+
+#[test]
 fn killed_stand_in_ends_the_connections_of_this_proxy_and_the_one_before() {
     let (lab, engine, mut agent) = host();
     let project = shop(&lab, &engine, "");

@@ -1,5 +1,5 @@
-//! The program of a stand-in: `sidecar stand-in SERVICE PORT…`. It opens the ports of a service in its container, lends the
-//! sockets to the proxy of the host, and sleeps. No byte of a client passes it.
+//! The program of a stand-in: `sidecar stand-in SERVICE PORT… partner=SERVICE…`. It opens the ports of a service in its
+//! container, lends the sockets to the proxy of the host, and sleeps. No byte of a client passes it.
 //!
 //! `sidecar compose` writes this command line into files that outlast upgrades, so it is as stable as the messages.
 
@@ -17,7 +17,7 @@ use std::{
 };
 
 use host::backoff::Backoff;
-use net::linux::stand_in::{Message, StandInChannel, VERSION, parse_port};
+use net::linux::stand_in::{Message, StandInChannel, VERSION, parse_partner, parse_port};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
@@ -48,7 +48,7 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {
         [command] if command == CHECK_COMMAND => health::check(),
-        [command, service, ports @ ..] if command == COMMAND => block_on(serve(service, ports)),
+        [command, service, words @ ..] if command == COMMAND => block_on(serve(service, words)),
         [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
             block_on(lock::wait(job, dependencies))
         }
@@ -82,22 +82,25 @@ fn is_one_off() -> bool {
     std::process::id() == 1 && devices.is_some_and(|(input, null)| input != null)
 }
 
-async fn serve(service: &str, ports: &[String]) -> io::Result<()> {
-    if is_one_off() && ports.iter().all(|port| parse_port(port).is_some()) {
+async fn serve(service: &str, words: &[String]) -> io::Result<()> {
+    let ports = Vec::from_iter(words.iter().filter_map(|word| parse_port(word)));
+    let partners = Vec::from_iter(words.iter().filter_map(|word| parse_partner(word)));
+    if ports.len() + partners.len() < words.len() {
+        return Err(io::Error::other(format!(
+            "this is a stand-in, which runs no commands; use a host that runs {service}"
+        )));
+    }
+    if is_one_off() {
         return Err(io::Error::other(format!(
             "this is a stand-in; use a host that `sidecar services {service}` lists, or name the service in `sidecar compose`"
         )));
     }
-    let Some(ports) = ports.iter().map(|port| parse_port(port)).collect() else {
-        return Err(io::Error::other(format!(
-            "this is a stand-in, which runs no commands; use a host that runs {service}"
-        )));
-    };
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let (is_routed_tx, is_routed_rx) = watch::channel(false);
     let mut stand_in = StandIn {
         service,
+        partners,
         sockets: Sockets::open(ports)?,
         channel: None,
         former_channels: Vec::new(),
@@ -119,6 +122,8 @@ async fn serve(service: &str, ports: &[String]) -> io::Result<()> {
 
 struct StandIn<'a> {
     service: &'a str,
+    /// See [`Message::Hello`].
+    partners: Vec<String>,
     sockets: Sockets,
     /// Connection to the latest proxy.
     channel: Option<StandInChannel>,
@@ -149,6 +154,8 @@ impl StandIn<'_> {
                     }
                 });
             }
+            // The next proxy may be of 0.4.0, which knows no such filter.
+            self.sockets.answer_connects();
             if std::fs::metadata(PROXY_DIRECTORY).is_ok_and(|directory| directory.nlink() == 0) {
                 // The engine starts the container again, and mounts the new directory.
                 return io::Error::other("the agent's state directory was removed");
@@ -177,6 +184,7 @@ impl StandIn<'_> {
             service: self.service.to_owned(),
             ports: self.sockets.ports(),
             can_close: true,
+            partners: self.partners.clone(),
         };
         channel.send(&hello, None).await?;
         let former = self.channel.replace(channel);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use net::linux::stand_in::{PORTS_MAX, parse_port, port_text};
+use net::linux::stand_in::{PORTS_MAX, answer_connects, parse_port, port_text};
 use routes::PortKey;
 use socket2::{Domain, Socket, Type};
 
@@ -51,6 +51,13 @@ impl Sockets {
                 // An earlier proxy may still have the socket. This fails only if it no longer listens.
                 let _ = socket.shutdown(Shutdown::Both);
             }
+        }
+    }
+
+    /// Removes the filters with which a proxy has delayed new clients.
+    pub(super) fn answer_connects(&self) {
+        for (_, socket) in &self.0 {
+            answer_connects(socket.as_fd());
         }
     }
 

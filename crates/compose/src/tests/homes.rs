@@ -143,3 +143,24 @@ fn home_goes_on_beside_an_older_copy_and_keeps_its_data() {
     let expected = (vec![Code::AbandonedData], None, false);
     assert_eq!(outcome(&shop(true), ["db", "web"], &cluster), expected);
 }
+
+#[test]
+fn only_a_service_that_starts_without_data_has_an_empty_mount() {
+    let anonymous =
+        project(json!({ "db": { "volumes": [{ "type": "volume", "target": "/data" }] } }));
+    let (empty, cluster) = (shop(false), cluster(&[]));
+    for (project, is_running, expected) in [
+        (&empty, false, true),
+        (&empty, true, false),
+        (&anonymous, false, false),
+    ] {
+        let containers = [LocalContainer {
+            service: "db".into(),
+            is_running,
+            anonymous_volume: Some("0a1b".into()),
+            ..LocalContainer::default()
+        }];
+        let plan = Plan::new(project, names("db"), None, &cluster, &containers);
+        assert_eq!(plan.empty_mount("db").is_some(), expected);
+    }
+}

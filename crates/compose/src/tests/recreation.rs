@@ -28,6 +28,7 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
             is_stand_in: labels["SidecarStandIn"].is_string(),
             has_labels: labels["SidecarCompose"].is_string(),
             announced: announced.split(',').map(str::to_owned).collect(),
+            image: value("image:").as_str().map(str::to_owned),
             entrypoint: value("entrypoint:"),
             links: links
                 .filter_map(|link| targets::parse_link(link, PROJECT_VARIABLE))
@@ -183,4 +184,46 @@ fn service_of_an_excluded_profile_gives_up_its_name() {
             .keys()
             .all(|name| !name.starts_with("cpu"))
     );
+}
+
+#[test]
+fn only_new_stand_ins_name_the_services_that_share_a_name() {
+    let pooled = json!({ "networks": { "default": { "aliases": ["pool"] } } });
+    let mut host = Host::default();
+    host.deploy(&shop(json!({ "a": pooled })), "web");
+    let grown = shop(json!({ "a": pooled, "b": pooled }));
+    for _ in 0..2 {
+        assert_eq!(host.deploy(&grown, "web"), "");
+        for stand_in in ["b", "b-stand-in"] {
+            assert!(settings(&host.file, stand_in).contains("partner=${COMPOSE_PROJECT_NAME}/a"));
+        }
+    }
+}
+
+#[test]
+fn neither_a_move_nor_a_drawback_restarts_a_caller_with_links() {
+    let dependency = json!({ "api": { "condition": "service_started", "restart": true } });
+    let mut services =
+        json!({ "api": {}, "old": { "links": ["api:backend"], "depends_on": dependency } });
+    let project = shop(services.clone());
+    let mut host = Host::default();
+    for (chosen, is_exempt) in [
+        ("old api", false),
+        ("old", true),
+        ("old api", true),
+        ("old api", false),
+    ] {
+        host.deploy(&project, chosen);
+        assert_eq!(
+            host.file.contains(r#""restart":false"#),
+            is_exempt,
+            "{chosen}"
+        );
+    }
+    services["store"] = json!({ "labels": { "SidecarData": "true" } });
+    assert!(
+        host.deploy(&shop(services), "old api store")
+            .contains("api")
+    );
+    assert!(host.file.contains(r#""restart":false"#));
 }

@@ -55,6 +55,19 @@ pub struct ChoiceBody {
     pub has_data: BTreeMap<String, bool>,
     /// The decisions from which the command writes the override file again.
     pub decisions: Value,
+    /// The local services, and those that they call.
+    pub peers: Vec<Peer>,
+}
+
+/// A service that calls, or is called by, those in one of its networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// Its name in the Compose file.
+    pub service: String,
+    /// The names of its networks in that file.
+    pub networks: BTreeSet<String>,
+    /// The service of the override file that its callers connect to.
+    pub stand_in: Option<String>,
 }
 
 impl StoredChoice {
@@ -162,10 +175,13 @@ impl Projects {
                     containers.iter().copied().filter(|one| has_override(one)),
                 ),
             };
+            facts.absent_stand_ins.extend(project.absent_stand_ins());
             for container in containers {
                 facts.uncovered.extend(project.uncovered(container));
                 facts.awaited.extend(project.awaited(container));
-                facts.stand_ins.extend(project.stand_ins(container));
+                facts
+                    .stand_ins
+                    .extend(project::stood_in_for(container).map(str::to_owned));
             }
         }
         facts
@@ -210,21 +226,24 @@ impl SpreadProject<'_> {
         Some((compose::qualified_service(container)?, uncovered))
     }
 
-    /// The service for which a container stands in, or those whose stand-ins it needs.
-    fn stand_ins(&self, container: &Container) -> Vec<String> {
-        let Some((project, _)) = project::name(container).and_then(|name| name.split_once('/'))
-        else {
-            return Vec::from_iter(project::stood_in_for(container).map(str::to_owned));
+    /// The services whose stand-in does not run, although one of its callers does.
+    fn absent_stand_ins(&self) -> Vec<String> {
+        let peers = self.choice.map_or(&[][..], |choice| &choice.peers);
+        let running = |service: &str| {
+            let mut containers = self.with_override.iter().copied();
+            containers.find(|container| container.label(compose::SERVICE) == Some(service))
         };
-        // The label outlasts the removal of a service.
-        let exists = |service: &&str| {
-            self.choice
-                .is_some_and(|choice| choice.has_data.contains_key(*service))
+        let absent = |callee: &Peer| {
+            if running(callee.stand_in.as_ref()?).is_some() {
+                return None;
+            }
+            let mut callers = peers.iter().filter(|caller| {
+                caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
+            });
+            let caller = callers.find_map(|caller| project::name(running(&caller.service)?))?;
+            Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
         };
-        let called = compose::called_services(container).filter(exists);
-        called
-            .map(|service| format!("{project}/{service}"))
-            .collect()
+        peers.iter().filter_map(absent).collect()
     }
 
     fn is_of_another_file(&self, container: &Container) -> bool {

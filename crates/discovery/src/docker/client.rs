@@ -379,6 +379,22 @@ impl DockerClient {
             .collect())
     }
 
+    /// The aliases of the container with this full ID, in all its networks. Listings lack them.
+    pub(super) async fn aliases(&self, id: &str) -> Result<Vec<String>, EngineError> {
+        let path = format!("/containers/{}/json", percent_encoded(id));
+        let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
+        let networks = container["NetworkSettings"]["Networks"].as_object();
+        let lists = networks
+            .into_iter()
+            .flatten()
+            .filter_map(|(_, network)| network["Aliases"].as_array());
+        Ok(lists
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect())
+    }
+
     /// The descriptions of the volumes with this label.
     pub(super) async fn volumes(&self, label: &str) -> Result<Vec<Value>, EngineError> {
         let filter = serde_json::json!({ "label": [label] }).to_string();

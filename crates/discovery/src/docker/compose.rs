@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use problem::Problem;
 
-use super::types::Container;
+use super::types::{Container, SERVICE_PORT};
+use crate::Edit;
 
 /// Our label that replaces the name of the project.
 pub(super) const OWN_PROJECT: &str = "SidecarProject";
@@ -26,6 +27,25 @@ const ONE_OFF: &str = "com.docker.compose.oneoff";
 pub(super) fn is_one_off(container: &Container) -> bool {
     let value = container.label(ONE_OFF);
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Whether `run --use-aliases` has given a one-off container the name of its service. A tool does not count: its callers find
+/// it without a stand-in, by an alias of the override file.
+pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bool {
+    let service = container.label(SERVICE).unwrap_or_default();
+    aliases.iter().any(|alias| alias == service)
+        && !aliases.iter().any(|alias| alias.ends_with(".stand-in"))
+}
+
+/// A one-off container as an instance that gets calls by name, and none at a service port.
+pub(super) fn called_by_name(container: &Container) -> Container {
+    let mut instance = container.clone();
+    for (label, _) in container.labels() {
+        if label == ONE_OFF || label.starts_with(SERVICE_PORT) {
+            instance.apply(&Edit::Label(label.to_owned(), None));
+        }
+    }
+    instance
 }
 
 /// The name that the project of a container has in Compose.
@@ -56,12 +76,6 @@ pub(super) fn awaited_jobs(container: &Container) -> impl Iterator<Item = String
         let (service, _) = dependency.split_once(":service_completed_successfully")?;
         Some(format!("{}/{service}", project(container)?))
     })
-}
-
-/// The services whose lasting stand-ins a container calls.
-pub(super) fn called_services(container: &Container) -> impl Iterator<Item = &str> {
-    let dependencies = container.label(DEPENDS_ON).unwrap_or_default().split(',');
-    dependencies.filter_map(|dependency| Some(dependency.split_once("-stand-in:")?.0))
 }
 
 /// A warning for each service with containers of several projects, as when staging runs beside production from one file.
@@ -121,6 +135,18 @@ mod tests {
             let container = parse(json!({"Id": "a", "Labels": labels}));
             assert_eq!(project(&container), expected, "{labels}");
         }
+    }
+
+    #[test]
+    fn one_off_container_with_the_alias_of_its_service_is_called_only_by_name() {
+        let labels = json!({ SERVICE: "web", ONE_OFF: "True", "ServicePort_80": "8080" });
+        let container = parse(json!({"Id": "a", "Labels": labels}));
+        let has_alias =
+            |aliases: [&str; 2]| has_service_alias(&container, &aliases.map(str::to_owned));
+        assert!(has_alias(["shop-web-run-1", "web"]));
+        assert!(!has_alias(["shop-web-run-1", "0a1b"]));
+        assert!(!has_alias(["web", "web.shop.stand-in"]));
+        assert!(called_by_name(&container).labels().eq([(SERVICE, "web")]));
     }
 
     #[test]

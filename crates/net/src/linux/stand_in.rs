@@ -13,7 +13,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use socket2::{Domain, SockAddr, SockRef, Socket, Type};
+use socket2::{Domain, SockAddr, SockFilter, SockRef, Socket, Type};
 use tokio::{
     io::Interest,
     net::{UnixListener, UnixStream},
@@ -29,7 +29,11 @@ pub const SOCKET_NAME: &str = "proxy.sock";
 pub const PORTS_MAX: usize = 256;
 /// Word of a hello, which earlier proxies skip like an unknown port.
 const CAN_CLOSE: &str = "can-close";
-/// Maximum length of a message: a hello with the longest name and all ports.
+/// Beginning of a word with a partner, in a hello and in the command line of a stand-in.
+pub const PARTNER: &str = "partner=";
+/// Maximum number of partners of a stand-in.
+pub const PARTNERS_MAX: usize = 8;
+/// Maximum length of a message: a hello with the longest name and all ports. Partners come last, and may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// All stand-ins of a host connect at once when a proxy starts.
 const BACKLOG: i32 = 1024;
@@ -45,6 +49,8 @@ pub enum Message {
         /// Whether it knows [`Self::Close`], and keeps its side open after the proxy has ended its own. A stand-in of 0.4.0
         /// does neither.
         can_close: bool,
+        /// Other services with one of the host names of this one.
+        partners: Vec<String>,
     },
     /// Request of the proxy for the socket of a port.
     Open((Protocol, u16)),
@@ -72,6 +78,36 @@ pub fn port_text((protocol, number): (Protocol, u16)) -> String {
     format!("{number}/{}", protocol.as_str())
 }
 
+/// Parses a word such as `partner=shop/replica`.
+pub fn parse_partner(word: &str) -> Option<String> {
+    word.strip_prefix(PARTNER).map(str::to_owned)
+}
+
+/// Makes a listening socket drop connection requests (SYN), which clients then repeat. Newer kernels ask for `NET_ADMIN`.
+///
+/// A connection whose handshake ends meanwhile inherits the filter, so that drops nothing else.
+pub fn ignore_connects(listener: BorrowedFd<'_>) -> io::Result<()> {
+    // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293, 3.1).
+    const LOAD_BYTE: u16 = 0x30;
+    const JUMP_IF_SET: u16 = 0x45;
+    const RETURN: u16 = 0x06;
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u32 = 0x02;
+
+    SockRef::from(&listener).attach_filter(&[
+        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
+        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+    ])
+}
+
+/// Undoes [`ignore_connects`], without any capability.
+pub fn answer_connects(listener: BorrowedFd<'_>) {
+    // Fails only for a socket without a filter.
+    let _ = SockRef::from(&listener).detach_filter();
+}
+
 impl Message {
     fn parse(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(' ').unwrap_or((text, ""));
@@ -81,6 +117,11 @@ impl Message {
                 version: words.next()?.parse().ok()?,
                 service: words.next()?.to_owned(),
                 can_close: words.clone().any(|word| word == CAN_CLOSE),
+                partners: words
+                    .clone()
+                    .filter_map(parse_partner)
+                    .take(PARTNERS_MAX)
+                    .collect(),
                 ports: words.filter_map(parse_port).take(PORTS_MAX).collect(),
             },
             "open" => Self::Open(parse_port(words.next()?)?),
@@ -102,14 +143,18 @@ impl fmt::Display for Message {
                 service,
                 ports,
                 can_close,
+                partners,
             } => {
                 write!(f, "stand-in {version} {service}")?;
                 if *can_close {
                     write!(f, " {CAN_CLOSE}")?;
                 }
-                ports
+                for port in ports {
+                    write!(f, " {}", port_text(*port))?;
+                }
+                partners
                     .iter()
-                    .try_for_each(|port| write!(f, " {}", port_text(*port)))
+                    .try_for_each(|partner| write!(f, " {PARTNER}{partner}"))
             }
             Self::Open(port) => write!(f, "open {}", port_text(*port)),
             Self::Close(port) => write!(f, "close {}", port_text(*port)),

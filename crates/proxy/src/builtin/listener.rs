@@ -11,7 +11,7 @@ use catalog::{Protocol, ProxyMode};
 use socket2::SockRef;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::OwnedSemaphorePermit,
+    sync::{Notify, OwnedSemaphorePermit},
     task::JoinHandle,
 };
 use tokio_util::{
@@ -125,6 +125,11 @@ impl Listener {
         });
     }
 
+    #[cfg(target_os = "linux")]
+    pub(super) fn is_paused(&self) -> bool {
+        self.task.is_none()
+    }
+
     /// Whether it has stopped by itself, so that the port needs another socket.
     pub(super) fn has_ended(&self) -> bool {
         self.task.as_ref().is_some_and(JoinHandle::is_finished)
@@ -176,18 +181,36 @@ pub(super) fn into_std(listener: Arc<TcpListener>) -> Option<std::net::TcpListen
 }
 
 /// Connections that can be ended together.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(super) struct Tether {
     cut: CancellationToken,
+    /// Ends the connections that are open at that moment, also those of other tethers.
+    interruption: Arc<Notify>,
     watchers: TaskTracker,
 }
 
 impl Tether {
+    #[cfg(target_os = "linux")]
+    pub(super) fn new(interruption: Arc<Notify>) -> Self {
+        Self {
+            cut: CancellationToken::new(),
+            interruption,
+            watchers: TaskTracker::new(),
+        }
+    }
+
     /// A task of its own waits for the cut, so that the connection pays nothing for each request.
     fn hold(&self, connection: JoinHandle<()>) {
         let connection = AbortOnDropHandle::new(connection);
-        self.watchers
-            .spawn(self.cut.clone().run_until_cancelled_owned(connection));
+        let cut = self.cut.clone().cancelled_owned();
+        let interrupted = self.interruption.clone().notified_owned();
+        self.watchers.spawn(async move {
+            tokio::select! {
+                _ = connection => {}
+                () = cut => {}
+                () = interrupted => {}
+            }
+        });
     }
 
     /// Ends the connections that are still open after this time.

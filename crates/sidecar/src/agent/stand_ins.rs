@@ -1,8 +1,8 @@
-//! The problem of stand-ins that run or have callers, but are not connected to the proxy of this agent.
+//! The problem of stand-ins that have callers and do not run, or that are not connected to the proxy of this agent.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use catalog::LocalHost;
+use catalog::{LocalHost, LocalProjects};
 use host::text::some_of;
 use problem::{Problem, Reporter};
 use proxy::plane::Planes;
@@ -18,9 +18,9 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
     let mut reporter = Reporter::default();
     let mut before = BTreeSet::new();
     loop {
-        let expected = host_rx.borrow_and_update().projects.stand_ins.clone();
-        let is_idle = expected.is_empty();
-        let missing = unconnected(expected, &planes);
+        let projects = host_rx.borrow_and_update().projects.clone();
+        let is_idle = projects.stand_ins.is_empty() && projects.absent_stand_ins.is_empty();
+        let missing = out_of_order(projects, &planes);
         let lasting = Vec::from_iter(missing.iter().filter(|name| before.contains(*name)));
         reporter.set((!lasting.is_empty()).then(|| problem(&some_of(&lasting, SERVICES_MAX))));
         before = missing;
@@ -32,22 +32,25 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
     }
 }
 
-fn unconnected(mut services: BTreeSet<String>, planes: &Planes) -> BTreeSet<String> {
-    // The proxy may start only with its first route. Other stand-ins may also be those of a guest of another cluster.
-    let view = planes.views_rx.borrow().clone();
-    services.retain(|name| view.is_routing && view.routes.named.contains_key(name));
+fn out_of_order(projects: LocalProjects, planes: &Planes) -> BTreeSet<String> {
+    let mut services = projects.stand_ins;
     let status = planes.reports.builtin();
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
         services.remove(&connected.service);
     }
+    // A service of another host has two, and the wrong one may be connected.
+    services.extend(projects.absent_stand_ins);
+    // The proxy may start only with its first route. Other stand-ins may also be those of a guest of another cluster.
+    let view = planes.views_rx.borrow().clone();
+    services.retain(|name| view.is_routing && view.routes.named.contains_key(name));
     services
 }
 
 fn problem(services: &str) -> Problem {
     Problem::failed("compose", "a stand-in has no proxy or does not run, so its callers fail")
         .because(format!(
-            "none for {services} is connected; if it runs, its log has the reason"
+            "that for {services} is not connected; if it runs, its log has the reason"
         ))
-        .fix("if it was stopped, or the agent's state directory has moved, run in the project's directory")
+        .fix("if it was stopped or never started, or the agent's state directory has moved, run in the project's directory")
         .run("sidecar compose && docker compose up -d")
 }

@@ -27,6 +27,11 @@ fn covered(service: &str) -> Container {
 fn volume(version: u32, number: u64) -> Value {
     let choice = json!({
         "file": "compose.yaml", "local": ["web"], "tools": ["backup"], "has_data": { "web": false, "db": true, "backup": false },
+        "peers": [
+            { "service": "web", "networks": ["front"], "stand_in": "web-stand-in" },
+            { "service": "db", "networks": ["back", "front"], "stand_in": "db-stand-in" },
+            { "service": "vault", "networks": ["back"], "stand_in": "vault-stand-in" },
+        ],
     });
     let label =
         json!({ "version": version, "project": "shop", "number": number, "choice": choice });
@@ -132,14 +137,25 @@ fn latest_choice_counts_and_a_later_version_is_not_parsed() {
 }
 
 #[test]
-fn caller_needs_the_stand_ins_of_the_services_that_remain() {
-    let dependencies = "db-stand-in:service_started:false,old-stand-in:service_started:false,backup:service_started:false";
-    let labels =
-        json!({ project::NAME: "shop/web", "com.docker.compose.depends_on": dependencies });
-    let mut projects = Projects {
-        choices: StoredChoice::latest([&volume(1, 1)]),
-        ..Projects::default()
+fn running_caller_needs_the_stand_ins_to_which_its_links_lead() {
+    let stand_in = |service| {
+        container(
+            service,
+            &json!({ project::STAND_IN: "shop/db" }),
+            &json!([]),
+        )
     };
-    projects.update(&container("web", &labels, &json!([])));
-    assert!(projects.facts().stand_ins.iter().eq(["shop/db"]));
+    for (containers, expected) in [
+        (vec![covered("web")], vec!["shop/db"]),
+        (vec![covered("web"), stand_in("db")], vec!["shop/db"]),
+        (vec![covered("web"), stand_in("db-stand-in")], vec![]),
+        (vec![stand_in("db")], vec![]),
+    ] {
+        let mut projects = Projects {
+            choices: StoredChoice::latest([&volume(1, 1)]),
+            ..Projects::default()
+        };
+        projects.listed(containers.iter());
+        assert_eq!(Vec::from_iter(projects.facts().absent_stand_ins), expected);
+    }
 }

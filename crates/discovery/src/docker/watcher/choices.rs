@@ -1,4 +1,4 @@
-//! Reads the choices of `sidecar compose` from the engine.
+//! Asks the engine about spread projects: the choices of `sidecar compose`, and the aliases of one-off containers.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::{
     super::{
         choice::{LABEL, StoredChoice},
         client::within,
-        compose,
+        compose, project,
         types::Container,
     },
     DockerWatcher,
@@ -38,6 +38,21 @@ impl DockerWatcher {
         self.spread.update(container);
         self.read_choices().await;
         self.publish_projects();
+    }
+
+    /// Returns a container of `docker compose run --use-aliases` as an instance. On one host it would get the calls to its
+    /// service, which in a spread project go to a stand-in.
+    pub(super) async fn as_called_one_off(&mut self, container: &Container) -> Option<Container> {
+        if !compose::is_one_off(container) || !project::has_named_ports(container) {
+            return None;
+        }
+        let known = &mut self.tracked.entry(&container.id).has_service_alias;
+        if known.is_none() {
+            // After a failure, the next listing asks again.
+            let aliases = Box::pin(self.client.aliases(&container.id)).await.ok()?;
+            *known = Some(compose::has_service_alias(container, &aliases));
+        }
+        (*known == Some(true)).then(|| compose::called_by_name(container))
     }
 
     /// Reads the choices if they are due, and Compose runs a container.

@@ -44,6 +44,8 @@ impl DockerWatcher {
             _ if container.is_restarting() => return self.find_crash(container).await,
             _ => container,
         };
+        let called = self.as_called_one_off(container).await;
+        let container = called.as_ref().unwrap_or(container);
         let owner = match self.network_owner(container, listed).await {
             ControlFlow::Continue(owner) => owner,
             ControlFlow::Break(instance) => return instance,

@@ -49,6 +49,8 @@ pub(super) struct Tracked {
     pub(super) advice: Option<KnownAdvice>,
     /// Its variables that resemble labels; `None` until they were read.
     pub(super) variables: Option<Variables>,
+    /// Whether it has the name of its service, if it is a one-off container; `None` until that was read.
+    pub(super) has_service_alias: Option<bool>,
     /// Containers whose network it uses.
     pub(super) network_owners: Vec<ContainerId>,
     /// Time of its first network event since the last listing or its end.

@@ -9,7 +9,7 @@ use std::{
 
 use catalog::ProxyMode;
 use routes::{NamedServices, PortKey, Route};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::{
     builtin::{ListenState, PortStatus, StandInStatus, port::ServedPort},
@@ -26,6 +26,9 @@ pub(super) struct StandInServices {
 #[derive(Debug, Default)]
 struct StandInService {
     stand_ins: usize,
+    /// See `Message::Hello`.
+    partners: Vec<String>,
+    interruption: Arc<Notify>,
     ports: Vec<(PortKey, Arc<ServedPort>)>,
 }
 
@@ -34,6 +37,8 @@ struct StandInService {
 pub(super) struct Registration {
     services: Arc<StandInServices>,
     pub(super) name: String,
+    /// Ends the connections through all stand-ins of the service.
+    pub(super) interruption: Arc<Notify>,
     pub(super) routes_rx: watch::Receiver<Arc<NamedServices>>,
 }
 
@@ -59,12 +64,19 @@ impl StandInServices {
         !self.routes_tx.borrow().is_empty()
     }
 
-    pub(super) fn register(self: Arc<Self>, name: String) -> Registration {
-        lock(&self.by_name)
-            .entry(name.clone())
-            .or_default()
-            .stand_ins += 1;
+    pub(super) fn register(self: Arc<Self>, name: String, partners: Vec<String>) -> Registration {
+        let interruption = {
+            let mut by_name = lock(&self.by_name);
+            let service = by_name.entry(name.clone()).or_default();
+            service.stand_ins += 1;
+            // An older stand-in of the service may know none.
+            if !partners.is_empty() {
+                service.partners = partners;
+            }
+            service.interruption.clone()
+        };
         Registration {
+            interruption,
             routes_rx: self.routes_tx.subscribe(),
             services: self,
             name,
@@ -105,6 +117,17 @@ impl StandInServices {
 }
 
 impl Registration {
+    /// Whether a service that shares a name with this one serves a port. Only the newer of two stand-ins may know the other.
+    pub(super) fn has_partner_at(&self, port: PortKey, routes: &NamedServices) -> bool {
+        let by_name = lock(&self.services.by_name);
+        let own = by_name.get(&self.name);
+        by_name.iter().any(|(name, other)| {
+            let is_partner = other.partners.contains(&self.name)
+                || own.is_some_and(|own| own.partners.contains(name));
+            is_partner && routes.get(name).is_some_and(|other| other.serves(port))
+        })
+    }
+
     /// Removes the ports without a socket or a connection. A program may listen at another port after each start.
     pub(super) fn remove_unused_ports(&self) {
         let mut by_name = lock(&self.services.by_name);

@@ -1,17 +1,23 @@
 //! Connection to one stand-in: gets its sockets, and accepts their clients unless these are to wait for an instance.
 //!
 //! A port opens when an instance first serves it, so `nc -z db 5432` waits as it does on one host. It stays open through a
-//! deploy or a move, and closes when its clients have waited in vain.
+//! deploy or a move, and closes when its clients have waited in vain. Meanwhile it completes no connection, so such a loop
+//! still waits.
 
-use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::{
+    io,
+    os::fd::{AsFd as _, OwnedFd},
+    sync::Arc,
+    time::Duration,
+};
 
 use catalog::{Protocol, ProxyMode};
 use host::{compact::boxed, task::until};
 use net::linux::{
-    stand_in::{Message, PORTS_MAX, StandInChannel, VERSION},
+    stand_in::{Message, PORTS_MAX, StandInChannel, VERSION, answer_connects, ignore_connects},
     unix_socket::is_trusted,
 };
-use routes::{Availability, NamedService, PortKey};
+use routes::{Availability, NamedService, NamedServices, PortKey};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -50,6 +56,16 @@ struct LentPort {
     listener: Listener,
     /// End of the wait of its clients, while no instance serves it or starts.
     patience_end: Option<Instant>,
+    /// Whether new clients wait in their `connect`.
+    ignores_connects: bool,
+}
+
+/// The hello of an acceptable stand-in.
+struct Greeting {
+    service: String,
+    ports: Vec<PortKey>,
+    can_close: bool,
+    partners: Vec<String>,
 }
 
 /// Serves a stand-in until it ends, or until `stop`.
@@ -60,28 +76,34 @@ pub(super) async fn serve(
     stop: CancellationToken,
 ) {
     let hello = stop.run_until_cancelled(timeout(HELLO_TIMEOUT, greet(&channel)));
-    let Some(Ok(Some((name, open_ports, can_close)))) = hello.await else {
+    let Some(Ok(Some(greeting))) = hello.await else {
         return;
     };
+    let service = services.register(greeting.service, greeting.partners);
     let mut session = StandInSession {
         channel,
-        service: services.register(name),
+        tether: Tether::new(service.interruption.clone()),
+        service,
         shared,
-        can_close,
+        can_close: greeting.can_close,
         ports: Vec::new(),
         failed: Vec::new(),
-        tether: Tether::default(),
     };
-    let outcome = stop.run_until_cancelled(session.follow(&open_ports)).await;
+    let outcome = stop
+        .run_until_cancelled(session.follow(&greeting.ports))
+        .await;
     if let Some(Err(error)) = &outcome {
         tracing::debug!(service = session.service.name, %error, "a stand-in has ended");
         // Its network ends with it. After that, no client would learn that its connection is dead.
         // A stand-in that stops waits for this proxy. After a kill, the engine takes only some milliseconds.
-        let grace = match session.channel.is_closed() {
-            true => Duration::ZERO,
-            false => LAST_RESPONSES,
-        };
-        session.tether.cut_after(grace).await;
+        if session.channel.is_closed() {
+            // On one host, the kill of the container with the service's name ends its connections. They may pass the other
+            // stand-in here. A stop leaves those alone, since it is a part of every move.
+            session.service.interruption.notify_waiters();
+            session.tether.cut_after(Duration::ZERO).await;
+        } else {
+            session.tether.cut_after(LAST_RESPONSES).await;
+        }
     }
     for port in &mut session.ports {
         port.listener.pause().await;
@@ -93,7 +115,7 @@ pub(super) async fn serve(
             tokio::time::sleep(IDLE_TIMEOUT_SINGLE).await;
             drop(ports);
         }));
-        if can_close {
+        if session.can_close {
             // Open connections stay with this proxy, so it still has to learn of the stand-in's end.
             let (channel, tether) = (session.channel, session.tether);
             tokio::spawn(boxed(async move {
@@ -104,14 +126,14 @@ pub(super) async fn serve(
     }
 }
 
-/// Returns the service and the open ports of an acceptable stand-in, and whether it can close them.
-async fn greet(channel: &StandInChannel) -> Option<(String, Vec<PortKey>, bool)> {
+async fn greet(channel: &StandInChannel) -> Option<Greeting> {
     let (
         Message::Hello {
             version,
             service,
             ports,
             can_close,
+            partners,
         },
         _,
     ) = channel.receive().await.ok()?
@@ -126,7 +148,12 @@ async fn greet(channel: &StandInChannel) -> Option<(String, Vec<PortKey>, bool)>
             "its messages have version {version}, expected {VERSION}; run `sidecar compose` again"
         )
     } else {
-        return Some((service, ports, can_close));
+        return Some(Greeting {
+            service,
+            ports,
+            can_close,
+            partners,
+        });
     };
     channel.send(&Message::Refused(reason), None).await.ok()?;
     None
@@ -154,7 +181,9 @@ impl StandInSession {
                 port.follow(&service, now).await;
             }
             if self.can_close {
-                self.close_expired(&service, now).await?;
+                self.close_unserved(&service, &routes, now).await?;
+                // Only such a stand-in undoes this when its proxy has gone.
+                self.ports.iter_mut().for_each(LentPort::delay_connects);
             }
             patience_end = (service.availability == Availability::Down)
                 .then(|| patience_end.unwrap_or(now + PATIENCE));
@@ -181,14 +210,26 @@ impl StandInSession {
     }
 
     /// Closes the ports whose clients have waited in vain. An announced one stays if it can answer 503, or is one of UDP.
-    async fn close_expired(&mut self, service: &NamedService, now: Instant) -> io::Result<()> {
-        let is_expired = |port: &LentPort| {
+    ///
+    /// Clients of a name that two services share go on to the other address after a refusal. So they do not wait at all while
+    /// that other service is there.
+    async fn close_unserved(
+        &mut self,
+        service: &NamedService,
+        routes: &NamedServices,
+        now: Instant,
+    ) -> io::Result<()> {
+        let is_due = |port: &LentPort| {
             let stays = service
                 .route(port.key)
                 .is_some_and(|route| route.mode != ProxyMode::Tcp || port.key.0 == Protocol::Udp);
-            !stays && port.patience_end.is_some_and(|end| end <= now)
+            let yields = port.key.0 == Protocol::Tcp
+                && !service.serves(port.key)
+                && self.service.has_partner_at(port.key, routes);
+            yields || (!stays && port.patience_end.is_some_and(|end| end <= now))
         };
-        while let Some(index) = self.ports.iter().position(is_expired) {
+        while let Some(index) = self.ports.iter().position(is_due) {
+            self.ports[index].served.patience.set(Outlook::None);
             self.ports[index].listener.pause().await;
             let LentPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
@@ -222,6 +263,7 @@ impl StandInSession {
                     served,
                     listener,
                     patience_end: None,
+                    ignores_connects: false,
                 });
             }
             (Message::Refused(reason), _) => {
@@ -256,6 +298,26 @@ impl LentPort {
         match outlook {
             Outlook::Expected => self.listener.pause().await,
             Outlook::Routed | Outlook::None => self.listener.resume(),
+        }
+    }
+
+    /// Lets new clients wait in their `connect` while the listener pauses. Where the kernel refuses that, they wait after it.
+    fn delay_connects(&mut self) {
+        let OpenSocket::Tcp(socket) = &self.listener.socket else {
+            return;
+        };
+        match (self.listener.is_paused(), self.ignores_connects) {
+            (true, false) => match ignore_connects(socket.as_fd()) {
+                Ok(()) => self.ignores_connects = true,
+                Err(error) => {
+                    tracing::debug!(port = self.key.1, %error, "a stand-in completes connections without an instance");
+                }
+            },
+            (false, true) => {
+                answer_connects(socket.as_fd());
+                self.ignores_connects = false;
+            }
+            (true, true) | (false, false) => {}
         }
     }
 }

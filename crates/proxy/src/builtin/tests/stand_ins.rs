@@ -52,6 +52,7 @@ async fn connect(
         service: "shop/db".to_owned(),
         ports,
         can_close,
+        partners: Vec::new(),
     };
     channel.send(&hello, None).await.unwrap();
     channel
@@ -133,6 +134,30 @@ async fn client_waits_through_a_change_of_proxies_and_is_closed_with_the_stand_i
     soon("the proxy's end", channel.finish()).await;
     assert!(read_to_end(&mut client).await.0.is_empty());
     assert!(read_to_end(&mut server).await.0.is_empty());
+}
+
+#[tokio::test]
+async fn kill_of_the_other_stand_in_ends_connections_and_its_stop_does_not() {
+    let directory = TempDir::new().unwrap();
+    let ((socket, address), (instance, endpoint)) = (listen().await, listen().await);
+    let mut rig = proxy(&directory, &[endpoint]).await;
+    let _lasting = lend(&mut rig, &directory, &socket).await;
+    let mut client = TcpStream::connect(address).await.unwrap();
+    let (mut server, _) = succeed("the client", instance.accept()).await;
+
+    let stopped = hello(&directory, 1).await;
+    assert_eq!(next(&stopped).await, Message::Open(PORT));
+    soon("the proxy's end", stopped.finish()).await;
+    pass(&mut client, &mut server, "select").await;
+
+    let killed = hello(&directory, 1).await;
+    assert_eq!(next(&killed).await, Message::Open(PORT));
+    drop(killed);
+    assert!(read_to_end(&mut client).await.0.is_empty());
+
+    let mut client = TcpStream::connect(address).await.unwrap();
+    let (mut server, _) = succeed("the next client", instance.accept()).await;
+    pass(&mut client, &mut server, "select").await;
 }
 
 #[tokio::test]

@@ -130,7 +130,6 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         let earlier = &plan.previous.services | &plan.previous.missing;
         plan.choice.missing = &earlier - &plan.choice.services;
     }
-    plan.image = image::current().await;
     let mut planned = containers.clone();
     let strays = planned.extract_if(.., |container| coverage::is_stray(&plan, container));
     warn(strays.map(|stray| coverage::stray_warning(&plan, &stray)))?;
@@ -138,7 +137,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     weigh_objections(&mut plan, &planned, options.force)?;
     let check = async |text: &str| checked_draft(text, &target, &files, &compose).await;
     let kept = override_file::render(&plan, &directory);
-    let (mut checked, ()) = tokio::try_join!(check(&kept), image::provide(plan.image))?;
+    let (mut checked, ()) = tokio::try_join!(check(&kept), image::provide())?;
     if !containers.is_empty() {
         let hashes = compose.hashes(&checked.1).await;
         plan.foresee(hashes.as_ref().unwrap_or(&BTreeMap::new()));

@@ -2,7 +2,7 @@
 
 use cluster::homes::older_agents_problem;
 use compose::{
-    coverage,
+    coverage, differences,
     files::{Files, OverrideFile, Selection},
     image,
     plan::{Drawback, Plan},
@@ -61,11 +61,12 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
     }
     notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan));
+    notes.extend(differences::notes(plan));
     notes.extend(notes_on_homes(plan));
-    if plan.image == image::SECOND {
+    if plan.keeps_earlier_image() {
         notes.push(format!(
             "New stand-ins and jobs need the image {}, which `docker system prune -a` may remove. Repeat this command after that.",
-            image::SECOND
+            image::NAME
         ));
     }
     for name in &plan.choice.kept_tools {
@@ -163,11 +164,15 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
             "{successor} has taken over a name of {name}. Repeat this command once a host runs {name} again."
         ))
     };
-    plan.project
-        .services
-        .keys()
-        .filter_map(|name| note(name))
-        .collect()
+    let mut notes = Vec::from_iter(plan.project.services.keys().filter_map(|name| note(name)));
+    // Only its image may show that one is a server.
+    if !plan.tools.is_empty() {
+        notes.push(format!(
+            "Taken for tools of `docker compose run`: {}. If one is a server, name it on its host, and then repeat this command here.",
+            some_of(&plan.tools, NAMED_MAX)
+        ));
+    }
+    notes
 }
 
 fn notes_on_sources(plan: &Plan<'_>) -> Vec<String> {
@@ -195,10 +200,17 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
         if home.host != cluster.hostname {
             continue;
         }
-        let mount = plan.project.services[name].data_mount();
         if plan.local.contains(name.as_str()) {
-            notes.extend(mount.filter(|mount| !mount.is_filled).map(|mount| {
-                format!("Warning: this host is the home of {name}, but {} has no data. It starts empty.", mount.title())
+            notes.extend(plan.empty_mount(name).map(|mount| {
+                let mut mounts = plan.project.services[name].volumes.iter();
+                let effect = match mounts.any(|other| other.is_filled) {
+                    true => "",
+                    false => " It starts empty.",
+                };
+                format!(
+                    "Warning: this host is the home of {name}, but {} has no data.{effect}",
+                    mount.title()
+                )
             }));
         } else {
             notes.push(format!(
@@ -245,11 +257,6 @@ fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
         notes.push(format!(
             "{name} is known as {}, not by its label ServiceName={label}.",
             plan.project.qualified(name)
-        ));
-    }
-    if service.network_mode == "host" {
-        notes.push(format!(
-            "{name} uses the network of the host, so it reaches no service of another host by name."
         ));
     }
     if plan.choice.copies.contains(name) {

@@ -1,0 +1,68 @@
+//! Notes on the differences from one host that follow from having several, as far as the Compose file shows them. Pure.
+
+use catalog::Protocol;
+use host::text::some_of;
+
+use crate::{networks::has_fixed_address, plan::Plan};
+
+/// Maximum number of services in a note.
+const NAMED_MAX: usize = 8;
+const FTP_PORT: u16 = 21;
+/// The way to do without stand-ins.
+const DIRECT: &str = "run it on the host of its callers, with the label SidecarDiscover=false";
+
+pub fn notes(plan: &Plan<'_>) -> Vec<String> {
+    let mut notes = Vec::from_iter(allow_lists(plan));
+    for name in plan.project.services.keys() {
+        notes.extend(passive_ftp(plan, name));
+        notes.extend(host_network(plan, name));
+    }
+    notes
+}
+
+/// An allow list may be in any file, but it needs callers with fixed addresses.
+fn allow_lists(plan: &Plan<'_>) -> Option<String> {
+    let project = plan.project;
+    let mut callers = Vec::new();
+    for (name, service) in &project.services {
+        let is_served_here =
+            |callee| plan.local.contains(callee) && !plan.is_called_directly(callee);
+        if service.networks.values().any(has_fixed_address)
+            && project.callees(name).any(is_served_here)
+        {
+            callers.push(name);
+        }
+    }
+    (!callers.is_empty()).then(|| {
+        format!(
+            "Calls by name come from the gateway of the network, not from the fixed address of {}. If a service has an allow \
+             list, add the gateway, or {DIRECT}.",
+            some_of(callers, NAMED_MAX)
+        )
+    })
+}
+
+fn passive_ftp(plan: &Plan<'_>, name: &str) -> Option<String> {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    let mut variables = service.environment.keys();
+    let is_ftp = project.ports(name).contains(&(Protocol::Tcp, FTP_PORT))
+        || variables.any(|variable| variable.contains("PASV"));
+    let has_stand_in = plan.doubles.contains(name) || plan.choice.stand_ins.contains_key(name);
+    (is_ftp && has_stand_in).then(|| {
+        format!("{name} looks like an FTP server, and passive transfers fail through a stand-in. If the project's services use it, {DIRECT}.")
+    })
+}
+
+fn host_network(plan: &Plan<'_>, name: &str) -> Option<String> {
+    if plan.project.services[name].network_mode != "host" {
+        return None;
+    }
+    if plan.local.contains(name) {
+        return Some(format!(
+            "{name} uses the network of the host, so it reaches no service of another host, neither by name nor at localhost."
+        ));
+    }
+    (plan.is_active(name) && !plan.local.is_empty()).then(|| {
+        format!("{name} uses the network of another host, so neither localhost nor host.docker.internal leads to it from here.")
+    })
+}
