@@ -21,7 +21,8 @@ use crate::{
     exchange::{Answerer, Callee},
     released,
     seeds::SeedKeys,
-    store::{Exclusion, open_host, tests::settings},
+    start::open_host,
+    store::{Exclusion, tests::settings},
     token::{Invited, JoinToken, Secret},
     trust::Refusal,
 };

@@ -112,6 +112,7 @@ impl Loan {
             service: self.service.clone(),
             ports: vec![self.port],
             can_close: false,
+            partners: Vec::new(),
         };
         channel.send(&hello, None).await?;
         // The proxy first asks for the ports of the hello.
