@@ -180,8 +180,20 @@ fn connect_waits_for_the_next_instance_which_may_be_one_of_run() {
             Some(ErrorKind::TimedOut),
         )
     });
-    project.types("docker compose run -d --use-aliases db /bin/busybox httpd -f -h /www -p 80");
+    let serve = "/bin/busybox httpd -h /www -p 80; until [ -e /end ]; do /bin/busybox sleep 1; done; exit 3";
+    project.types(&format!(
+        "docker compose run -d --use-aliases --name once db /bin/sh -c '{serve}'"
+    ));
     await_answer(&project, 80);
+
+    // Its failure is no crash of the service.
+    project.types("docker exec -d once /bin/busybox touch /end; docker wait once");
+    wait("db has no instance", || {
+        let explanation = project.attempts("sidecar explain shop/db");
+        ensure(explanation.is_err(), explanation)
+    });
+    let findings = project.types("sidecar doctor || true");
+    assert!(!findings.contains("container once"), "{findings}");
 }
 
 #[test]

@@ -37,6 +37,11 @@ impl DockerWatcher {
         if self.is_stopping(id) || self.is_stopped(id) {
             return None;
         }
+        // A command of `docker compose run` may fail, also while it counts as an instance.
+        let tracked = self.tracked.get(id);
+        if tracked.is_some_and(|tracked| tracked.has_service_alias == Some(true)) {
+            return None;
+        }
         let announced = self.announced.get(short);
         announced.filter(|instance| labels::is_named(instance))?;
         Some(Crash {
