@@ -205,7 +205,7 @@ impl KeyStore {
         if let Some(Refusal::Expelled(command)) = theirs.refusal.clone() {
             let own = self.own().clone();
             self.update_async(move |trust| {
-                trust.note_own_expulsion(own.fingerprint, &own.name, command)
+                trust.note_own_expulsion(own.fingerprint, &own.name, command);
             })
             .await;
         }
@@ -263,7 +263,7 @@ impl KeyStore {
         }
         let of_agent = self.candidacy.as_ref().map(|candidacy| &candidacy.gossip);
         let gossip = self.gossip().or(of_agent);
-        let gossip = gossip.ok_or(io::Error::from(io::ErrorKind::NotConnected))?;
+        let gossip = gossip.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
         let connecting = async { self.own().begin(gossip.connect(address).await?).await };
         Ok(within(CONNECT_TIMEOUT, connecting).await?)
     }
@@ -359,7 +359,7 @@ impl KeyStore {
                 (None, _) => {}
                 (Some(_), Ok(())) => info!(host, fingerprint, "an invitation admits a host"),
                 (Some(_), Err(reason)) => {
-                    debug!(host, fingerprint, %reason, "refused an invitation")
+                    debug!(host, fingerprint, %reason, "refused an invitation");
                 }
             }
             enrolled.map(|()| peer)

@@ -95,7 +95,7 @@ pub fn first_key(directory: &StateDirectory, name: &str) -> Result<Key, FirstKey
     let key = crate::random_key()?;
     let path = directory
         .path()
-        .ok_or(io::Error::from(io::ErrorKind::NotFound))?;
+        .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
     begin(path, KeyDocument::new(key.clone(), false))?;
     Ok(key)
 }
