@@ -320,7 +320,7 @@ mod tests {
         for (line, name) in [
             ("SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
             ("export SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
-            ("join,SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
+            ("members,SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
             ("--cluster-ip,SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
             ("drain,SIDECAR_API_TOKEN=s3cret", "SIDECAR_API_TOKEN"),
             ("members,SIDECAR_ADDR=s3cret", "SIDECAR_ADDR"),

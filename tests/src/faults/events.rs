@@ -136,6 +136,11 @@ impl Cluster<'_> {
                 node.kill_proxies();
                 node.provide_envoy();
             }),
+            Fault::KillStandIn => self.with_node(event, |node| {
+                node.kill_stand_in();
+                sleep(hold);
+                node.start_stand_in();
+            }),
             Fault::RestartEngine => self.with_engine(event, |engine| {
                 engine.end(Signal::TERM, PATIENCE);
                 engine.start_again_within(PATIENCE);

@@ -174,7 +174,13 @@ impl<'lab> Node<'lab> {
         self.client = Some(self.lab.program(self.host, "clients", &command));
     }
 
-    fn start_stand_in(&mut self) {
+    pub(super) fn kill_stand_in(&mut self) {
+        let mut stand_in = self.stand_in.take().expect("the stand-in was started");
+        stand_in.signal(Signal::KILL);
+        stand_in.ends(PATIENCE);
+    }
+
+    pub(super) fn start_stand_in(&mut self) {
         let host = self.lab.host(self.host);
         let script = format!(
             "mkdir -p {lab}/stand-in-{name} && cd {lab}/stand-in-{name} && ln -sfn ../state-{name}/stand-ins proxy && \

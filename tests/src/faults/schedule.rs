@@ -87,6 +87,7 @@ kinds! {
         PauseHost,
         /// One host cannot reach another, which still reaches it.
         CutOneWay,
+        KillStandIn,
     }
 }
 
@@ -98,12 +99,19 @@ pub(super) enum Kind {
 
 impl Kind {
     fn is_inserted(self) -> bool {
-        use Fault::{CleanDirectory, CutOneWay, PauseHost, RestoreStore, ReturnFormerHome};
+        use Fault::{
+            CleanDirectory, CutOneWay, KillStandIn, PauseHost, RestoreStore, ReturnFormerHome,
+        };
         matches!(
             self,
             Self::Change(Change::MoveStore | Change::FailOver)
                 | Self::Fault(
-                    RestoreStore | ReturnFormerHome | CleanDirectory | PauseHost | CutOneWay
+                    RestoreStore
+                        | ReturnFormerHome
+                        | CleanDirectory
+                        | PauseHost
+                        | CutOneWay
+                        | KillStandIn
                 )
         )
     }
