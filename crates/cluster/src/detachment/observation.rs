@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use catalog::Snapshot;
+use catalog::{MemberKind, Snapshot, Upkeep};
 use memberlist::{Lost, Member};
 
 use crate::{
@@ -74,6 +74,14 @@ impl Observation {
         };
         report.address == Some(self.address)
             && (self.is_member(&peer.name) || report.tester.as_ref().is_some_and(is_same_host))
+    }
+
+    /// Whether a lost member has run another program, which would take a question for damaged records. The catalog may not
+    /// know of the loss yet.
+    pub(super) fn was_no_agent(&self, name: &str) -> bool {
+        let kind = self.catalog.departed.get(name).and_then(|host| host.kind);
+        kind.is_some_and(|kind| kind != MemberKind::Ours)
+            || self.catalog.members.get(name) == Some(&Upkeep::Refresh)
     }
 
     pub(super) fn is_member(&self, name: &str) -> bool {

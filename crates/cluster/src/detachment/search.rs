@@ -43,7 +43,7 @@ impl Search {
         // The members of a stale table may have detached since.
         let outdated = seen.testers(true).filter(|_| !seen.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
-        peers.retain(|peer| peer.address != seen.address);
+        peers.retain(|peer| peer.address != seen.address && !seen.was_no_agent(&peer.name));
         let first = self.next.checked_rem(peers.len()).unwrap_or_default();
         peers.rotate_left(first);
         peers.truncate(PEERS_MAX);

@@ -7,13 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Author, Locality, Snapshot, State, json};
+use catalog::{Author, Locality, MemberKind, Snapshot, State, json};
 use memberlist::{ClusterId, Lost, Membership, NodeState, wire::message::Versions};
 
 use super::*;
 use crate::{
     attachment::Attachment::{self, *},
-    metadata,
+    departures_file, metadata,
     reach::{ReachReport, Tester},
     registry::now,
 };
@@ -240,6 +240,20 @@ fn search_joins_only_the_lost_host_of_this_cluster() {
     bench.connects(20);
     assert_eq!(bench.pass(60)[0], PartlyReached);
     assert_eq!(bench.joined[0], address(20));
+}
+
+#[test]
+fn search_never_asks_a_go_sidecar() {
+    for (kind, is_asked) in [(MemberKind::Ours, true), (MemberKind::Go, false)] {
+        let mut bench = Bench::unreachable_for(0);
+        bench.has_left(9);
+        let mut departed = departures_file::of_lost(&bench.seen.lost[0], now().wall);
+        departed.kind = Some(kind);
+        let catalog = Arc::make_mut(&mut bench.seen.catalog);
+        catalog.departed.insert_mut("n9".into(), Arc::new(departed));
+        bench.pass(10);
+        assert_eq!(bench.requests > 0, is_asked, "{kind:?}");
+    }
 }
 
 #[test]
