@@ -168,6 +168,20 @@ fn both_commands_close_the_api_to_public_addresses() {
 }
 
 #[test]
+fn used_invitation_does_not_undo_the_retirement_of_a_key() {
+    let lab = Lab::new(&["first", "away"]);
+    let mut agents = [0, 1].map(|host| fresh(&lab, host).start());
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    stop(&mut agents[1], Signal::TERM);
+    await_members(&agents[..1], &["first"]);
+    join_token(&lab, lab.host(0), "--rotate").token();
+    join_token(&lab, lab.host(0), "--finish --without away").token();
+    agents[1].restart();
+    await_not_admitted(&agents[1]);
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+}
+
+#[test]
 fn join_warns_of_a_firewall_that_keeps_the_members_out() {
     let lab = Lab::new(&["first", "walled"]);
     let _agents = [0, 1].map(|host| fresh(&lab, host).start());

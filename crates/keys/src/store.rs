@@ -14,6 +14,7 @@ use catalog::{Fingerprint, TunnelKey};
 use cluster::{attachment::Attachment, metadata};
 use host::{lock, state_file::StateDirectory, task::blocking};
 use memberlist::{Handle, Key, Member};
+use net::host_key::fingerprint_of;
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
@@ -196,11 +197,15 @@ impl KeyStore {
         self.gossip.get()
     }
 
-    /// Returns the invitation in the join token, unless its inviter was expelled.
+    /// Returns the invitation in the join token, unless its inviter was expelled, or it has brought the present keys.
     pub(crate) fn invitation(&self) -> Option<Invited> {
-        let trust = self.trust();
-        let invited = self.token.invited();
-        invited.filter(|invited| trust.roster.expulsion_of(invited.inviter).is_none())
+        let (roster, invited) = (&self.trust().roster, self.token.invited()?);
+        let known = roster.invitations.get(&fingerprint_of(&invited.secret.0));
+        let mut admitted = known
+            .into_iter()
+            .flat_map(|invitation| &invitation.admitted);
+        let is_spent = admitted.any(|act| act.fingerprint == self.own.fingerprint);
+        (!is_spent && roster.expulsion_of(invited.inviter).is_none()).then_some(invited)
     }
 
     /// Whether this host waits for its invitation to bring keys. Meanwhile gossip has the token as its key.
