@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -119,6 +120,8 @@ pub struct ExpulsionReport {
 pub struct JoinOrder {
     /// The line; `None` to begin a cluster.
     pub line: Option<String>,
+    /// For a cluster that begins: the address of this host that the others are to use, if it is not the advertised one.
+    pub address: Option<IpAddr>,
     /// Whether the host may leave other hosts for it.
     pub may_leave: bool,
 }

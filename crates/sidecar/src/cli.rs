@@ -23,8 +23,8 @@ static VERSION: LazyLock<String> = LazyLock::new(|| crate::VERSION.to_string());
 /// The command line. Its help fits on two screens of 24 lines and 80 columns, so each description is one short line.
 #[derive(Debug, Parser)]
 #[command(name = "sidecar", version = VERSION.as_str(), about = ABOUT, long_about = None, after_help = EXIT_CODES_HELP)]
-// Without the usual blank line before the usage, the help fits on two screens.
-#[command(help_template = "{about}\n{usage-heading} {usage}\n\n{all-args}{after-help}")]
+// Without the usual blank lines around the usage, the help fits on two screens.
+#[command(help_template = "{about}\n{usage-heading} {usage}\n{all-args}{after-help}")]
 pub struct Cli {
     /// Command to run; without one, start the agent of this host.
     #[command(subcommand)]

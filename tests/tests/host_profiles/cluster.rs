@@ -97,17 +97,22 @@ impl<'lab> Cluster<'lab> {
     fn follow_readme(&mut self) {
         let blocks = Page::read("README.md").part("## Two hosts with Docker");
         let scripts: Vec<String> = blocks.iter().filter_map(Block::script).collect();
-        let [token, agent, container, requests] = &scripts[..] else {
-            panic!("expected four blocks (token, agent, container, requests), got {scripts:?}");
+        let [invite, join, container, requests] = &scripts[..] else {
+            panic!("expected four blocks (invite, join, container, requests), got {scripts:?}");
         };
-        let output = self.types(0, &format!("{} 2>&1", token.trim_end()));
+        for host in 0..HOSTS.len() {
+            self.reader.starts(host, "sidecar");
+            eventually("the agent answers", SETTLED, || {
+                self.reader.types(host, "sidecar members", 0)
+            });
+        }
+        let output = self.types(0, &format!("{} 2>&1", invite.trim_end()));
         // On a host with several networks, the command says how to select another one.
-        if let Some(other) = output.split('`').nth(1) {
+        if let Some(other) = output.split('`').find(|part| part.contains("--via")) {
             self.types(0, other);
         }
-        for host in 0..HOSTS.len() {
-            self.reader.starts(host, agent);
-        }
+        let joined = self.types(1, &format!("{} 2>&1", join.trim_end()));
+        assert!(!joined.contains("warning"), "{joined}");
         for host in 0..HOSTS.len() {
             self.types(host, container);
         }

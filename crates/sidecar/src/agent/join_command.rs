@@ -3,7 +3,12 @@
 //! A command changes one thing, the stored join line, and only after the line's cluster has admitted this host. The agent then
 //! starts anew in its process, as it would with that line in its settings. Its data plane goes on meanwhile.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use ::api::{http::JoinRequest, schema::Joined};
 use cluster::{
@@ -24,11 +29,12 @@ use keys::{
     token::JoinToken,
 };
 use memberlist::{Handle, Subnet};
+use net::bind_address;
 use problem::Problem;
 use tokio::sync::mpsc;
 use tracing::info;
 
-use super::{Agent, host_keys::host_settings};
+use super::{Agent, advertise_address, host_keys::host_settings};
 use crate::{
     config::{AgentFlags, Config, Purpose, seeds_of},
     signals::Stop,
@@ -121,7 +127,7 @@ impl JoinCommands {
         order: JoinOrder,
     ) -> Result<Decision, Problem> {
         match order.line.as_deref().map(JoinToken::parse) {
-            None => self.begin_cluster(agent, flags).await,
+            None => self.begin_cluster(agent, flags, order.address).await,
             Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
             Some(Err(error)) => Err(Problem::failed(PART, "the line is not valid").because(error)),
         }
@@ -150,12 +156,46 @@ impl JoinCommands {
         Ok((joined, Some(*new_line)))
     }
 
-    /// Makes this host the first one of a private cluster.
-    async fn begin_cluster(&self, agent: &Agent, flags: &AgentFlags) -> Result<Decision, Problem> {
+    /// Makes this host the first one of a private cluster, which reaches it at `address`.
+    async fn begin_cluster(
+        &self,
+        agent: &Agent,
+        flags: &AgentFlags,
+        address: Option<IpAddr>,
+    ) -> Result<Decision, Problem> {
+        let (config, port) = (&agent.config, self.gossip.local_addr().port());
+        // A host that is its own seed advertises that address. Otherwise it needs none: it remembers the hosts that join it.
+        let address =
+            address.filter(|ip| *ip != agent.advertised() && bind_address::is_present(*ip));
+        let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
+        let token = match &config.gossip_security.keys {
+            GossipKeys::None => self.first_line(agent).await?,
+            GossipKeys::Token(token)
+                if address.is_some() && self.is_founder_alone(agent, token).await =>
+            {
+                token.clone()
+            }
+            _ => return Ok(Decision::Keep),
+        };
+        let token = JoinToken { seeds, ..token };
+        let (config, stop) = (config_with(flags, &token)?, Stop::Leave);
+        Ok(Decision::Take(
+            token,
+            Box::new(NewLine { config, stop }),
+            None,
+        ))
+    }
+
+    /// Whether `invite` has stored this line, and no other host has joined since.
+    async fn is_founder_alone(&self, agent: &Agent, token: &JoinToken) -> bool {
+        agent.config.line_source() == Some(LineSource::Stored)
+            && !token.is_invitation
+            && self.known_peers(agent).await.is_empty()
+    }
+
+    /// Returns a line without seeds for a host that has no key, unless that would cut it off from other hosts.
+    async fn first_line(&self, agent: &Agent) -> Result<JoinToken, Problem> {
         let config = &agent.config;
-        if config.gossip_security.keys != GossipKeys::None {
-            return Ok(Decision::Keep);
-        }
         let (seeds, unresolved) = resolve(&config.join_settings(), &agent.resolver).await;
         let seeds = seeds
             .into_iter()
@@ -175,21 +215,14 @@ impl JoinCommands {
         }
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
         let key = blocking(move || files::first_key(&directory, &name)).await;
-        let token = JoinToken {
+        Ok(JoinToken {
             key: key.map_err(no_first_key)?,
             is_invitation: false,
             is_open: false,
             is_private: false,
             cluster_name: config.cluster_name.clone(),
-            // The others join this host, and it remembers them.
             seeds: Vec::new(),
-        };
-        let (config, stop) = (config_with(flags, &token)?, Stop::Leave);
-        Ok(Decision::Take(
-            token,
-            Box::new(NewLine { config, stop }),
-            None,
-        ))
+        })
     }
 
     async fn join(
@@ -260,7 +293,9 @@ impl JoinCommands {
         next: &Config,
     ) -> Result<Candidate, Problem> {
         let (directory, gossip) = (self.directory.clone(), self.gossip.clone());
-        let (token, next, ip) = (token.clone(), next.clone(), agent.advertised());
+        // On a host with several networks, the seeds decide the address.
+        let ip = advertise_address(next).unwrap_or_else(|_| agent.advertised());
+        let (token, next) = (token.clone(), next.clone());
         let prepare = move || Candidate::new(&directory, &token, host_settings(&next, ip), gossip);
         let candidate = blocking(prepare).await;
         candidate.map_err(|error| Problem::failed(PART, "cannot make a key pair").because(error))

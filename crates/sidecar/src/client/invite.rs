@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use api::schema::{Guest, Instances, Invitation};
+use api::schema::{Guest, Host, Instances, Invitation};
 use catalog::Scope;
 use clap::Args;
 use host::{text::counted, values::print_duration};
@@ -29,7 +29,10 @@ use super::{
     key_agent::KeyAgent,
     output::{Output, tell},
 };
-use crate::config::{AgentFlags, parse::host_port};
+use crate::{
+    agent::other_addresses,
+    config::{AgentFlags, parse::host_port},
+};
 
 /// Time for which a line is valid by default: that of a host, and that of a guest.
 const TTL: Duration = Duration::from_secs(600);
@@ -123,24 +126,47 @@ pub(super) async fn run(
     }
 }
 
-/// Lets an agent without a key begin a private cluster.
+/// Lets an agent without a key begin a private cluster. While it is alone, `--via` also selects one of its networks.
 async fn with_key(
     running: KeyAgent,
     options: &Options,
     flags: &AgentFlags,
 ) -> Result<KeyAgent, Failure> {
-    if running.has_key() || running.exclusion.is_some() {
+    let via = options.via.first().filter(|_| !options.guest);
+    let address = via.and_then(|address| address.parse().ok());
+    let (had_key, is_alone) = (running.has_key(), running.hosts.len() == 1);
+    if running.exclusion.is_some() || (had_key && !(is_alone && address.is_some())) {
         return Ok(running);
     }
     let order = JoinOrder {
         line: None,
+        address,
         may_leave: false,
     };
-    let (running, joined) = give_line(running, &options.connection, flags, &order).await?;
-    if joined.restarts {
+    let (running, joined) = match give_line(running, &options.connection, flags, &order).await {
+        // An earlier version has no stored line, and keeps its address.
+        Err(_) if had_key => return KeyAgent::await_start(&options.connection, "invite").await,
+        outcome => outcome?,
+    };
+    if joined.restarts && !had_key {
         tell("this host has a key now, and is the first of a private cluster");
+        if address.is_none() {
+            tell_other_address(&running);
+        }
     }
     Ok(running)
+}
+
+/// On a host with several networks, the agent cannot know the one in which the next host is.
+fn tell_other_address(running: &KeyAgent) {
+    let Some(address) = running.hosts.first().and_then(Host::ip) else {
+        return;
+    };
+    if let Some(other) = other_addresses(&running.config, address).first() {
+        tell(&format!(
+            "hosts join at {address}; if they do not reach it, run `sidecar invite --via {other}`"
+        ));
+    }
 }
 
 async fn invite_guest(

@@ -56,6 +56,7 @@ pub(super) async fn run(
     };
     let order = JoinOrder {
         line: Some(line_in(&text)?.encode().to_string()),
+        address: None,
         may_leave: options.force,
     };
     let running = KeyAgent::await_start(&options.connection, "join LINE").await?;

@@ -73,7 +73,7 @@ pub enum ClientCommand {
     Compose(compose::Options),
     /// Show or name the host that has the data of a service.
     Home(home::Options),
-    /// Use the services of a cluster at localhost, as a guest or on a member.
+    /// Use services at localhost, as a guest or on a member.
     Connect(connect::Options),
     /// Take an instance or a whole host out of rotation.
     Drain(drain::DrainOptions),
