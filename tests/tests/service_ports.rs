@@ -14,6 +14,7 @@ use blackbox::{
     Agent, AgentBuilder, Host, Lab, Route, Status, echo, throughout, under_load, under_load_of,
 };
 use rustix::{
+    io::Errno,
     net::{AddressFamily, SocketType, bind, connect, socket, sockopt::set_socket_reuseaddr},
     process::Signal,
 };
@@ -123,11 +124,16 @@ fn programs_of_the_host_keep_their_numbers_and_get_no_client_of_the_service() {
 
 /// Sends a request from a fixed port, and lets the server close first, which leaves its socket in TIME_WAIT.
 fn request_from_the_same_port(client: &Host) -> io::Result<String> {
-    let mut stream = client.within(|| {
+    let open = || {
         let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
         set_socket_reuseaddr(&socket, true)?;
         bind(&socket, &SocketAddr::from((client.ip, 20_000)))?;
         connect(&socket, &proxied(WEB)).map(|()| TcpStream::from(socket))
+    };
+    // The client's side of the last connection lasts until its FIN is acknowledged, or while a child process has it.
+    let mut stream = wait("the port is free", || match client.within(open) {
+        Err(Errno::ADDRNOTAVAIL | Errno::ADDRINUSE) => Err("it is in use".to_owned()),
+        opened => Ok(opened),
     })?;
     stream.set_read_timeout(Some(SETTLED))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
