@@ -73,6 +73,9 @@ pub struct ServiceTraffic {
     pub error_share: Option<f64>,
     /// Whether its calls fail: at least 5 % of them, and at least 3.
     pub failing: bool,
+    /// True if its `condition` is `down`, or if it has no instance left and its calls fail; otherwise missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub down: bool,
     /// Errors that a data plane cannot see. Each phrase completes "Errors of this service do not include …".
     pub unseen_errors: Vec<String>,
     /// Requests that are without a response now, and have been for over a second. The percentiles include their time so far.

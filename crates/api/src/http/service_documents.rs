@@ -9,7 +9,10 @@ use catalog::{Service, Snapshot};
 use host::compact::set_of;
 use serde::{Serialize, Serializer};
 
-use crate::schema::{Counts, Instance, Instances, ServiceSummary, Services, encode, mode_of};
+use crate::schema::{
+    Condition, Counts, Expected, Instance, Instances, ServiceSummary, ServiceTraffic, Services,
+    encode, mode_of,
+};
 
 /// Number of instances and services in a snapshot.
 #[derive(Debug)]
@@ -36,13 +39,29 @@ fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
     record.is_tombstone() && !snapshot.is_down(record)
 }
 
-/// `/api/v2/services`: one summary per service.
-pub(super) fn summaries(snapshot: &Snapshot) -> String {
+fn by_name(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
     let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
     for service in snapshot.listed() {
         by_name.entry(&service.name).or_default().push(service);
     }
-    let services = by_name.into_iter().map(|(name, instances)| {
+    by_name
+}
+
+/// Marks the services of a traffic summary that are down. The catalog may have forgotten one that is still called.
+pub(super) fn mark_down(snapshot: &Snapshot, services: &mut [ServiceTraffic]) {
+    let (by_name, expected) = (by_name(snapshot), Expected::of(snapshot));
+    for service in services {
+        let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
+        let counts = Counts::of(snapshot, instances.iter().copied());
+        service.down =
+            Condition::of(counts, instances, &expected, service.failing) == Condition::Down;
+    }
+}
+
+/// `/api/v2/services`: one summary per service.
+pub(super) fn summaries(snapshot: &Snapshot) -> String {
+    let expected = Expected::of(snapshot);
+    let services = by_name(snapshot).into_iter().map(|(name, instances)| {
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
         let hosts: BTreeSet<&str> = set_of(existing().map(|record| record.hostname.as_str()));
         let down = || instances.iter().filter(|record| snapshot.is_down(record));
@@ -66,6 +85,7 @@ pub(super) fn summaries(snapshot: &Snapshot) -> String {
         ServiceSummary {
             name: name.to_owned(),
             state: counts.state(),
+            condition: Some(Condition::of(counts, &instances, &expected, false)),
             instances: counts,
             hosts: hosts.len(),
             dead_hosts: down().map(|record| record.hostname.clone()).collect(),
@@ -104,4 +124,100 @@ pub(super) fn instances<'a>(
             .map(|service| Converted(snapshot, service))
             .collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::{Access, Author, DepartedHost, Departure, Port, State, Status, Upkeep, json};
+
+    use super::*;
+
+    const CONDITIONS: &str = include_str!("../../tests/vectors/conditions.txt");
+
+    fn cases() -> impl Iterator<Item = [&'static str; 4]> {
+        let lines = CONDITIONS.lines().filter(|line| !line.starts_with('#'));
+        lines.map(|line| Vec::from_iter(line.split_whitespace()).try_into().unwrap())
+    }
+
+    /// A cluster with all cases, in which the host `b` is dead.
+    fn cluster() -> Snapshot {
+        let now = cluster::registry::now();
+        let mut state = State::new("a", "lab");
+        state.member_up("a", Upkeep::Membership, now);
+        let mut lost = Vec::new();
+        for (number, [name, kind, instances, _]) in cases().enumerate() {
+            for status in instances.split(',') {
+                let host = if status == "Down" { "b" } else { "a" };
+                let image = if kind == "unlabelled" { name } else { "x:1" };
+                let text = format!(
+                    r#"{{"ID":"{number}{status}","Name":"{name}","Image":"{image}","Hostname":"{host}","Updated":"{}",
+                    "Ports":[{{"Type":"tcp","Port":80,"IP":"10.0.0.1"}}]}}"#,
+                    now.wall
+                );
+                let mut record = json::decode_service(text.as_bytes()).unwrap();
+                let port: &mut Port = &mut record.ports.as_mut().unwrap()[0];
+                if kind == "labelled" {
+                    port.service_port = 8000;
+                } else if name.starts_with("shop/") {
+                    port.access = Access::Tunnel;
+                    record.traits.set_project("db,web,worker");
+                }
+                if kind == "worker" {
+                    record.traits.set_refusing(&[80]);
+                }
+                record.status = match status {
+                    "Gone" => Status::Tombstone,
+                    "Unhealthy" => Status::Unhealthy,
+                    "Unknown" => Status::Unknown,
+                    "Draining" => Status::Draining,
+                    _ => Status::Alive,
+                };
+                match host {
+                    "a" => drop(state.apply(record, Author::Own, now).unwrap()),
+                    _ => lost.push(record.into()),
+                }
+            }
+        }
+        lost.sort_by_key(|record: &Arc<Service>| record.id.clone());
+        let dead = DepartedHost {
+            name: "b".to_owned(),
+            address: ([10, 0, 0, 2], 7946).into(),
+            kind: None,
+            departure: Departure::Dead,
+            since: now.wall,
+            last_heard: None,
+            instances: lost,
+        };
+        state.merge_departed(dead, now);
+        state.snapshot().clone()
+    }
+
+    #[test]
+    fn conditions_are_those_of_the_table() {
+        let Services { services, .. } = serde_json::from_str(&summaries(&cluster())).unwrap();
+        for [name, _, _, condition] in cases() {
+            let service = services.iter().find(|service| service.name == name);
+            let seen = encode(&service.expect(name).condition);
+            assert_eq!(seen.trim_matches('"'), condition, "{name}");
+        }
+    }
+
+    #[test]
+    fn stopped_service_is_down_while_its_calls_fail() {
+        for (name, failing, down) in [
+            ("stopped", true, true),
+            ("forgotten", true, true),
+            ("stopped", false, false),
+            ("sick", false, true),
+            ("plain", true, false),
+        ] {
+            let mut services = [ServiceTraffic {
+                name: name.to_owned(),
+                failing,
+                ..ServiceTraffic::default()
+            }];
+            mark_down(&cluster(), &mut services);
+            assert_eq!(services[0].down, down, "{name}");
+        }
+    }
 }

@@ -7,6 +7,8 @@ use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Condition;
+
 /// Number of instances by status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ByStatus")]
@@ -105,6 +107,10 @@ pub struct Services {
 pub struct ServiceSummary {
     pub name: String,
     pub state: ServiceState,
+    /// Missing before version 0.5.0. The traffic's `down` adds the stopped services whose calls fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Condition")]
+    pub condition: Option<Condition>,
     pub instances: Counts,
     /// Hosts with at least one instance that is not a tombstone.
     pub hosts: usize,

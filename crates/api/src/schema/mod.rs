@@ -7,6 +7,7 @@
 mod admissions;
 mod agent;
 mod commands;
+mod condition;
 mod explanation;
 mod homes;
 mod hosts;
@@ -28,8 +29,8 @@ pub use traffic::{
 };
 
 pub use self::{
-    admissions::*, agent::*, commands::*, explanation::*, homes::*, hosts::*, instances::*,
-    news::*, routing::*,
+    admissions::*, agent::*, commands::*, condition::*, explanation::*, homes::*, hosts::*,
+    instances::*, news::*, routing::*,
 };
 
 /// Encodes a document as JSON.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use ::traffic::WINDOWS;
-use api::schema::{ServiceState, ServiceSummary, ServiceTraffic, Services, TrafficSummary, Unit};
+use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use host::{compact::CompactSort as _, text::counted};
 use tokio::time::{Instant, sleep_until};
@@ -80,15 +80,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 async fn sample(agent: &Agent, window: &str) -> Result<Sample, Failure> {
     let summary = traffic::summary(agent, window, None).await?;
     let Services { services, .. } = agent.read("/api/v2/services").await?;
-    let down = services.into_iter().filter(is_down);
-    let down = down.map(|service| service.name).collect();
+    let down = traffic::down(&services, &summary.services);
     Ok(Sample { summary, down })
-}
-
-/// Containers without labels are services too, but have no ports and so no clients.
-fn is_down(service: &ServiceSummary) -> bool {
-    let has_ports = !(service.service_ports.is_empty() && service.named_ports.is_empty());
-    service.instances.state() == ServiceState::Down && has_ports
 }
 
 async fn sample_at(agent: &Agent, window: &str, at: Instant) -> Result<Sample, Failure> {
@@ -257,6 +250,30 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
+    use crate::client::scripted::{self, Script};
+
+    #[tokio::test]
+    async fn services_are_down_as_the_agent_reports() {
+        let cases = include_str!("../../../api/tests/vectors/conditions.txt").lines();
+        let (mut services, mut expected) = (Vec::new(), vec!["called"]);
+        for case in cases.filter(|line| !line.starts_with('#')) {
+            let words = Vec::from_iter(case.split_whitespace());
+            let (name, condition) = (words[0], words[3]);
+            services.push(format!(r#"{{"name":"{name}","condition":"{condition}"}}"#));
+            expected.extend((condition == "down").then_some(name));
+        }
+        // As from an agent of 0.4.0.
+        services.push(r#"{"name":"older","instances":{"unknown":1},"service_ports":[1]}"#.into());
+        services.push(r#"{"name":"redis:7","instances":{"tombstone":1,"down":1}}"#.into());
+        expected.push("older");
+        expected.sort_unstable();
+        let traffic = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
+            "hosts":[],"services":[{"name":"called","down":true},{"name":"plain"},{"name":"sick","down":true}]}"#;
+        let services = format!(r#"{{"services":[{}]}}"#, services.join(","));
+        let script = Script::default().v2("traffic", traffic);
+        let (agent, _heads_rx) = scripted::agent(script.v2("services", &services)).await;
+        assert_eq!(sample(&agent, "1m").await.unwrap().down, expected);
+    }
 
     #[test]
     fn frame_sorts_by_a_column_with_unknown_values_last() {

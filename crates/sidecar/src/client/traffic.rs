@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::schema::{ServiceSummary, ServiceTraffic, TrafficSummary};
+use host::compact::set_of;
 use tokio::time::timeout;
 
 use super::{
@@ -123,6 +124,15 @@ impl Failing {
         }
         (!names.is_empty()).then(|| format!("calls to {} fail", some_of(&names)))
     }
+}
+
+/// Names the services that the agent reports as down, by their instances or by their calls.
+pub(super) fn down(services: &[ServiceSummary], calls: &[ServiceTraffic]) -> Vec<String> {
+    let listed = services.iter().filter(|service| service.is_down());
+    let called = calls.iter().filter(|figures| figures.down);
+    let names = listed.map(|service| &service.name);
+    let names = set_of(names.chain(called.map(|figures| &figures.name)));
+    names.into_iter().cloned().collect()
 }
 
 /// Describes the failing calls of a service, with the hosts of the failing instances if others work.

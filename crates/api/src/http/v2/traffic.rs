@@ -11,6 +11,7 @@ use crate::http::{
     query::{Query, invalid},
     request_handler::RequestHandler,
     response::{self, Outcome},
+    service_documents::mark_down,
     traffic_cache::Cached,
 };
 use crate::schema::encode;
@@ -30,7 +31,8 @@ impl RequestHandler {
             Some(cached) if Instant::now() < cached.due => cached.clone(),
             _ => {
                 let snapshot = self.api.views_rx.borrow().catalog.clone();
-                let summary = self.api.traffic.summary(&snapshot, question).await;
+                let mut summary = self.api.traffic.summary(&snapshot, question).await;
+                mark_down(&snapshot, &mut summary.services);
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = Encoded::default();
                 let cached = Cached {

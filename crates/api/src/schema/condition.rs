@@ -1,0 +1,98 @@
+//! The one rule by which commands and the page show a service as down. Pure.
+//!
+//! It differs from the released `state` and the metrics in two ways. It leaves out containers without labels, which nothing can
+//! call. And it includes a stopped service that still has callers.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use catalog::{Service, Snapshot};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Counts, ServiceState, ServiceSummary};
+
+/// How commands and the page show a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Condition {
+    /// It has a healthy instance, and none that fails or is on a dead host.
+    Up,
+    /// It has a healthy instance, and one that fails or is on a dead host.
+    Degraded,
+    /// It should run, or has callers, and no instance is healthy.
+    Down,
+    /// No instance is healthy, and none is expected to be.
+    Idle,
+}
+
+/// Services of projects that a running container of their project may call, as project and service.
+///
+/// No proxy counts the clients that a stand-in refuses, so the Compose file has to tell that there are callers.
+#[derive(Debug)]
+pub(crate) struct Expected<'a>(BTreeSet<(&'a str, &'a str)>);
+
+impl<'a> Expected<'a> {
+    pub(crate) fn of(snapshot: &'a Snapshot) -> Self {
+        let mut expected = BTreeSet::new();
+        for record in snapshot.services().filter(|record| !record.is_tombstone()) {
+            if let Some(project) = record.project() {
+                for service in record.traits.project_services() {
+                    expected.insert((project, service));
+                }
+            }
+        }
+        Self(expected)
+    }
+
+    /// Whether the project of a removed instance still has its service, and could call it.
+    fn includes(&self, record: &Service) -> bool {
+        let mut ports = record.port_list().iter();
+        // A worker has the ports of its image, and refuses clients at them.
+        ports.any(|port| port.is_named() && !record.traits.refuses(port.port))
+            && (record.name.rsplit_once('/')).is_some_and(|name| self.0.contains(&name))
+    }
+}
+
+impl Condition {
+    /// Judges a service by its listed instances. `has_failing_calls` comes from the traffic of the cluster.
+    pub(crate) fn of(
+        counts: Counts,
+        instances: &[&Arc<Service>],
+        expected: &Expected<'_>,
+        has_failing_calls: bool,
+    ) -> Self {
+        // A container without labels has the name of its image, and no port for clients.
+        let is_labelled = |record: &&Arc<Service>| {
+            let mut ports = record.port_list().iter();
+            record.name != record.image || ports.any(|port| port.service_port > 0)
+        };
+        let is_called =
+            has_failing_calls || instances.iter().any(|record| expected.includes(record));
+        Self::decide(counts, instances.iter().any(is_labelled), is_called)
+    }
+
+    fn decide(counts: Counts, is_labelled: bool, is_called: bool) -> Self {
+        let should_run = is_labelled || counts.unhealthy > 0;
+        match counts.state() {
+            ServiceState::Up if should_run && counts.unhealthy + counts.down > 0 => Self::Degraded,
+            ServiceState::Up => Self::Up,
+            ServiceState::Down if should_run => Self::Down,
+            _ if is_called => Self::Down,
+            _ => Self::Idle,
+        }
+    }
+}
+
+impl ServiceSummary {
+    /// Returns its condition. Of an agent before 0.5.0, only the ports tell whether it has labels.
+    pub fn condition(&self) -> Condition {
+        let has_ports = !(self.service_ports.is_empty() && self.named_ports.is_empty());
+        self.condition
+            .unwrap_or_else(|| Condition::decide(self.instances, has_ports, false))
+    }
+
+    /// Returns whether it is shown as down.
+    pub fn is_down(&self) -> bool {
+        self.condition() == Condition::Down
+    }
+}
