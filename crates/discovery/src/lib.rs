@@ -139,13 +139,18 @@ pub struct Crash {
     pub container: String,
     /// Time of the end, by the engine's clock.
     pub ended: Timestamp,
+    /// For a container that the engine removes by itself (`--rm`): the end of its announcement.
+    pub kept_until: Option<tokio::time::Instant>,
 }
 
 /// The cause, and the command that shows more.
 impl fmt::Display for Crash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (code, container) = (self.exit_code, &self.container);
-        write!(f, "exited with code {code}: docker logs {container}")
+        match self.kept_until {
+            Some(_) => write!(f, "exited with code {code}, and --rm has removed its log"),
+            None => write!(f, "exited with code {code}: docker logs {container}"),
+        }
     }
 }
 

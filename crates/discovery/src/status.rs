@@ -2,7 +2,11 @@
 //!
 //! The sources write it; the API, the metrics and `sidecar explain` read it. No decision depends on it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use host::text::{abridged, counted};
 use problem::{Problem, Reporter};
@@ -10,13 +14,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{Containers, SourceName};
+use crate::{Containers, Instance, SourceName};
 
 /// Maximum number of remarks about one subject, and of subjects with remarks; more are only counted.
 const REMARKS_MAX: usize = 32;
 const SUBJECTS_MAX: usize = 10_000;
 /// Maximum number of subjects of a source whose problems are logged and registered, which leaves room for other parts.
 const REGISTERED_MAX: usize = 256;
+/// Maximum number of names of containers that have ended. The catalog keeps as many tombstones of a host.
+const FORMER_NAMES_MAX: usize = 256;
 
 /// The status of all sources.
 #[derive(Debug, Clone, Default)]
@@ -27,6 +33,9 @@ pub struct Sources {
     pub containers: Arc<Containers>,
     /// By a key that stays when the subject is renamed.
     remarks: BTreeMap<(SourceName, String), Remarked>,
+    /// IDs of the announced containers by their names, and names and IDs of earlier ones, the latest first.
+    names: BTreeMap<String, String>,
+    former_names: VecDeque<(String, String)>,
 }
 
 /// The status of one source.
@@ -80,6 +89,13 @@ impl Sources {
         self.remarks.values().cloned().collect()
     }
 
+    /// ID of the last announced container with this name. The engine forgets the name with the container.
+    pub fn last_container(&self, name: &str) -> Option<&String> {
+        let mut former = self.former_names.iter();
+        let former = former.find(|(former, _)| former == name);
+        self.names.get(name).or_else(|| Some(&former?.1))
+    }
+
     /// Number of subjects of a source with remarks.
     pub fn remarked(&self, name: SourceName) -> usize {
         let subjects = self.remarks.keys();
@@ -122,6 +138,29 @@ impl StatusReporter {
         };
         reporter.enter("listing");
         reporter
+    }
+
+    /// Notes the names of all announced containers.
+    pub(crate) fn name_containers<'a>(&self, announced: impl Iterator<Item = &'a Instance>) {
+        let mut names = BTreeMap::new();
+        for instance in announced {
+            names.extend(
+                instance
+                    .container_name
+                    .clone()
+                    .map(|name| (name, instance.service.id.clone())),
+            );
+        }
+        self.sources_tx.send_if_modified(|sources| {
+            for (name, id) in std::mem::replace(&mut sources.names, names) {
+                if !sources.names.contains_key(&name) {
+                    sources.former_names.push_front((name, id));
+                }
+            }
+            sources.former_names.truncate(FORMER_NAMES_MAX);
+            // No reader waits for a name.
+            false
+        });
     }
 
     fn update(&self, change: impl FnOnce(&mut SourceStatus)) {

@@ -96,6 +96,13 @@ pub enum EngineError {
     Closed,
 }
 
+impl EngineError {
+    /// Whether the engine does not know the subject of the request.
+    pub(super) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Status { status, .. } if *status == StatusCode::NOT_FOUND)
+    }
+}
+
 /// The innermost cause: hyper's own text is only "client error".
 fn innermost(error: &hyper::Error) -> String {
     let mut error: &dyn std::error::Error = error;

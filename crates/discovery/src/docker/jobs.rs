@@ -90,8 +90,10 @@ async fn follow_events(
     loop {
         let listing = client.list_labelled(NAME).await;
         // An engine that stops ends its containers, and answers no listing after that.
-        if let (Err(_), EventAction::Ended(id) | EventAction::Failed { id, .. }) =
-            (&listing, &action)
+        if let (
+            Err(_),
+            EventAction::Ended(id) | EventAction::Removed(id) | EventAction::Failed { id, .. },
+        ) = (&listing, &action)
         {
             listed.remove(id);
             jobs_tx.send_modify(|jobs| jobs.update(&listed, None));

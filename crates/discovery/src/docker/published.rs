@@ -78,7 +78,9 @@ impl PublishedPorts {
                 EventAction::Created { id, service_ports } => {
                     self.add_created(client, id, service_ports).await;
                 }
-                EventAction::Ended(id) => drop(self.containers.remove(&id)),
+                EventAction::Ended(id) | EventAction::Removed(id) => {
+                    drop(self.containers.remove(&id))
+                }
                 _ => continue,
             }
             self.publish(client.is_local());

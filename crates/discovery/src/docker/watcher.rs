@@ -284,8 +284,10 @@ impl DockerWatcher {
                 self.tracked.entry(&id).started();
                 self.refresh(&id).await?;
                 self.refresh_users(&id).await?;
+                self.withdraw_outdated_crashes().await?;
             }
-            EventAction::Ended(id) => {
+            EventAction::Removed(id) if self.outlasts_removal(short_id(&id)) => {}
+            EventAction::Ended(id) | EventAction::Removed(id) => {
                 self.tracked.entry(&id).is_stopped = true;
                 self.handle_end(&id, None, event.at).await?;
             }
@@ -300,6 +302,7 @@ impl DockerWatcher {
                 tracked.exit_code = exit_code;
                 let crash = self.crash(&id, exit_code, name, event.at);
                 self.handle_end(&id, crash, event.at).await?;
+                self.keep_if_self_removing(&id).await?;
             }
             EventAction::Signalled { id, signal } => {
                 self.handle_signal(&id, signal, event.at).await?;
@@ -485,6 +488,7 @@ impl DockerWatcher {
             // The container still exists, so its last known instance stays.
             instances.extend(self.skip_unreadable(skipped));
         }
+        instances.extend(self.kept_crashes(&instances));
         let instances: BTreeMap<_, _> = map_of(
             instances
                 .into_iter()
@@ -626,6 +630,7 @@ impl DockerWatcher {
     /// has its residence from the beginning.
     fn publish(&mut self) {
         self.report.instances(self.announced.len());
+        self.report.name_containers(self.announced.values());
         self.publish_exits();
         self.publish_projects();
         self.publish_residences();

@@ -573,6 +573,7 @@ async fn crash_is_reported_without_a_check_or_penalty() {
         exit_code: 1,
         container: "web".to_owned(),
         ended: catalog::Timestamp::EPOCH,
+        kept_until: None,
     };
     // Crashes are no reason for flap damping.
     for _ in 0..4 {

@@ -139,3 +139,23 @@ async fn macvlan_container_has_a_remark_with_remedies() {
         assert!(notice.contains(part), "{notice}");
     }
 }
+
+#[tokio::test]
+async fn container_that_has_just_ended_gets_no_advice_about_its_network() {
+    let lately = catalog::Timestamp::from(std::time::SystemTime::now()).to_string();
+    let long_ago = "2020-02-03T12:00:00Z";
+    for (process, restarts, ended, has_advice) in [
+        (0, 0, &*lately, false),
+        (7, 1, &lately, false),
+        (7, 1, long_ago, true),
+        // `docker restart`.
+        (7, 0, &lately, true),
+    ] {
+        let mut web = container(A, "web", 0);
+        web["NetworkSettings"] = json!({"Networks": {"overlay": {"IPAddress": "192.0.2.7"}}});
+        web["Inspected"] =
+            json!({"RestartCount": restarts, "State": {"Pid": process, "FinishedAt": ended}});
+        let remark = remarks(&Session::start([web]).await.source);
+        assert_eq!(remark.contains("CAP_SYS_ADMIN"), has_advice, "{remark}");
+    }
+}

@@ -202,6 +202,36 @@ async fn crash_is_announced_until_start_or_removal() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn crash_outlasts_removal_by_the_engine_until_a_replacement_or_for_an_hour() {
+    let crashed = "aaaaaaaaaaaa web [32768] exited with code 1";
+    let kept = format!("{crashed}, and --rm has removed its log");
+    for is_replaced in [true, false] {
+        let mut web = container(A, "web", 32768);
+        web["Inspected"] = json!({"HostConfig": {"AutoRemove": true}});
+        let mut session = Session::start([web]).await;
+        session.send(&[&failure(1, A)]).await;
+        session
+            .expect(format!("apply {crashed}: docker logs web_1"))
+            .await;
+        session.expect(format!("apply {kept}")).await;
+        session.engine.containers.lock().await.clear();
+        session.send(&[&event("destroy", A)]).await;
+        assert_eq!(session.listing().await, [format!("listed {kept}")]);
+        if is_replaced {
+            *session.engine.containers.lock().await = vec![container(B, "web", 32769)];
+            session.send(&[&event("start", B)]).await;
+            session.expect("apply bbbbbbbbbbbb web [32769]").await;
+            session.expect("delete aaaaaaaaaaaa").await;
+        } else {
+            tokio::time::advance(Duration::from_secs(3600)).await;
+            // One listing may have begun before.
+            let (first, second) = (session.listing().await, session.listing().await);
+            assert_eq!(second, [""; 0], "after {first:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn crash_is_announced_although_the_container_is_missed_before_its_event() {
     let mut session = Session::of_web().await;

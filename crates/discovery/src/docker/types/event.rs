@@ -32,8 +32,10 @@ pub(crate) enum EventAction {
     },
     /// A container was started, possibly with new ports.
     Started(String),
-    /// A container has ended without an error, was stopped, or was removed.
+    /// A container has ended without an error, or was stopped.
     Ended(String),
+    /// A container was removed.
+    Removed(String),
     /// A container has ended with an error.
     Failed {
         /// Its full ID.
@@ -155,7 +157,8 @@ fn event_action(event: RawEvent) -> EventAction {
                 name: actor.attribute("name").map(str::to_owned),
             },
         },
-        (_, "stop" | "destroy" | "remove") => EventAction::Ended(id),
+        (_, "stop") => EventAction::Ended(id),
+        (_, "destroy" | "remove") => EventAction::Removed(id),
         (_, "pause") => EventAction::Paused(id),
         (_, "unpause") => EventAction::Resumed(id),
         (_, "rename") => EventAction::Renamed(id),

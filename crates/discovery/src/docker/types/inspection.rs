@@ -36,6 +36,8 @@ pub(crate) struct Inspected {
     pub(crate) is_out_of_memory: bool,
     /// Whether the engine has started it again by its restart policy.
     pub(crate) is_restarted: bool,
+    /// Whether the engine removes it when it ends (`--rm`).
+    pub(crate) removes_itself: bool,
     /// Its first process, in the engine's PID namespace; `None` if the container does not run.
     pub(crate) process: Option<u32>,
     /// The value of `--network`; empty if it is unknown.
@@ -92,6 +94,7 @@ struct RawHostConfig {
     port_bindings: Option<BTreeMap<String, Option<Vec<RawPortBinding>>>>,
     publish_all_ports: Option<bool>,
     network_mode: Option<String>,
+    auto_remove: Option<bool>,
 }
 
 impl RawHostConfig {
@@ -182,6 +185,7 @@ pub(crate) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
     Ok(Inspected {
         addresses: subnets.map(|(_, subnet)| subnet.addr()).collect(),
         resolv_conf: raw.resolv_conf_path.unwrap_or_default().into(),
+        removes_itself: host_config.auto_remove == Some(true),
         is_restarted: raw.restart_count > Some(0),
         process: state.pid.filter(|process| *process != 0),
         network_mode: host_config.network_mode.clone().unwrap_or_default(),

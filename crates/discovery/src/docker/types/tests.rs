@@ -50,8 +50,8 @@ fn parses_docker_and_podman_events() {
         ("start", Started(id())),
         ("die", Ended(id())),
         ("died", Ended(id())),
-        ("remove", Ended(id())),
-        ("destroy", Ended(id())),
+        ("remove", EventAction::Removed(id())),
+        ("destroy", EventAction::Removed(id())),
         ("pause", Paused(id())),
         ("unpause", Resumed(id())),
         ("rename", Renamed(id())),
@@ -152,6 +152,7 @@ fn parses_full_and_empty_inspections() {
         kind: Some(kind.to_owned()),
     };
     let full = Inspected {
+        removes_itself: false,
         resolv_conf: std::path::PathBuf::new(),
         process: None,
         network_mode: String::new(),

@@ -42,7 +42,7 @@ impl DockerWatcher {
             EventAction::Network(id) => {
                 self.tracked.entry(id).connected_at.get_or_insert(time);
             }
-            EventAction::Ended(id) | EventAction::Failed { id, .. } => {
+            EventAction::Ended(id) | EventAction::Removed(id) | EventAction::Failed { id, .. } => {
                 self.change_containers(|containers| containers.end(id, time));
             }
             _ => {}

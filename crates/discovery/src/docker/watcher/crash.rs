@@ -3,8 +3,13 @@
 //! A container has crashed if it ended with an error and without a stop signal. Signals are known from Docker's
 //! events. With Podman, and of a container that ended unobserved, only the exit code is known, so one that stands for a
 //! signal counts as a stop.
+//!
+//! The engine removes a container with `--rm` at once, which would end the outage of its service unseen. So its crash stays until
+//! it is replaced. No command could end it earlier, hence the time limit.
 
-use catalog::Timestamp;
+use std::time::Duration;
+
+use catalog::{Port, Timestamp};
 use tokio::time::Instant;
 
 use super::{
@@ -12,15 +17,18 @@ use super::{
         labels,
         types::{Container, short_id},
     },
-    DockerWatcher,
+    DockerWatcher, SessionEnd,
     tracked::EventOverride,
 };
-use crate::{Crash, Instance};
+use crate::{Crash, Instance, SourceEvent};
 
 /// Exit code of a program that SIGKILL has ended, as the kernel does for lack of memory.
 const KILLED: i64 = 137;
 /// Exit codes of programs that SIGINT, SIGKILL or SIGTERM has ended.
 const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
+/// Time for which the crash of a container with `--rm` is announced, and the maximum number of such crashes.
+const KEPT_FOR: Duration = Duration::from_secs(3600);
+const KEPT_MAX: usize = 256;
 
 impl DockerWatcher {
     /// The crash of a container that has just ended with this exit code; `None` if it was stopped, or is not announced
@@ -48,6 +56,7 @@ impl DockerWatcher {
             exit_code,
             container: name.unwrap_or_else(|| short.to_owned()),
             ended: timestamp(at),
+            kept_until: None,
         })
     }
 
@@ -68,6 +77,60 @@ impl DockerWatcher {
     pub(super) fn known_crash(&self, id: &str) -> Option<&Instance> {
         let announced = self.announced.get(id);
         announced.filter(|instance| instance.crash.is_some())
+    }
+
+    /// Keeps the crash of a container that has just ended, if the engine removes it by itself. One without a port for clients is
+    /// most likely a command that has failed.
+    pub(super) async fn keep_if_self_removing(&mut self, id: &str) -> Result<(), SessionEnd> {
+        let crashed = self.known_crash(short_id(id));
+        if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_offered))
+        {
+            return Ok(());
+        }
+        let removes_itself = match self.client.inspect(id).await {
+            Ok(container) => container.removes_itself,
+            // Only the engine is that fast, unless the event is an old one.
+            Err(error) => error.is_not_found() && !self.is_replay(),
+        };
+        let Some(instance) = self
+            .announced
+            .get_mut(short_id(id))
+            .filter(|_| removes_itself)
+        else {
+            return Ok(());
+        };
+        if let Some(crash) = &mut instance.crash {
+            crash.kept_until = Some(Instant::now() + KEPT_FOR);
+        }
+        let instance = instance.clone();
+        self.publish_exits();
+        self.send(SourceEvent::Apply(instance)).await
+    }
+
+    /// Whether the instance stays although its container is removed.
+    pub(super) fn outlasts_removal(&self, id: &str) -> bool {
+        self.announced.get(id).and_then(kept_until).is_some()
+    }
+
+    /// The crashes of removed containers that stay beside the instances of a listing.
+    pub(super) fn kept_crashes(&self, listed: &[Instance]) -> Vec<Instance> {
+        let all = self.announced.values();
+        let kept = all.filter(|instance| is_outdated(instance, listed.iter()) == Some(false));
+        kept.take(KEPT_MAX).cloned().collect()
+    }
+
+    /// Withdraws the crashes of removed containers that have expired or are replaced.
+    pub(super) async fn withdraw_outdated_crashes(&mut self) -> Result<(), SessionEnd> {
+        let mut outdated = Vec::new();
+        for (id, instance) in &self.announced {
+            if is_outdated(instance, self.announced.values()) == Some(true) {
+                outdated.push(id.clone());
+            }
+        }
+        for id in outdated {
+            self.delete(&id).await?;
+        }
+        Ok(())
     }
 
     pub(super) fn is_stopping(&self, id: &str) -> bool {
@@ -119,6 +182,7 @@ impl DockerWatcher {
             exit_code,
             container: container.display_name().to_owned(),
             ended: timestamp(inspected.ended_at),
+            kept_until: None,
         };
         set_crash(&mut instance, crash);
         Some(instance)
@@ -130,6 +194,20 @@ pub(super) fn set_crash(instance: &mut Instance, crash: Crash) {
     instance.crash = Some(crash);
     instance.is_leaving = false;
     instance.listener = None;
+}
+
+fn kept_until(instance: &Instance) -> Option<Instant> {
+    instance.crash.as_ref()?.kept_until
+}
+
+/// Whether the crash of a removed container has expired, or its service runs again; `None` for any other instance.
+fn is_outdated<'a>(
+    instance: &Instance,
+    mut others: impl Iterator<Item = &'a Instance>,
+) -> Option<bool> {
+    let replaces =
+        |other: &Instance| other.crash.is_none() && other.service.name == instance.service.name;
+    Some(kept_until(instance)? <= Instant::now() || others.any(replaces))
 }
 
 /// `at` in nanoseconds since the epoch; now if it is unknown.

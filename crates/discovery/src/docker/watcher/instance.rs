@@ -106,7 +106,11 @@ impl DockerWatcher {
         let (remedy, command) = self.advice(container, &correction, has_users).await;
         let mistakes = problems::mistakes(container, &mapped.warnings);
         let mut faults = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
-        let unreachable = private.and_then(|private| private.problem(container, &remedy, &command));
+        let mut unreachable =
+            private.and_then(|private| private.problem(container, &remedy, &command));
+        if unreachable.is_some() && self.may_have_ended(&container.id).await {
+            unreachable = None;
+        }
         let is_unreachable = unreachable.is_some();
         faults.extend(unreachable);
         if !self.config.has_gossip_key

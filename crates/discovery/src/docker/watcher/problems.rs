@@ -1,8 +1,12 @@
 //! Problems of containers: mistakes in their labels with the command that corrects them, crashes, restart loops, and
 //! projects that share a service.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    net::IpAddr,
+    time::{Duration, SystemTime},
+};
 
+use catalog::Timestamp;
 use problem::{Problem, shell_word};
 use tokio::time::{Instant, timeout_at};
 
@@ -114,6 +118,23 @@ impl DockerWatcher {
             .is_some_and(|tracked| tracked.restart.is_some())
     }
 
+    /// Whether the listed run of a container may be over, so that a failed connection says nothing about its network.
+    pub(super) async fn may_have_ended(&self, id: &str) -> bool {
+        if self.is_restarting(id) {
+            return true;
+        }
+        let container = match self.client.inspect(id).await {
+            Ok(container) => container,
+            Err(error) => return error.is_not_found(),
+        };
+        // The events of its first end and restart may still be queued.
+        let lately = Timestamp::from(SystemTime::now()).minus(LOOP_OVER_AFTER);
+        container.ended_at.is_some_and(|at| {
+            container.process.is_none()
+                || (container.is_restarted && Timestamp::from_unix_nanos(at.into()) > lately)
+        })
+    }
+
     /// Whether a container is in a restart loop, and was neither stopped nor removed.
     pub(super) async fn is_still_restarting(&mut self, id: &str) -> bool {
         let is_listed = |listing: Listing| !listing.containers.is_empty();
@@ -147,7 +168,12 @@ impl DockerWatcher {
             let name = &crash.container;
             let summary = format!("container {name} ({id}) of service {service:?} has crashed");
             let problem = Problem::warning("check", summary).about(id).because(crash);
-            Some(problem.run(format!("docker start {}", shell_word(name))))
+            Some(match crash.kept_until {
+                Some(_) => {
+                    problem.fix("run a new one; otherwise this ends an hour after the crash")
+                }
+                None => problem.run(format!("docker start {}", shell_word(name))),
+            })
         });
         let restarts = self
             .tracked
