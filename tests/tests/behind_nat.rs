@@ -195,6 +195,7 @@ fn detaches_with_a_service(udp_verdict: &str) {
         ("wait web9500", 0),
         ("wait own --timeout 2s", 7),
         ("drain own --wait", 0),
+        ("undrain own --wait=2s", 5),
     ] {
         let run = operate(&lab, 1, command);
         assert_eq!(run.code, Some(code), "{run:?}");

@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Service, Snapshot, Timestamp, Upkeep};
+use catalog::{Service, Snapshot, Status, Timestamp, Upkeep};
 use host::backoff::Backoff;
 use routes::PortKey;
 
@@ -78,10 +78,13 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// Whether the hosts have to route to an instance of this `host`.
-    pub(super) fn needs_routes_to(&self, host: &str) -> bool {
+    /// Whether the hosts have to route to an instance of the snapshot's own host.
+    pub(super) fn needs_routes_here(&self, snapshot: &Snapshot) -> bool {
+        let host = &*snapshot.hostname;
         match self {
-            Self::OwnRecord(_) => false,
+            Self::OwnRecord(id) => snapshot
+                .service(host, id)
+                .is_some_and(|record| record.status != Status::Draining),
             Self::Routing(routing) => {
                 routing.is_routed && routing.records.iter().any(|record| record.hostname == host)
             }

@@ -325,7 +325,7 @@ impl Core {
     /// `within` at the latest.
     ///
     /// No confirmation reaches a host that `is_detached`, so it asks only itself. The exception is a wait for its own instances,
-    /// which has to fail: a deploy would go on to stop those that the cluster uses.
+    /// also after an undrain, which has to fail: a deploy would go on to stop those that the cluster uses.
     pub fn inquire(
         &mut self,
         subject: Subject,
@@ -337,7 +337,7 @@ impl Core {
         let number = self.rng.random();
         let supports = |name: &str| self.supporters.contains(name);
         let snapshot = self.replica.snapshot();
-        let is_local = is_detached && !subject.needs_routes_to(&snapshot.hostname);
+        let is_local = is_detached && !subject.needs_routes_here(snapshot);
         self.route_acks
             .inquire(number, subject, within, snapshot, supports, now.monotonic);
         if is_local {
