@@ -37,6 +37,8 @@ const PAUSE_FACTOR: u32 = 5;
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a question waits for a new reading.
 const READING_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The same for a probe, which outlasts the timeouts of the data planes.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Calls of this host. Clones share them.
 #[derive(Debug, Clone)]
@@ -98,13 +100,22 @@ impl HostTraffic {
 
     /// Returns the last hour until now or, if the data planes are slow, until the last reading.
     pub(crate) async fn hour(&self) -> Hour {
+        self.await_reading(READING_TIMEOUT).await;
+        self.hour_tx.borrow().clone()
+    }
+
+    /// Reads the data planes now, so that one that hangs is noticed.
+    pub async fn probe(&self) {
+        self.await_reading(PROBE_TIMEOUT).await;
+    }
+
+    async fn await_reading(&self, within: Duration) {
         let requested = Instant::now();
         let mut hour_rx = self.hour_tx.subscribe();
         self.refresh();
         // A reading that began before the request does not have all calls until now.
         let reading = hour_rx.wait_for(|hour| hour.end >= requested);
-        let _ = timeout(READING_TIMEOUT, reading).await;
-        hour_rx.borrow().clone()
+        let _ = timeout(within, reading).await;
     }
 }
 

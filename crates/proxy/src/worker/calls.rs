@@ -1,12 +1,20 @@
 //! Calls of the built-in proxy. The worker sends them only on request, so each reading is exact at its time.
+//!
+//! No other message has a reply, so a reading also shows whether the worker hangs.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use crate::{
+    builtin::BuiltinPlane,
     calls::{Histogram, Reading, Readout},
-    plane::Counters,
+    lock,
+    plane::{Counters, Plane as _},
 };
 use futures_util::future::BoxFuture;
+use problem::{Problem, Reporter};
 use tokio::{sync::mpsc, time::timeout};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,18 +27,42 @@ pub(super) struct RemoteCounters {
     /// Takes [`Reading::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
     replies_rx: tokio::sync::Mutex<mpsc::Receiver<Readout>>,
+    hang: Arc<Mutex<Reporter>>,
+}
+
+/// Takes the replies of a worker.
+#[derive(Debug)]
+pub(super) struct Replies {
+    replies_tx: mpsc::Sender<Readout>,
+    hang: Arc<Mutex<Reporter>>,
+}
+
+impl Replies {
+    pub(super) fn receive(&self, readout: Readout) {
+        lock(&self.hang).set([]);
+        let _ = self.replies_tx.try_send(readout);
+    }
+}
+
+/// Adds the remedy for a worker that does not answer.
+pub(super) fn unresponsive(problem: Problem) -> Problem {
+    problem
+        .fix("it is stopped or overloaded; the agent starts another if you end it, which closes its connections")
+        .run("sudo pkill -KILL -f '^sidecar proxy-worker'")
 }
 
 impl RemoteCounters {
     /// Returns the counters, with the ends of requests and replies for the connection to the worker.
-    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, mpsc::Sender<Readout>) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, Replies) {
         let (requests_tx, requests_rx) = mpsc::channel(1);
         let (replies_tx, replies_rx) = mpsc::channel(LATE_MAX);
         let counters = Self {
             requests_tx,
             replies_rx: replies_rx.into(),
+            hang: Arc::default(),
         };
-        (counters, requests_rx, replies_tx)
+        let hang = counters.hang.clone();
+        (counters, requests_rx, Replies { replies_tx, hang })
     }
 }
 
@@ -45,7 +77,15 @@ impl Counters for RemoteCounters {
             let mut readout = without_gauges(late);
             // An earlier request may still wait; its reply will do.
             let _ = self.requests_tx.try_send(reading.has_host_network);
-            match timeout(REPLY_TIMEOUT, replies_rx.recv()).await {
+            let reply = timeout(REPLY_TIMEOUT, replies_rx.recv()).await;
+            let hang = reply.is_err().then(|| {
+                let problem = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
+                unresponsive(
+                    problem.because(format!("it has not answered within {REPLY_TIMEOUT:?}")),
+                )
+            });
+            lock(&self.hang).set(hang);
+            match reply {
                 Ok(Some(reply)) => readout.add(reply),
                 _ if readout.calls.is_empty() => {
                     return Err("the proxy process does not respond".into());
@@ -76,7 +116,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_reply_adds_its_calls_but_not_its_open_connections() {
-        let (counters, mut requests_rx, replies_tx) = RemoteCounters::new();
+        let (counters, mut requests_rx, replies) = RemoteCounters::new();
         let reading = Reading {
             routes: &routes::Routes::default(),
             has_host_network: true,
@@ -93,7 +133,7 @@ mod tests {
                 calls: vec![calls],
                 ..Readout::default()
             };
-            replies_tx.send(readout).await.unwrap();
+            replies.receive(readout);
         };
         reply(calls(5, 2)).await;
         let (taken, ()) = tokio::join!(counters.take_calls(reading), reply(calls(1, 2)));

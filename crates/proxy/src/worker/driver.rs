@@ -25,14 +25,13 @@ use tracing::{info, warn};
 
 use super::{
     OWN_EXECUTABLE, Settings, build,
-    calls::RemoteCounters,
+    calls::{RemoteCounters, Replies, unresponsive},
     gossip_port,
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
 use crate::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
-    calls::Readout,
     kernel,
     plane::Predecessor,
     plane::{Counters, NextCheck, Plane, Report},
@@ -76,10 +75,10 @@ impl DriverError {
         );
         let problem = problem.because(self);
         match self {
-            Self::Timeout => problem
-                .fix("it is stopped or overloaded; the agent starts another if you end it, which closes its connections")
-                .run("sudo pkill -KILL -f '^sidecar proxy-worker'"),
-            Self::Socket(_) => problem.fix("run one agent for each gossip port, always as the same user"),
+            Self::Timeout => unresponsive(problem),
+            Self::Socket(_) => {
+                problem.fix("run one agent for each gossip port, always as the same user")
+            }
             _ => problem.fix("raise the limit that the cause names; the agent tries again"),
         }
     }
@@ -253,9 +252,9 @@ impl WorkerPlane {
                 self.has_connected = true;
                 let (from, to) = stream.into_split();
                 let (status_tx, status_rx) = watch::channel(Arc::default());
-                let (counters, requests_rx, calls_tx) = RemoteCounters::new();
+                let (counters, requests_rx, replies) = RemoteCounters::new();
                 self.counters = Some(Arc::new(counters));
-                let receiver = tokio::spawn(receive(from, self.write_log, status_tx, calls_tx));
+                let receiver = tokio::spawn(receive(from, self.write_log, status_tx, replies));
                 ProxyState::Up(Connection {
                     to,
                     sent: None,
@@ -477,7 +476,7 @@ async fn receive(
     mut from: OwnedReadHalf,
     write_log: fn(&str),
     status_tx: watch::Sender<Arc<PlaneStatus>>,
-    calls_tx: mpsc::Sender<Readout>,
+    replies: Replies,
 ) -> io::Error {
     loop {
         match read(&mut from).await {
@@ -485,7 +484,7 @@ async fn receive(
                 status_tx.send_modify(|status| change.apply(Arc::make_mut(status)));
             }
             Ok(FromWorker::Log(line)) => write_log(&line),
-            Ok(FromWorker::Calls(calls)) => drop(calls_tx.try_send(calls)),
+            Ok(FromWorker::Calls(calls)) => replies.receive(calls),
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,
         }
