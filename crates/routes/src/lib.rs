@@ -53,7 +53,7 @@ pub use offer::addresses_of;
 pub use ownership::{CheckResult, Contender, Program, RESERVED_FOR, Tenure, Tenures};
 pub use placement::{Listen, Placement};
 pub use port_map::PortMap;
-pub use projects::{is_counterpart, other_project};
+pub use projects::{MODE_PART, is_counterpart, other_project};
 pub use report::only_backups;
 pub use router::Router;
 pub use tunnels::{Destination, GuestTarget, Onward, Target, Tunneled, Tunnels};

@@ -39,6 +39,9 @@ pub struct NamedService {
     /// Hosts whose unproven instances get calls.
     #[serde(skip)]
     pub unproven_hosts: BTreeSet<String>,
+    /// Hosts whose instances keep a route in mode tcp, although others have the mode http.
+    #[serde(skip)]
+    pub tcp_hosts: BTreeSet<String>,
 }
 
 /// State of a service, which is that of its best instance.

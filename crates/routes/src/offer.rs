@@ -229,6 +229,15 @@ impl ServiceInstances {
         for (port, claims) in ports {
             let mut route = self.route(name, port.0, &claims);
             arrange(port, &mut route, &claims);
+            let with_mode = |mode| {
+                claims
+                    .iter()
+                    .filter(move |claim| claim.service.mode() == Some(mode))
+            };
+            if port.0 == Protocol::Tcp && with_mode(ProxyMode::Http).next().is_some() {
+                let hosts = with_mode(ProxyMode::Tcp).map(|claim| claim.service.hostname.clone());
+                named.tcp_hosts.extend(hosts);
+            }
             let mut alive = claims.iter().filter(|claim| claim.service.is_alive());
             if port.0 == Protocol::Tcp
                 && !route.is_vacant()

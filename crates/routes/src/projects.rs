@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{Coverage, LocalHost, Snapshot, Uncovered};
+use catalog::{Coverage, LocalHost, ProxyMode, Snapshot, Uncovered};
 use host::text::some_of;
-use problem::{Problem, Severity};
+use problem::{Problem, Severity, shell_word};
 
 use super::{DATA_PART, NamedServices};
 
+/// Part of the problem of a service whose hosts differ in its mode.
+pub const MODE_PART: &str = "mode";
 /// Maximum number of hosts that a problem names.
 const HOSTS_MAX: usize = 4;
 const REPAIR: &str = "sidecar compose && docker compose up -d";
@@ -56,11 +58,40 @@ pub(super) fn problems(
         .iter()
         .filter(|(_, service)| service.unproven_hosts.contains(&*snapshot.hostname));
     let unproven = unproven.map(|(name, _)| self::unproven(name));
+    let mixed = named
+        .iter()
+        .filter(|(_, service)| !service.tcp_hosts.is_empty());
+    let mixed = mixed.map(|(name, service)| mixed_modes(name, &service.tcp_hosts, named));
     uncovered
+        .chain(mixed)
         .chain(unshared)
         .chain(misnamed)
         .chain(unproven)
         .collect()
+}
+
+fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>, named: &NamedServices) -> Problem {
+    let hosts = some_of(tcp_hosts, HOSTS_MAX);
+    let (project, _) = name.rsplit_once('/').unwrap_or_default();
+    // The option replaces the host's list, so it has to name the other services too.
+    let in_mode_http = named.iter().filter_map(|(name, service)| {
+        let (own, name) = name.rsplit_once('/')?;
+        let has_route = service
+            .ports
+            .iter()
+            .any(|(_, route)| route.mode == ProxyMode::Http);
+        (own == project && (has_route || !service.tcp_hosts.is_empty())).then_some(name)
+    });
+    let services = shell_word(&Vec::from_iter(in_mode_http).join(","));
+    Problem::warning(MODE_PART, format!("{name} is routed in mode tcp"))
+        .about(name)
+        .because(format!(
+            "its instances on {hosts} lack the mode http, which others have"
+        ))
+        .fix(format!("in the project's directory on {hosts}"))
+        .run(format!(
+            "sidecar compose --http {services} && docker compose up -d"
+        ))
 }
 
 fn unproven(name: &str) -> Problem {
