@@ -1,5 +1,6 @@
 //! One Compose file on several hosts.
 
+mod commands;
 mod database;
 pub(crate) mod example;
 mod files;

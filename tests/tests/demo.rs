@@ -103,7 +103,7 @@ fn printed_commands_work_and_no_process_remains() {
     run(&recover, "demo-2: Unhealthy → Alive … on all 3 hosts");
     run(drain, "demo-2: Alive → Draining … on all 3 hosts");
     run(undrain, "demo-2: Draining → Alive … on all 3 hosts");
-    run(kill, "demo-3: Alive → Tombstone … on both hosts");
+    run(kill, "demo-3: Alive → Down … on both hosts");
     await_lines(&demo, &["agent demo-3 restarted"]);
     // Other agents may know the new instance before its own agent is queried, and may know that it exists before they
     // know its status.

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::{
     check::{SETTLED, ensure},
+    cluster_fixtures::{run, run_until},
     dock::{Dock, HTTP_CHECK, SERVE_UNTIL_EXIT, WEB},
     source_fixtures::{await_lines, has_parts, local, record},
 };
@@ -125,6 +126,35 @@ fn container_out_of_memory_is_withdrawn_and_logged() {
     await_lines(dock.agent(), &["the container is out of memory"]);
     engine.cli("start web");
     dock.await_served(9500);
+}
+
+#[test]
+fn container_with_rm_stays_listed_after_a_crash_and_is_awaited_by_name_after_a_stop() {
+    let dock = Dock::alone();
+    let (engine, host) = (&dock.engine, dock.lab.host(0));
+    let start = |name| {
+        engine.run_script(name, &format!("{WEB} --rm"), SERVE_UNTIL_EXIT);
+        dock.await_served(9500);
+    };
+    let await_removal = || {
+        eventually("the engine removes it", SETTLED, || {
+            ensure(engine.cli("ps -aq").is_empty(), "it is listed")
+        });
+    };
+    start("first");
+    dock.exit("first", 3);
+    await_removal();
+    run_until(host, "services", 0, &["down: exited with code 3, and --rm"]);
+    throughout("it stays listed", WATCHED, || {
+        dock.lists("web", &[Unhealthy])
+    });
+
+    start("second");
+    engine.cli("stop -t 0 second");
+    await_removal();
+    run(host, "wait second --gone").prints(0, &["out of traffic on dock"]);
+    run(host, "wait third --gone").prints(1, &["no such instance"]);
+    dock.await_listed("web", &[Tombstone, Tombstone]);
 }
 
 #[test]

@@ -118,7 +118,8 @@ fn no_command_is_wider_than_the_terminal() {
         (&format!("drain {FAILING} --wait"), "confirmed by"),
         (&watch, "Draining"),
         ("members --addr 127.0.0.1:1", "refused"),
-        ("status", "unknown command"),
+        ("status", "is down"),
+        ("state", "unknown command"),
         ("services --status sick", "possible values"),
         (simulate, "hosts"),
     ] {
@@ -127,6 +128,10 @@ fn no_command_is_wider_than_the_terminal() {
     fitting(&lab, "SIDECAR_SEDS=a sidecar config", "did you mean");
     let invalid = "SIDECAR_PROXY=nginx SIDECAR_GOSSIP_KEY=a sidecar";
     fitting(&lab, invalid, "not usable");
+
+    let status = on_terminal(&lab, "sidecar status");
+    assert!(status.lines().count() <= 22, "{status}");
+    fitting(&lab, "sidecar", "`sidecar status`");
 
     let history = on_terminal(&lab, "sidecar history");
     let has_event = |row: &str| row.starts_with("20") && row.contains("Alive → Unhealthy");
@@ -173,9 +178,13 @@ fn help_fits_terminal_and_overview_has_two_screens() {
         "it fits for a pager, too"
     );
     fitting(&lab, "sidecar help variables", "SIDECAR_LOGGING_FORMAT");
-    let commands = help.lines().skip_while(|row| *row != "Commands:").skip(1);
-    let commands = commands.map_while(|row| row.split_whitespace().next());
+    let candidates = piped(&lab, "sidecar complete -- ''");
+    let commands = candidates.lines().filter_map(|row| row.split('\t').next());
     let commands: Vec<&str> = commands.filter(|command| *command != "help").collect();
+    assert!(
+        commands.iter().all(|command| help.contains(command)),
+        "{help}"
+    );
     assert!(commands.len() > 15, "{commands:?}");
     for command in commands.into_iter().chain(["static check"]) {
         let usage = format!("Usage: sidecar {command}");

@@ -3,7 +3,7 @@
 use std::{ffi::OsString, net::SocketAddr, path::PathBuf, sync::LazyLock};
 
 use clap::{
-    CommandFactory as _, Parser, Subcommand,
+    CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
@@ -23,8 +23,6 @@ static VERSION: LazyLock<String> = LazyLock::new(|| crate::VERSION.to_string());
 /// The command line. Its help fits on two screens of 24 lines and 80 columns, so each description is one short line.
 #[derive(Debug, Parser)]
 #[command(name = "sidecar", version = VERSION.as_str(), about = ABOUT, long_about = None, after_help = EXIT_CODES_HELP)]
-// Without the usual blank lines around the usage, the help fits on two screens.
-#[command(help_template = "{about}\n{usage-heading} {usage}\n{all-args}{after-help}")]
 pub struct Cli {
     /// Command to run; without one, start the agent of this host.
     #[command(subcommand)]
@@ -32,6 +30,19 @@ pub struct Cli {
     /// The agent's flags.
     #[command(flatten)]
     pub agent: AgentFlags,
+}
+
+/// Returns the definition of the command line, with its help.
+pub fn command() -> clap::Command {
+    crate::help::grouped(Cli::command())
+}
+
+/// Parses the command line of this process.
+///
+/// # Errors
+/// If it is invalid, or asks for the help or the version.
+pub fn parse() -> Result<Cli, clap::Error> {
+    Cli::from_arg_matches_mut(&mut command().try_get_matches()?)
 }
 
 /// Subcommands.
@@ -204,11 +215,6 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
 /// Returns the remedy for an unknown command: the one of the same purpose, or the nearest name.
 fn unknown_command(unknown: &str, path: &str, command: &clap::Command) -> String {
     match unknown {
-        "status" => {
-            "`sidecar services` shows the services, `sidecar members` the hosts, and `sidecar doctor` problems on this \
-             host"
-                .to_owned()
-        }
         "agent" | "run" | "serve" | "server" | "start" => {
             "`sidecar` without a command starts the agent".to_owned()
         }
@@ -310,8 +316,6 @@ mod tests {
         for line in ["sidecar keygen --bytes 7", "sidecar keygen 7"] {
             assert_eq!(complaint(line), None, "{line}");
         }
-        let status = complaint("sidecar status").unwrap();
-        assert!(status.contains("`sidecar services`"), "{status}");
     }
 
     #[test]

@@ -9,6 +9,7 @@ pub mod client;
 pub mod config;
 pub mod demo;
 pub mod haproxy_api;
+mod help;
 pub mod keygen;
 pub mod logging;
 pub mod man_page;

@@ -2,7 +2,7 @@
 
 use std::{env, net::SocketAddr, process::ExitCode};
 
-use clap::{CommandFactory as _, Parser as _};
+use clap::CommandFactory as _;
 use control::envoy::bootstrap::Bootstrap;
 use host::process;
 #[cfg(target_os = "linux")]
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         print_error(&error);
         return ExitCode::from(cli::usage_exit(words()) as u8);
     }
-    let exit = match Cli::try_parse() {
+    let exit = match cli::parse() {
         Ok(cli) => run(&cli).unwrap_or_else(|error| {
             // Other fatal errors have the exit code 1, as in the original.
             let exit = error.downcast_ref().map(|failure: &Failure| failure.exit);

@@ -175,3 +175,23 @@ fn wrong_path_of_haproxy() {
     Shell::new(&lab, 0).corrects_setting(&mut agent, "cannot be started");
     expect_served(&lab);
 }
+
+#[test]
+fn proxy_process_that_hangs() {
+    let lab = Lab::new(&["solo"]);
+    let agent = with_service(&lab).start();
+    let worker = eventually("the proxy runs", SETTLED, || {
+        agent.expect_ready()?;
+        let workers = plane_fixtures::workers(&agent.host);
+        workers
+            .first()
+            .copied()
+            .ok_or_else(|| "it does not".to_owned())
+    });
+    let shell = Shell::new(&lab, 0);
+    let frozen = plane_fixtures::Frozen::new(worker);
+    // The printed command would end the proxies of all tests on this machine.
+    shell.remedy("doctor", "the proxy process hangs");
+    drop(frozen);
+    shell.expect_gone("doctor", "the proxy process hangs");
+}

@@ -133,7 +133,14 @@ fn join_line_is_ignored_or_not_applied_yet() {
         "sidecar join-token"
     );
     system.write(format!("\n{line}\n"));
-    let as_root = system.remedy(NOBODY, "cannot read /etc/default/sidecar");
+    let problems = system.problems(NOBODY);
+    let is_warned = |problem: &Value| mentions(problem, "cannot read");
+    assert!(!problems.iter().any(is_warned), "{problems:#?}");
+    let as_root = "sudo sidecar doctor";
+    assert_contains(
+        &system.types(&format!("{NOBODY} sidecar doctor || true")),
+        &["cannot read /etc/default/sidecar", as_root],
+    );
     assert_contains(
         &system.types(&format!("{as_root} || true")),
         &["was not restarted"],

@@ -162,7 +162,7 @@ fn in_a_row(times: u64) -> String {
 
 /// Reports the record that the instance's host announces.
 fn record(instance: &Instance, world: &World) -> Finding {
-    let (id, hostname, status) = (&instance.id, &instance.hostname, &instance.status);
+    let (id, hostname, status) = (&instance.id, &instance.hostname, instance.shown_status());
     let updated = age(&instance.updated, &world.overview.now);
     if instance.down {
         let down = Problem::failed("record", "it is down");
@@ -175,7 +175,7 @@ fn record(instance: &Instance, world: &World) -> Finding {
         true => String::new(),
         false => format!("on {hostname}"),
     };
-    let outcome = match &**status {
+    let outcome = match status {
         "Alive" => return Finding::from(record).passed(),
         "Draining" => {
             if let Some(drain) = world.host_drain().filter(|_| is_own) {
@@ -186,7 +186,7 @@ fn record(instance: &Instance, world: &World) -> Finding {
                 .run(format!("sidecar undrain {}", shell_word(id)))
                 .into();
         }
-        "Tombstone" => return removed(instance, record.fix(place), world).into(),
+        "Gone" => return removed(instance, record.fix(place), world).into(),
         "Unhealthy" => match world.failures.get(&(hostname.clone(), id.clone())) {
             Some(failure) => format!("fails: {failure}"),
             None => "fails".to_owned(),
@@ -206,7 +206,7 @@ fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
         Some("alive") => {
             let start = format!("docker start {}", shell_word(&instance.id));
             return record
-                .because("it was stopped or removed; its tombstone is kept for 3 h")
+                .because("it was stopped or removed; it stays listed for 3 h")
                 .run(kubectl_get("pods", instance).unwrap_or(start));
         }
         Some("left") => "its host has left the cluster".to_owned(),

@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 
 use host::{compact::set_of, text::counted};
 use problem::{Finding, Mark, Problem};
+use routes::MODE_PART;
 
 pub use self::{
     refusals::refused_clients,
@@ -51,6 +52,10 @@ pub fn explain(subject: &str, world: &World) -> Explanation {
     };
     if let Some(stale) = world.overview.status.staleness() {
         parts[0].steps.insert(0, stale.into());
+    }
+    if let Some(first) = selected.first() {
+        let modes = world.problems((MODE_PART, &first.name), MODE_PART, Mark::Warning);
+        parts[0].steps.extend(modes);
     }
     if let more @ 1.. = selected.len().saturating_sub(INSTANCES_MAX) {
         let what = format!("this explanation omits {}", counted(more, "instance"));

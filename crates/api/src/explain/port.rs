@@ -32,7 +32,7 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
     });
     let claims: Vec<&Instance> = claims.take(LISTED_MAX).collect();
     for instance in &claims {
-        let what = format!("{} is {}", title(instance), instance.status);
+        let what = format!("{} is {}", title(instance), instance.shown_status());
         let claim = Problem::warning("claim", what).run(details(&instance.id));
         steps.push(claim.into());
     }

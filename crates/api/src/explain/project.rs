@@ -139,7 +139,7 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
 
 /// `db:5432`, or `dns:53/udp`.
 fn address(instance: &Instance, port: &Port) -> String {
-    let service = instance.name.rsplit('/').next().unwrap_or_default();
+    let service = instance.short_name().unwrap_or_default();
     let suffix = if port.kind == "udp" { "/udp" } else { "" };
     format!("{service}:{}{suffix}", port.port)
 }

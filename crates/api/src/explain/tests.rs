@@ -110,6 +110,27 @@ fn explained(subject: &str, world: &World) -> String {
 }
 
 #[test]
+fn short_name_finds_the_service_of_one_project_or_lists_the_candidates() {
+    let of = |project: &str, status| Instance {
+        project: Some(crate::schema::ProjectPart {
+            name: project.to_owned(),
+            ..Default::default()
+        }),
+        ..instance(project, &format!("{project}/db"), "web-01", status, 0)
+    };
+    for (blog, service) in [("Tombstone", Some("shop/db")), ("Alive", None)] {
+        let world = World {
+            instances: vec![of("blog", blog), of("shop", "Alive")],
+            ..World::default()
+        };
+        let explanation = explain("db", &world);
+        assert_eq!(explanation.service.as_deref(), service);
+        let causes = explanation.parts[0].steps[0].cause.as_deref();
+        assert_eq!(causes == Some("blog/db, shop/db"), service.is_none());
+    }
+}
+
+#[test]
 fn private_port_without_a_key_names_the_command() {
     let mut world = world();
     world.instances[0].ports[0].private = Some("local".into());
@@ -244,7 +265,7 @@ fn instances_on_other_hosts_are_explained() {
 .assert_eq(&explained("queue", &world()));
     expect![[r#"
         mail ffff1111 at dead-01: not routed on web-01
-          ✗ record   its status is Tombstone, updated 60 s ago: its host is dead
+          ✗ record   its status is Gone, updated 60 s ago: its host is dead
           ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: its machine or agent has stopped, or the network to it is cut → if it is gone for good, run `sidecar members --forget dead-01`; otherwise check that the machine is running, and on dead-01: sidecar doctor"#]]
 .assert_eq(&explained("mail", &world()));
 }
@@ -340,7 +361,7 @@ fn unannounced_containers_are_explained() {
     expect![[r#"
             web aaaa1111 at web-01: not routed on web-01
               ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
-              ✗ record   its status is Tombstone, updated 60 s ago: it was stopped or removed; its tombstone is kept for 3 h → docker start aaaa1111
+              ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h → docker start aaaa1111
               ✓ host     web-01 at 10.0.0.1 is alive"#]]
 .assert_eq(&explained("aaaa1111", &world));
 }
@@ -561,7 +582,7 @@ fn pods_are_explained_in_kubernetes_terms() {
     expect![[r#"
             old 83b312a9-0dc7-4255-acdc-000000000003 at web-01: not routed on web-01
               ✗ source   no discovery source of this host lists it any more: its container stopped, or its entry was removed from the static file → kubectl get pods --all-namespaces --selector ServiceName=old
-              ✗ record   its status is Tombstone, updated 60 s ago: it was stopped or removed; its tombstone is kept for 3 h → kubectl get pods --all-namespaces --selector ServiceName=old
+              ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h → kubectl get pods --all-namespaces --selector ServiceName=old
               ✓ host     web-01 at 10.0.0.1 is alive"#]]
 .assert_eq(&explained("old", &world));
     expect![[r#"

@@ -3,13 +3,19 @@
 
 use catalog::Scope;
 use discovery::docker::ContainerDiagnosis;
-use host::compact::CompactSort as _;
+use host::{
+    compact::{CompactSort as _, set_of},
+    text::some_of,
+};
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, World, as_step, part, project};
 use crate::{schema::Part, selection::similar};
 
 pub(super) fn explain(subject: &str, world: &World) -> Part {
+    if let Some(ambiguous) = candidates(subject, world) {
+        return part(format!("{subject:?}"), vec![ambiguous.into()]);
+    }
     let is_meant = |candidate: &&ContainerDiagnosis| {
         [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
     };
@@ -72,6 +78,28 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
     steps.push(record.into());
     steps.extend(project::data(subject, None, world));
     part(format!("{subject:?}"), steps)
+}
+
+/// Lists the services that a word may mean, if it names a service of several projects, or a project.
+fn candidates(subject: &str, world: &World) -> Option<Problem> {
+    let (mut names, mut fault) = (
+        world.in_projects(subject),
+        "several projects have this service",
+    );
+    if names.is_empty() {
+        let instances = world.instances.iter();
+        let of_project = instances.filter(|instance| {
+            instance
+                .project
+                .iter()
+                .any(|project| project.name == subject)
+        });
+        names = Vec::from_iter(set_of(of_project.map(|instance| &*instance.name)));
+        fault = "it is a project, with these services";
+    }
+    let command = format!("sidecar explain {}", shell_word(names.first()?));
+    let problem = Problem::failed("name", fault).because(some_of(&names, LISTED_MAX));
+    Some(problem.fix("name one, such as").run(command))
 }
 
 /// Explains why a container of this host is not announced under the expected name.

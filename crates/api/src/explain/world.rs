@@ -6,6 +6,7 @@ use std::{
 };
 
 use discovery::docker::{ContainerDiagnosis, EngineEndpoint, Naming, diagnose_containers};
+use host::compact::set_of;
 use net::{public_address::is_public, resolver::Resolver};
 use problem::{Code, Finding, Mark, Problem, shell_word};
 
@@ -68,10 +69,26 @@ impl World {
         if named.is_empty() {
             named = by_name(subject, &self.instances);
         }
+        if named.is_empty()
+            && port_of(subject).is_none()
+            && let [name] = self.in_projects(subject)[..]
+        {
+            named = self.select(name);
+        }
         if is_id || (named.is_empty() && port_of(subject).is_none()) {
             return by_id(subject, &self.instances);
         }
         named
+    }
+
+    /// Returns the full names of the services that have this name in their projects. Removed ones count only without others.
+    pub(super) fn in_projects(&self, short_name: &str) -> Vec<&str> {
+        let mut instances = Vec::from_iter(&self.instances);
+        instances.retain(|instance| instance.short_name() == Some(short_name));
+        if !instances.iter().all(|instance| instance.is_removed()) {
+            instances.retain(|instance| !instance.is_removed());
+        }
+        Vec::from_iter(set_of(instances.iter().map(|instance| &*instance.name)))
     }
 
     /// Returns the selected instances that other hosts check.

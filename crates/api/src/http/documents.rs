@@ -18,7 +18,7 @@ use super::{
     encoded::{Content, Encoded},
     service_documents::{Totals, instances, summaries},
 };
-use routes::View;
+use routes::{Routes, View};
 
 /// Documents about the whole catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +52,7 @@ pub(super) enum ServiceDocument {
 pub(super) struct CachedDocuments {
     /// Source of the documents.
     pub(super) snapshot: Arc<Snapshot>,
+    routes: Arc<Routes>,
     encoded: [Encoded; DOCUMENT_KINDS],
     by_name: OnceLock<HashMap<String, Vec<Arc<Service>>>>,
     of_services: Mutex<HashMap<(ServiceDocument, String), Bytes>>,
@@ -59,9 +60,10 @@ pub(super) struct CachedDocuments {
 }
 
 impl CachedDocuments {
-    fn of(snapshot: Arc<Snapshot>) -> Self {
+    fn of(view: &View) -> Self {
         Self {
-            snapshot,
+            snapshot: view.catalog.clone(),
+            routes: view.routes.clone(),
             encoded: Default::default(),
             by_name: OnceLock::new(),
             of_services: Mutex::default(),
@@ -75,7 +77,7 @@ impl CachedDocuments {
             DocumentKind::Services => json::encode_services(snapshot),
             DocumentKind::State => json::encode_state(snapshot),
             DocumentKind::ByName => json::encode_by_name(snapshot),
-            DocumentKind::Summaries => summaries(snapshot),
+            DocumentKind::Summaries => summaries(snapshot, &self.routes),
             DocumentKind::Instances => instances(snapshot, None, snapshot.listed()),
         })
     }
@@ -128,20 +130,20 @@ pub(super) struct DocumentCache {
 
 impl DocumentCache {
     pub(super) fn new(views_rx: watch::Receiver<Arc<View>>) -> Self {
-        let first = views_rx.borrow().catalog.clone();
+        let first = views_rx.borrow().clone();
         Self {
             views_rx,
-            latest: Mutex::new(Arc::new(CachedDocuments::of(first))),
+            latest: Mutex::new(Arc::new(CachedDocuments::of(&first))),
             encode_locks: Default::default(),
         }
     }
 
     /// Returns the documents of the newest snapshot, never of an older one than returned before.
     pub(super) fn latest(&self) -> Arc<CachedDocuments> {
-        let newest = self.views_rx.borrow().catalog.clone();
+        let newest = self.views_rx.borrow().clone();
         let mut latest = host::lock(&self.latest);
-        if newest.version > latest.snapshot.version {
-            *latest = Arc::new(CachedDocuments::of(newest));
+        if newest.catalog.version > latest.snapshot.version {
+            *latest = Arc::new(CachedDocuments::of(&newest));
         }
         latest.clone()
     }
@@ -190,7 +192,7 @@ mod tests {
 
     #[test]
     fn only_large_documents_are_compressed_and_only_once() {
-        let documents = CachedDocuments::of(Arc::new(recorded_state("api-state.json")));
+        let documents = CachedDocuments::of(&View::of(recorded_state("api-state.json")));
         let [plain, first, second] =
             [false, true, true].map(|gzip| documents.make(DocumentKind::Services, gzip));
         assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_FROM_BYTES);
@@ -202,7 +204,7 @@ mod tests {
 
     #[test]
     fn service_document_is_encoded_once_per_snapshot() {
-        let documents = CachedDocuments::of(Arc::new(recorded_state("api-state.json")));
+        let documents = CachedDocuments::of(&View::of(recorded_state("api-state.json")));
         for form in [ServiceDocument::Listing, ServiceDocument::Instances] {
             let first = documents.of_service(form, "frontend").unwrap();
             let again = documents.of_service(form, "frontend").unwrap();

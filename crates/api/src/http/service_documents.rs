@@ -1,12 +1,13 @@
-//! Documents of `/api/v2` about services and their instances. Pure functions of a snapshot.
+//! Documents of `/api/v2` about services and their instances. Pure functions of a snapshot and its routes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use catalog::{Service, Snapshot};
+use catalog::{Protocol, Service, Snapshot};
 use host::compact::set_of;
+use routes::Routes;
 use serde::{Serialize, Serializer};
 
 use crate::schema::{
@@ -59,7 +60,7 @@ pub(super) fn mark_down(snapshot: &Snapshot, services: &mut [ServiceTraffic]) {
 }
 
 /// `/api/v2/services`: one summary per service.
-pub(super) fn summaries(snapshot: &Snapshot) -> String {
+pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes) -> String {
     let expected = Expected::of(snapshot);
     let services = by_name(snapshot).into_iter().map(|(name, instances)| {
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
@@ -71,6 +72,18 @@ pub(super) fn summaries(snapshot: &Snapshot) -> String {
         let counts = Counts::of(snapshot, instances.iter().copied());
         let named_ports = ports.clone().filter(|port| port.is_named());
         let service_ports = ports.map(|port| port.service_port);
+        let numbered = service_ports
+            .clone()
+            .filter_map(|port| routes.by_port.get(&port).map(Arc::as_ref));
+        let named = routes
+            .named
+            .get(name)
+            .into_iter()
+            .flat_map(|service| &service.ports);
+        let named = named
+            .filter_map(|((protocol, _), route)| (*protocol == Protocol::Tcp).then_some(route));
+        let route = named.chain(numbered).find(|route| route.service == name);
+        // Its mode is shown if there is no route.
         let strongest = instances.iter().min_by_key(|record| {
             let claims = record.port_list().iter();
             let claims = claims.filter(|port| port.service_port > 0);
@@ -91,9 +104,16 @@ pub(super) fn summaries(snapshot: &Snapshot) -> String {
             dead_hosts: down().map(|record| record.hostname.clone()).collect(),
             service_ports: service_ports.filter(|port| *port > 0).collect(),
             named_ports: named_ports.map(|port| port.port).collect(),
-            mode: strongest
-                .map(|service| mode_of(service))
-                .unwrap_or_default(),
+            mode: match route {
+                Some(route) => route.mode.as_str().to_owned(),
+                None => strongest
+                    .map(|service| mode_of(service))
+                    .unwrap_or_default(),
+            },
+            project: instances
+                .iter()
+                .find_map(|record| record.project())
+                .map(str::to_owned),
         }
     });
     encode(&Services {
@@ -194,7 +214,8 @@ mod tests {
 
     #[test]
     fn conditions_are_those_of_the_table() {
-        let Services { services, .. } = serde_json::from_str(&summaries(&cluster())).unwrap();
+        let Services { services, .. } =
+            serde_json::from_str(&summaries(&cluster(), &Routes::default())).unwrap();
         for [name, _, _, condition] in cases() {
             let service = services.iter().find(|service| service.name == name);
             let seen = encode(&service.expect(name).condition);

@@ -79,14 +79,15 @@ impl Counts {
         self.tombstone > 0 && self.state() == ServiceState::Removed
     }
 
-    /// Returns the numbers as cells of a table. Scripts find them by position, so `down` has none of its own.
+    /// Returns the numbers as cells of a table. Scripts find them by position, so `down` has none of its own, and
+    /// counts in none.
     pub fn cells(self) -> [String; 5] {
         [
             self.alive,
             self.unhealthy,
             self.unknown,
             self.draining,
-            self.tombstone,
+            self.tombstone.saturating_sub(self.down),
         ]
         .map(|count| count.to_string())
     }
@@ -122,6 +123,9 @@ pub struct ServiceSummary {
     pub named_ports: BTreeSet<u16>,
     /// Mode of the service; instances with another one are not routed.
     pub mode: String,
+    /// Name of its project, for a service of `sidecar compose`; otherwise missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// Instances, sorted by host and ID.
@@ -259,6 +263,15 @@ impl From<&Service> for Instance {
     }
 }
 
+/// Returns a status as commands show it. The API has one word for instances that were stopped and for those of a dead host.
+pub fn shown_status(status: &str, is_host_dead: bool) -> &str {
+    match status {
+        "Tombstone" if is_host_dead => "Down",
+        "Tombstone" => "Gone",
+        status => status,
+    }
+}
+
 /// Returns the mode in which the instance is routed; an unknown mode is returned unchanged.
 pub(crate) fn mode_of(service: &Service) -> String {
     let mode = service.mode().map(catalog::ProxyMode::as_str);
@@ -282,6 +295,17 @@ impl Instance {
     /// Returns whether the instance is gone and only its tombstone is left.
     pub fn is_gone(&self) -> bool {
         self.status == "Tombstone"
+    }
+
+    /// Returns its status as commands show it.
+    pub fn shown_status(&self) -> &str {
+        shown_status(&self.status, self.down)
+    }
+
+    /// Returns the name of its service in the Compose file, if it is part of a project.
+    pub fn short_name(&self) -> Option<&str> {
+        let project = &self.project.as_ref()?.name;
+        self.name.strip_prefix(project)?.strip_prefix('/')
     }
 
     /// Returns whether its check fails, or its container has crashed.
@@ -367,6 +391,9 @@ pub struct Named {
     pub instances: usize,
     /// The container with this name; null if there is none.
     pub container: Option<Container>,
+    /// The last container with this name, if it was removed and its instance is still listed; otherwise missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removed: Option<Container>,
     /// Reason why the containers are not known; missing if they are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,

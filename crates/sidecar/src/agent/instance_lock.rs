@@ -27,7 +27,15 @@ pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> 
             let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, gossip.port()));
             let port = AgentPort::Gossip;
             let owner = port.owner(gossip).or_else(|| port.owner(anywhere));
-            Err(port.in_use(gossip, owner))
+            let is_visible = owner.is_some();
+            let mut problem = port.in_use(gossip, owner);
+            problem
+                .what
+                .insert_str(0, "an agent already runs on this host, and ");
+            if !is_visible {
+                problem.cause.clear();
+            }
+            Err(problem.fix("`sidecar status` shows its state; a second agent needs another port"))
         }
         socket => Ok(socket.ok()),
     }

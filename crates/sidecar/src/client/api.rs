@@ -14,7 +14,7 @@ use super::{
     text::printable,
 };
 use crate::{api_beacon, config::environment};
-use api::schema::{Failures, Instance, InstanceDetail};
+use api::schema::{Failures, Instance, InstanceDetail, Local};
 use host::user_file;
 use net::{
     connector::{Deadline, DialError, Dialer},
@@ -28,6 +28,8 @@ use problem::{Code, Problem};
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Time that the agent may wait for its proxy process.
+const PROBE_WITHIN: Duration = Duration::from_secs(3);
 /// Timeout for the response body.
 const DOCUMENT_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum number of bytes to read from an error response.
@@ -93,6 +95,13 @@ impl Agent {
     /// Fetches a document of the API and deserialises it.
     pub(super) async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.get(path).await?.read()
+    }
+
+    /// Fetches the status of the agent's parts, after it has tested its proxy process.
+    pub(super) async fn probed(&self) -> Result<Local, Failure> {
+        self.get_later("/api/v2/local?probe=true", PROBE_WITHIN)
+            .await?
+            .read()
     }
 
     /// Fetches the evidence of the failed checks of unhealthy instances, as far as their hosts answer.

@@ -29,7 +29,7 @@ pub enum Exit {
 
 /// Exit codes, for `--help`. Two spaces separate the columns, which the man page relies on.
 pub const EXIT_CODES_HELP: &str = "\
-Exit codes of the commands from members to services-file (others: 0 or 1):
+Exit codes (only 0 or 1 for the agent, and from config to simulate):
   0  success; the answer is yes     1  the answer is no, or something failed
   2  the command line is invalid    3  cannot reach the agent
   4  the agent rejects the request  5  accepted, but not every host confirms

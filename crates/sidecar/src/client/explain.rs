@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::{
     explain::{Engine, World, explain},
-    schema::{Explanation, Hosts, Instances, TrafficSummary, encode},
+    schema::{Explanation, Hosts, Instances, Services, TrafficSummary, encode},
 };
 use clap::Args;
 use net::resolver::Resolver;
@@ -16,6 +16,7 @@ use super::{
     api::Agent,
     callers, finding,
     output::{Colour, Output},
+    projects,
     settings::Settings,
     subject::{Subject, path_segment},
     text::{printable, printable_message},
@@ -31,7 +32,7 @@ const FIREWALL: &str = "if containers on this host cannot connect, its firewall 
 /// What is to be explained.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Name of a service or container, ID or its beginning (at least 4 characters), or service port.
+    /// Name of a service (`shop/db`, or just `db`) or container, ID or its beginning (at least 4 characters), or service port.
     #[arg(value_name = "NAME|ID|PORT")]
     subject: String,
     #[command(flatten)]
@@ -80,6 +81,7 @@ pub(super) async fn run(
         output.lines(&lines)?;
         // Last, since a host that is down delays them.
         if let Some(service) = service {
+            output.lines(&http_hint(&agent, service, &explanation).await)?;
             let lines = calls(&agent, service, output).await;
             output.lines(&lines)?;
         }
@@ -89,6 +91,17 @@ pub(super) async fn run(
     } else {
         Exit::No
     })
+}
+
+/// Names the option for a service of a project whose errors and latency are unknown, unless a step names the hosts that lack it.
+async fn http_hint(agent: &Agent, name: &str, explanation: &Explanation) -> Option<String> {
+    let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
+    if !name.contains('/') || steps.any(|step| step.step == routes::MODE_PART) {
+        return None;
+    }
+    let Services { services, .. } = agent.read("/api/v2/services").await.ok()?;
+    let hint = projects::http_hints(&services, &|other| other == name).pop()?;
+    Some(printable_message(&hint.to_string()))
 }
 
 /// Describes the calls to a service: whether they fail now, and who has made them in the last hour.

@@ -11,12 +11,7 @@ use super::{
 /// Formats a step as one item for [`Output::lines`]: `✗ port  result: cause → remedy`. On a terminal, the remedy and
 /// its command each start a line.
 pub(super) fn line(finding: &Finding, output: &Output) -> String {
-    let (sign, colour) = match finding.state {
-        Mark::Ok => ("✓", Colour::Green),
-        Mark::Warning => ("!", Colour::Yellow),
-        Mark::Failed => ("✗", Colour::Red),
-    };
-    let sign = output.paint(colour, sign);
+    let sign = sign(finding.state, output);
     let step = printable(&finding.step);
     let mut fault = printable_message(&finding.what);
     if let Some(cause) = &finding.cause {
@@ -37,6 +32,14 @@ pub(super) fn line(finding: &Finding, output: &Output) -> String {
         (None, _) => String::new(),
     };
     format!("{sign} {step:<8}  {fault}{remedy}")
+}
+
+pub(super) fn sign(state: Mark, output: &Output) -> String {
+    match state {
+        Mark::Ok => output.paint(Colour::Green, "✓"),
+        Mark::Warning => output.paint(Colour::Yellow, "!"),
+        Mark::Failed => output.paint(Colour::Red, "✗"),
+    }
 }
 
 #[cfg(test)]

@@ -115,7 +115,9 @@ fn summary(incident: &Incident) -> String {
         } => match (previous, status) {
             (Status::Unknown, Status::Unknown) => "started",
             (Status::Unknown, Status::Unhealthy) => "not ready yet",
-            (_, Status::Tombstone) => "removed",
+            // The events of a dead host's instances are not listed.
+            (_, Status::Tombstone) => "gone",
+            (Status::Tombstone, _) => return format!("Gone → {status}"),
             _ if previous == status => "changed",
             _ => return format!("{previous} → {status}"),
         },

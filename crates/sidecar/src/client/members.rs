@@ -9,7 +9,7 @@ use super::{
     address::Connection,
     api::Agent,
     output::Output,
-    services::tell_staleness,
+    staleness,
     table::Table,
     text::{age, short_fingerprints},
     traffic::Failing,
@@ -41,12 +41,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     let document = agent.get("/api/v2/hosts").await?;
     let mut hosts: Hosts = document.read()?;
-    if options.json {
-        output.json(&document.text)?;
-        return Ok(Exit::Ok);
-    }
     // Ages are relative to the agent's clock, which wrote the times.
     let overview: Overview = agent.read("/api/v2/overview").await?;
+    if options.json {
+        output.json(&staleness::marked(&document.text, &overview))?;
+        staleness::warn(&overview);
+        return Ok(Exit::Ok);
+    }
     let failing = Failing::glance(&agent).await;
     // Older agents lack this document.
     let admissions: Admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
@@ -61,7 +62,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.table(&table)?;
     }
     failing.tell_gap();
-    tell_staleness(&overview);
+    staleness::warn(&overview);
     Ok(Exit::Ok)
 }
 
@@ -262,7 +263,7 @@ mod tests {
         expect![[r#"
             HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  VERSION  TROUBLE
             web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         3     0.4.0    -
-            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         3     -        2 down
+            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         1     -        2 down
             quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0.3.0    calls to shop fail
             evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -        -
         "#]].assert_eq(&output.text());

@@ -32,12 +32,15 @@ mod open_api;
 mod output;
 mod packaged;
 mod preview;
+mod projects;
 mod screen;
 #[cfg(test)]
 mod scripted;
 mod services;
 mod services_file;
 mod settings;
+mod staleness;
+mod status;
 mod subject;
 mod table;
 mod text;
@@ -60,6 +63,8 @@ pub use preview::preview_lines;
 /// Commands for operators.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
+    /// Show this host, the cluster, its projects and worst problems.
+    Status(status::Options),
     /// Show the hosts of the cluster, their state and last contact.
     Members(members::Options),
     /// Show services with their health, or the instances of one.
@@ -128,6 +133,7 @@ pub async fn run(
     output: &mut Output,
 ) -> Result<Exit, Failure> {
     match command {
+        ClientCommand::Status(options) => status::run(options, output).await,
         ClientCommand::Members(options) => members::run(options, output).await,
         ClientCommand::Services(options) => services::run(options, output).await,
         ClientCommand::Top(options) => top::run(options, output).await,

@@ -126,6 +126,20 @@ impl Packaged {
             .collect()
     }
 
+    /// Returns the findings for `doctor`. The package lets only root read the file, so it is no fault that others cannot.
+    pub(super) fn diagnosis(&self) -> Vec<Finding> {
+        let unreadable = self
+            .settings
+            .as_ref()
+            .err()
+            .filter(|_| !rustix::process::geteuid().is_root());
+        let excused = |finding: Finding| match unreadable {
+            Some(problem) if problem.what == finding.what => finding.passed(),
+            _ => finding,
+        };
+        self.findings("doctor").into_iter().map(excused).collect()
+    }
+
     /// Says that the lines of the file do not apply.
     fn note(&self) -> Option<Finding> {
         let whose = match self.role {

@@ -1,37 +1,43 @@
-//! `sidecar services`: services by health, or instances by service, host or status.
+//! `sidecar services`: services by health, or instances by service, project, host or status.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, ValueEnum};
 use host::{compact::set_of, text::some_of};
+use serde_json::Value;
 
 use super::{
     Exit, Failure,
     address::Connection,
-    api::{Agent, with_query},
+    api::{Agent, Document, with_query},
     output::{Output, tell},
+    projects, staleness,
     table::Table,
     text::age,
     traffic::Failing,
 };
 use api::schema::{
-    Counts, Failures, Instance, Instances, Overview, Port, ServiceState, ServiceSummary, Services,
+    Counts, Failures, Instance, Instances, Overview, Port, ServiceSummary, Services,
 };
 use api::selection::similar;
 use problem::shell_word;
 
+/// Cause of a service that is down without an instance.
+pub(super) const STILL_CALLED: &str = "it was stopped or removed, and still has callers";
+
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Show the instances of this service.
+    /// Show the instances of this service, or the services of this project.
+    #[arg(value_name = "NAME|PROJECT")]
     name: Option<String>,
     /// Show the instances of this host.
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// Show the instances with this status.
+    /// Show the instances with this status: gone ones were stopped or removed, those that are down are on a dead host.
     #[arg(long, value_name = "STATUS", ignore_case = true)]
     status: Option<Status>,
-    /// Include removed instances.
+    /// Include the instances that are gone.
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -48,14 +54,29 @@ enum Status {
     Unhealthy,
     Unknown,
     Draining,
-    #[value(aliases = ["removed", "gone"])]
+    Gone,
+    Down,
+    // The API's word for both.
+    #[value(hide = true, alias = "removed")]
     Tombstone,
 }
 
 impl Status {
-    /// Returns the name of the status in the API, which is that of the variant.
+    /// Returns the name of the status in the API.
     fn word(self) -> String {
-        format!("{self:?}")
+        match self {
+            Self::Gone | Self::Down => Self::Tombstone.word(),
+            _ => format!("{self:?}"),
+        }
+    }
+
+    /// Whether it applies to an instance that the API lists for [`Self::word`].
+    fn includes(self, instance: &Instance) -> bool {
+        match self {
+            Self::Gone => !instance.down,
+            Self::Down => instance.down,
+            _ => true,
+        }
     }
 }
 
@@ -64,124 +85,240 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 }
 
 async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    let filters = [
-        ("service", options.name.clone()),
-        ("host", options.host.clone()),
-        ("status", options.status.map(Status::word)),
-    ];
-    if filters.iter().all(|(_, value)| value.is_none()) {
-        return all(agent, options, output).await;
-    }
-    let document = agent.get(&with_query("/api/v2/instances", filters)).await?;
-    let matching: Instances = document.read()?;
-    if matching.instances.is_empty() {
-        return Err(Failure::no(nothing(agent, options).await?));
-    }
-    if options.json {
-        output.json(&document.text)?;
-        return Ok(Exit::Ok);
-    }
-    let overview: Overview = agent.read("/api/v2/overview").await?;
-    let with_removed = options.all || options.status == Some(Status::Tombstone);
-    let mut listed: Vec<&Instance> = matching.instances.iter().collect();
-    listed.retain(|instance| with_removed || !instance.is_removed());
-    if listed.is_empty() {
-        let text = format!("{} removed; --all shows them", matching.instances.len());
-        output.lines(&[text])?;
-    } else {
-        let (failures, failing) = tokio::join!(agent.failures(&listed), Failing::glance(agent));
-        output.table(&instances(&listed, &overview.now, &failures, &failing))?;
-        failing.tell_gap();
-    }
-    tell_staleness(&overview);
-    Ok(Exit::Ok)
+    // The lists are complete without this document.
+    let overview: Overview =
+        agent
+            .read("/api/v2/overview")
+            .await
+            .or_else(|failure| match failure.exit {
+                Exit::No => Ok(Overview::default()),
+                _ => Err(failure),
+            })?;
+    let mut listing = Listing {
+        agent,
+        options,
+        overview: &overview,
+        output,
+    };
+    let outcome = listing.show().await;
+    staleness::warn(&overview);
+    outcome.map(|()| Exit::Ok)
 }
 
-async fn all(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    let document = agent.get("/api/v2/services").await?;
-    let services: Services = document.read()?;
-    if options.json {
-        output.json(&document.text)?;
-    } else {
-        let (failures, failing) = tokio::join!(down(agent, &services), Failing::glance(agent));
-        output.table(&summary(&services, options.all, &failures?, &failing))?;
-        for line in failing.of_removed(&services.services) {
-            tell(&line);
+struct Listing<'a> {
+    agent: &'a Agent,
+    options: &'a Options,
+    overview: &'a Overview,
+    output: &'a mut Output,
+}
+
+impl Listing<'_> {
+    async fn show(&mut self) -> Result<(), Failure> {
+        let options = self.options;
+        let has_filter = options.host.is_some() || options.status.is_some();
+        if (has_filter || options.name.is_some())
+            && self.instances(options.name.as_deref(), None).await?
+        {
+            return Ok(());
+        }
+        let document = self.agent.get("/api/v2/services").await?;
+        let Services { services, .. } = document.read()?;
+        let Some(word) = &options.name else {
+            return match has_filter {
+                true => Err(nothing(options, &services)),
+                false => self.services(&document, &services, None).await,
+            };
+        };
+        let names = projects::select(word, &services);
+        let is_project = |name: &&str| {
+            name.strip_prefix(word.trim_end_matches('/'))
+                .is_some_and(|rest| rest.starts_with('/'))
+        };
+        if !has_filter && names.first().is_some_and(is_project) {
+            return self.services(&document, &services, Some(&names)).await;
+        }
+        let is_asked = names.is_empty() || names == [word];
+        match !is_asked && self.instances(None, Some(&names)).await? {
+            true => Ok(()),
+            false => Err(nothing(options, &services)),
+        }
+    }
+
+    /// Prints the instances of a `service`, or of those with these `names`. Returns whether there are any.
+    async fn instances(
+        &mut self,
+        service: Option<&str>,
+        names: Option<&[&str]>,
+    ) -> Result<bool, Failure> {
+        let (agent, Options { host, status, .. }) = (self.agent, self.options);
+        let filters = [
+            ("service", service.map(str::to_owned)),
+            ("host", host.clone()),
+            ("status", status.map(Status::word)),
+        ];
+        let document = agent.get(&with_query("/api/v2/instances", filters)).await?;
+        let Instances { instances: all, .. } = document.read()?;
+        let is_wanted = |instance: &Instance| {
+            status.is_none_or(|status| status.includes(instance))
+                && names.is_none_or(|names| names.contains(&&*instance.name))
+        };
+        let mut listed = Vec::from_iter(all.iter().filter(|instance| is_wanted(instance)));
+        let count = listed.len();
+        if count == 0 {
+            return Ok(false);
+        }
+        if self.options.json {
+            self.json(
+                &document,
+                "instances",
+                &Vec::from_iter(all.iter().map(is_wanted)),
+            )?;
+            return Ok(true);
+        }
+        listed.retain(|instance| self.options.all || status.is_some() || !instance.is_removed());
+        if listed.is_empty() {
+            self.output
+                .lines(&[format!("{count} gone; --all shows them")])?;
+        } else {
+            let (failures, failing) = tokio::join!(agent.failures(&listed), Failing::glance(agent));
+            self.output
+                .table(&instances(&listed, &self.overview.now, &failures, &failing))?;
+            failing.tell_gap();
+        }
+        Ok(true)
+    }
+
+    /// Prints the services, or those with these `names`.
+    async fn services(
+        &mut self,
+        document: &Document,
+        all: &[ServiceSummary],
+        names: Option<&[&str]>,
+    ) -> Result<(), Failure> {
+        let is_wanted =
+            |service: &ServiceSummary| names.is_none_or(|names| names.contains(&&*service.name));
+        if self.options.json {
+            return self.json(
+                document,
+                "services",
+                &Vec::from_iter(all.iter().map(is_wanted)),
+            );
+        }
+        let agent = self.agent;
+        let mut listed = Vec::from_iter(all.iter().filter(|service| is_wanted(service)));
+        let checks = async {
+            let mut unhealthy = Vec::new();
+            if listed.iter().any(|service| service.instances.unhealthy > 0) {
+                let document: Instances = agent.read("/api/v2/instances?status=Unhealthy").await?;
+                unhealthy = document.instances;
+            }
+            Ok::<_, Failure>(failed_checks(agent, listed.iter().copied(), &unhealthy).await)
+        };
+        let (checks, failing) = tokio::join!(checks, Failing::glance(agent));
+        let down = failing.down(all);
+        listed.retain(|service| {
+            self.options.all || !service.instances.are_removed() || down.contains(&service.name)
+        });
+        self.output
+            .table(&summary(&listed, &down, &checks?, &failing))?;
+        for name in down.iter().filter(|_| names.is_none()) {
+            if all.iter().all(|service| service.name != *name) {
+                tell(&format!("{name} is down: {STILL_CALLED}"));
+            }
         }
         failing.tell_gap();
-        // The list is complete without this document.
-        tell_staleness(&agent.read("/api/v2/overview").await.unwrap_or_default());
+        Ok(())
     }
-    Ok(Exit::Ok)
+
+    /// Prints a document with those items of its list that are `wanted`. Keys of a later version stay.
+    fn json(&mut self, document: &Document, list: &str, wanted: &[bool]) -> Result<(), Failure> {
+        let mut text = document.text.clone();
+        if wanted.contains(&false) {
+            let (mut value, mut wanted): (Value, _) = (document.read()?, wanted.iter());
+            if let Some(Value::Array(items)) = value.get_mut(list) {
+                items.retain(|_| wanted.next() == Some(&true));
+            }
+            text = value.to_string();
+        }
+        self.output.json(&staleness::marked(&text, self.overview))
+    }
 }
 
-/// Warns on standard error if no changes reach the agent.
-pub(super) fn tell_staleness(overview: &Overview) {
-    if let Some(stale) = overview.status.staleness() {
-        tell(&stale.to_string());
+/// Returns the evidence of a failed check for each of the services, by name. The agent is asked for few, so those of the services
+/// that are down come first.
+pub(super) async fn failed_checks<'a>(
+    agent: &Agent,
+    services: impl Iterator<Item = &'a ServiceSummary>,
+    instances: &[Instance],
+) -> BTreeMap<String, String> {
+    let (down, others): (Vec<_>, Vec<_>) = services.partition(|service| service.is_down());
+    let mut first = Vec::new();
+    for services in [down, others] {
+        let mut names: BTreeSet<&str> = set_of(services.iter().map(|service| &*service.name));
+        let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
+        first.extend(unhealthy.filter(|instance| names.remove(&*instance.name)));
     }
-}
-
-/// Returns the evidence of a failed check for each service without a healthy instance, by name.
-async fn down(agent: &Agent, services: &Services) -> Result<BTreeMap<String, String>, Failure> {
-    let is_down = |counts: Counts| counts.alive == 0 && counts.unhealthy > 0;
-    let down = services.services.iter();
-    let down = down.filter(|service| is_down(service.instances));
-    let mut down: BTreeSet<&str> = set_of(down.map(|service| service.name.as_str()));
-    if down.is_empty() {
-        return Ok(BTreeMap::new());
-    }
-    let unhealthy: Instances = agent.read("/api/v2/instances?status=Unhealthy").await?;
-    let mut first: Vec<&Instance> = unhealthy.instances.iter().collect();
-    first.retain(|instance| instance.is_unhealthy() && down.remove(instance.name.as_str()));
     let mut failures = agent.failures(&first).await;
     let of_service = first.into_iter().filter_map(|instance| {
         let failure = failures.remove(&(instance.hostname.clone(), instance.id.clone()));
         Some((instance.name.clone(), failure?))
     });
-    Ok(of_service.collect())
+    of_service.collect()
 }
 
-/// Returns the message for an empty result, with similar names that exist.
-async fn nothing(agent: &Agent, options: &Options) -> Result<String, Failure> {
-    let all: Services = agent.read("/api/v2/services").await?;
+/// Returns the failure for an empty result.
+fn nothing(options: &Options, services: &[ServiceSummary]) -> Failure {
     let (name, host) = (options.name.as_deref(), options.host.as_ref());
     let mut text = "no instances".to_owned();
     text.extend(name.map(|name| format!(" of {name:?}")));
     text.extend(host.map(|host| format!(" on {host:?}")));
-    text.extend(options.status.map(|status| format!(" that are {status:?}")));
-    let names = Vec::from_iter(all.services.iter().map(|service| service.name.as_str()));
-    if let Some(name) = name.filter(|name| !names.contains(name)) {
-        text.push_str(&match similar(name, &names).as_slice() {
-            [] => format!("; run `sidecar explain {}` for details", shell_word(name)),
-            similar => format!("; did you mean {}?", similar.join(" or ")),
-        });
-    }
-    Ok(text)
+    text.extend(options.status.map(|status| match status {
+        Status::Tombstone => " that are Gone or Down".to_owned(),
+        _ => format!(" that are {status:?}"),
+    }));
+    let unknown = name.filter(|name| projects::select(name, services).is_empty());
+    text.extend(unknown.map(|name| format!("; {}", suggestion(name, services))));
+    Failure::no(text)
 }
 
-/// Formats the services by health, without those whose instances are all removed unless `with_removed`.
+/// Returns the remedy for a name that selects no service.
+pub(super) fn suggestion(name: &str, services: &[ServiceSummary]) -> String {
+    let mut names = Vec::from_iter(services.iter().map(|service| service.name.as_str()));
+    names.extend(
+        services
+            .iter()
+            .filter_map(|service| Some(projects::split(service)?.0)),
+    );
+    match similar(name, &names).as_slice() {
+        [] => format!("run `sidecar explain {}` for details", shell_word(name)),
+        similar => format!("did you mean {}?", similar.join(" or ")),
+    }
+}
+
+/// Formats the services by health. `checks` has the evidence of failed checks.
 fn summary(
-    services: &Services,
-    with_removed: bool,
-    failures: &BTreeMap<String, String>,
+    services: &[&ServiceSummary],
+    down: &[String],
+    checks: &BTreeMap<String, String>,
     failing: &Failing,
 ) -> Table {
     let headings = ["SERVICE"].into_iter().chain(Counts::HEADINGS);
     let mut table = Table::new(headings.chain(["HOSTS", "PORTS", "MODE", "REASON"]));
-    let is_shown = |counts: Counts| with_removed || !counts.are_removed();
-    let listed = services.services.iter();
-    for service in listed.filter(|service| is_shown(service.instances)) {
+    for service in services {
         let counts = service.instances.cells();
         let ports = service
             .service_ports
             .union(&service.named_ports)
             .map(u16::to_string);
+        let causes = causes(service, checks.get(&service.name), failing);
         let others = [
             service.hosts.to_string(),
             ports.collect::<Vec<_>>().join(","),
             service.mode.clone(),
-            reason(service, failures.get(&service.name), failing),
+            match down.contains(&service.name) {
+                true => format!("down: {causes}"),
+                false => causes,
+            },
         ];
         let cells = [service.name.clone()].into_iter().chain(counts);
         table.row(cells.chain(others));
@@ -189,27 +326,35 @@ fn summary(
     table
 }
 
-/// Returns why a service is down, or else its dead hosts and failing calls. `failure` is the evidence of a failed check.
-fn reason(service: &ServiceSummary, failure: Option<&String>, failing: &Failing) -> String {
-    let counts = service.instances;
+/// Returns why a service is down or degraded, or that its calls fail. `check` is the evidence of a failed check.
+pub(super) fn causes(
+    service: &ServiceSummary,
+    check: Option<&String>,
+    failing: &Failing,
+) -> String {
+    let (counts, calls) = (service.instances, failing.of_service(&service.name));
     let mut causes = Vec::new();
     causes.extend(match Vec::from_iter(&service.dead_hosts).as_slice() {
         [] => None,
         [host] => Some(format!("host {host} is dead")),
         hosts => Some(format!("host {} are dead", some_of(hosts, 1))),
     });
-    if counts.state() != ServiceState::Down {
-        causes.extend(failing.of_service(&service.name));
-        return causes.join("; ");
-    }
-    if counts.unhealthy > 0 {
-        causes.push(failure.map_or("its check fails", String::as_str).to_owned());
+    let check = check.map_or("its check fails", String::as_str);
+    if counts.alive > 0 {
+        causes.extend(calls);
+        causes.extend(
+            (counts.unhealthy > 0).then(|| format!("{} unhealthy: {check}", counts.unhealthy)),
+        );
+    } else if counts.unhealthy > 0 {
+        causes.push(check.to_owned());
     } else if counts.unknown > 0 {
         causes.push("not checked yet".to_owned());
     } else if counts.draining > 0 {
         causes.push("drained".to_owned());
+    } else if counts.down == 0 && (service.is_down() || calls.is_some()) {
+        causes.push(STILL_CALLED.to_owned());
     }
-    format!("down: {}", causes.join("; "))
+    causes.join("; ")
 }
 
 fn instances(matching: &[&Instance], now: &str, failures: &Failures, failing: &Failing) -> Table {
@@ -218,17 +363,17 @@ fn instances(matching: &[&Instance], now: &str, failures: &Failures, failing: &F
     ]);
     for instance in matching {
         let key = (instance.hostname.clone(), instance.id.clone());
-        let (status, reason) = match (instance.down, failures.get(&key)) {
-            (true, _) => ("Down", Some("its host is dead".to_owned())),
-            (false, Some(failure)) => (&*instance.status, Some(failure.clone())),
-            (false, None) => (&*instance.status, failing.of_instance(&key.0, &key.1)),
+        let reason = match (instance.down, failures.get(&key)) {
+            (true, _) => Some("its host is dead".to_owned()),
+            (false, Some(failure)) => Some(failure.clone()),
+            (false, None) => failing.of_instance(&key.0, &key.1),
         };
         table.row([
             instance.name.clone(),
             instance.hostname.clone(),
             instance.id.clone(),
             instance.version.clone(),
-            status.to_owned(),
+            instance.shown_status().to_owned(),
             age(&instance.created, now),
             ports(&instance.ports),
             reason
@@ -300,7 +445,7 @@ mod tests {
         expect![[r#"
             SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
             orders-db  1      0          0        0         0     1      10432        tcp   -
-            web        2      1          0        0         0     2      10080,10443  http  -
+            web        2      1          0        0         0     2      10080,10443  http  1 unhealthy: its check fails
         "#]]
         .assert_eq(&text);
     }
@@ -309,12 +454,12 @@ mod tests {
     async fn removed_instances_are_shown_on_request() {
         let removed = WEB.replace("Unhealthy", "Tombstone");
         let text = printed(script(&removed), &["web"]).await.unwrap();
-        assert!(text.contains("Alive") && !text.contains("Tombstone"));
+        assert!(text.contains("Alive") && !text.contains("Gone"));
         let script = script(&removed.replace("Alive", "Tombstone"));
         let text = printed(script.clone(), &["web"]).await.unwrap();
-        assert_eq!(text, "2 removed; --all shows them\n");
+        assert_eq!(text, "2 gone; --all shows them\n");
         let text = printed(script, &["web", "--all"]).await.unwrap();
-        assert_eq!(text.matches("Tombstone").count(), 2, "{text}");
+        assert_eq!(text.matches("Gone").count(), 2, "{text}");
     }
 
     #[tokio::test]
@@ -323,6 +468,7 @@ mod tests {
         let (agent, mut heads_rx) = scripted::agent(script(WEB)).await;
         let mut output = Output::kept();
         show(&agent, &options, &mut output).await.unwrap();
+        heads_rx.recv().await.expect("the overview");
         let head = heads_rx.recv().await.unwrap();
         let line = "GET /api/v2/instances?service=web&host=a%20b&status=Alive HTTP/1.1\r\n";
         assert!(head.starts_with(line), "{head}");
@@ -355,7 +501,7 @@ mod tests {
     async fn services_of_dead_hosts_are_listed_unlike_removed_ones() {
         let services = r#"{"services":[
             {"name":"old","instances":{"tombstone":1}},
-            {"name":"pay","instances":{"tombstone":3,"down":2},"dead_hosts":["a","b"]},
+            {"name":"pay","condition":"down","instances":{"tombstone":3,"down":2},"dead_hosts":["a","b"]},
             {"name":"web","instances":{"alive":1,"tombstone":1,"down":1},"hosts":1,"dead_hosts":["a"]}]}"#;
         let down = WEB.replace(r#""Unhealthy""#, r#""Tombstone","down":true"#);
         let script = script(&down).v2("services", services);
@@ -363,12 +509,67 @@ mod tests {
         text += &printed(script, &["web"]).await.unwrap();
         expect![[r#"
             SERVICE  ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
-            pay      0      0          0        0         3     0      -      -     down: host a and 1 more are dead
-            web      1      0          0        0         1     1      -      -     host a is dead
+            pay      0      0          0        0         1     0      -      -     down: host a and 1 more are dead
+            web      1      0          0        0         0     1      -      -     host a is dead
             SERVICE  HOST    ID            VERSION  STATUS  AGE     PORTS                                    REASON
             web      web-01  0123456789ab  1.2      Alive   60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
             web      web-02  b             -        Down    10 s    -                                        its host is dead
         "#]].assert_eq(&text);
+    }
+
+    #[tokio::test]
+    async fn status_takes_each_shown_word_and_the_word_of_the_api() {
+        let both = WEB.replace("Alive", "Tombstone");
+        let both = both.replace(r#""Unhealthy""#, r#""Tombstone","down":true,"later":1"#);
+        for (status, gone, down) in [
+            ("Gone", 1, 0),
+            ("down", 0, 1),
+            ("Tombstone", 1, 1),
+            ("removed", 1, 1),
+        ] {
+            let text = printed(script(&both), &["--status", status]).await.unwrap();
+            let counts = ["Gone", "Down", "Tombstone"].map(|word| text.matches(word).count());
+            assert_eq!(counts, [gone, down, 0], "{text}");
+            let json = printed(script(&both), &["--status", status, "--json"])
+                .await
+                .unwrap();
+            let counts = ["Tombstone", "later"].map(|word| json.matches(word).count());
+            assert_eq!(counts, [gone + down, down], "{json}");
+        }
+    }
+
+    #[tokio::test]
+    async fn project_has_its_services_and_a_stopped_one_with_callers() {
+        let services = r#"{"services":[{"name":"blog/db","project":"blog","instances":{"alive":1}},
+            {"name":"shop/db","project":"shop","condition":"down","instances":{"tombstone":1}},
+            {"name":"shop/old","project":"shop","condition":"idle","instances":{"tombstone":1}},
+            {"name":"shop/web","project":"shop","instances":{"alive":1},"hosts":1}]}"#;
+        let script = script(r#"{"instances":[]}"#).v2("services", services);
+        expect![[r#"
+            SERVICE   ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
+            shop/db   0      0          0        0         1     0      -      -     down: it was stopped or removed, and still has callers
+            shop/web  1      0          0        0         0     1      -      -     -
+        "#]].assert_eq(&printed(script.clone(), &["shop"]).await.unwrap());
+        let json = printed(script, &["shop", "--json"]).await.unwrap();
+        assert!(
+            json.contains("shop/old") && !json.contains("blog"),
+            "{json}"
+        );
+    }
+
+    #[tokio::test]
+    async fn json_of_a_stale_agent_is_marked() {
+        let stale = r#"{"ready":false,"awaited":["changes from a member"]}"#;
+        for arguments in [&["--json"][..], &["web", "--json"]] {
+            for (overview, expected) in [(stale, Value::Bool(true)), (OVERVIEW, Value::Null)] {
+                let json = printed(script(WEB).v2("overview", overview), arguments).await;
+                let document: Value = serde_json::from_str(&json.unwrap()).unwrap();
+                assert_eq!(
+                    (&document["stale"], &document["version"]),
+                    (&expected, &7.into())
+                );
+            }
+        }
     }
 
     #[tokio::test]

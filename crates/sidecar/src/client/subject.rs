@@ -58,6 +58,12 @@ impl<'a> Subject<'a> {
         self.named.container.as_ref()
     }
 
+    /// Returns the container that had this name until its removal, unless the word means a service.
+    pub(super) fn removed(&self) -> Option<&Container> {
+        let removed = self.named.removed.as_ref();
+        removed.filter(|container| self.named.instances == 0 && container.service != self.word)
+    }
+
     /// Whether no service and no container has this name yet.
     pub(super) fn is_unknown_name(&self) -> bool {
         !is_id(self.word) && self.named.instances == 0 && self.namesake().is_none()
@@ -135,7 +141,7 @@ mod tests {
             let named = Named {
                 instances,
                 container,
-                trouble: None,
+                ..Named::default()
             };
             let subject = Subject { word: "web", named };
             let outcome = (subject.selector(), subject.notice().is_some());

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use ::traffic::WINDOWS;
-use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit};
+use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit, encode};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use host::{compact::CompactSort as _, text::counted};
 use tokio::time::{Instant, sleep_until};
@@ -14,7 +14,9 @@ use super::{
     api::Agent,
     coverage::{self, Figures},
     output::{Output, tell},
+    projects,
     screen::{Input, Screen},
+    services::suggestion,
     table::Table,
     text::{figure, printable, printable_message, some_of},
     traffic::{self, percent},
@@ -23,11 +25,16 @@ use super::{
 
 /// Pause after a failed request, and the shortest one after a summary.
 const RETRY: Duration = Duration::from_secs(1);
+/// Maximum number of projects with a hint. The rows need the screen.
+const HINTS_MAX: usize = 2;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
+    /// Show only the services of this project, or this service.
+    #[arg(value_name = "PROJECT|NAME")]
+    name: Option<String>,
     /// Time that the figures cover. On a terminal, the key w changes it.
     #[arg(long, default_value = "1m", value_parser = PossibleValuesParser::new(WINDOWS.map(|(name, _)| name)))]
     window: String,
@@ -57,18 +64,30 @@ struct Sample {
     summary: TrafficSummary,
     /// Services without a healthy instance. Their ports may be closed, so that their clients are not counted.
     down: Vec<String>,
+    /// Hints at the mode http.
+    hints: Vec<String>,
+    /// Remedy for a name that selects nothing.
+    unknown: Option<String>,
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    if options.json {
+    let name = options.name.as_deref();
+    if options.json && name.is_none() {
         let document = traffic::fetch(&agent, &options.window, None).await?;
         document.read::<TrafficSummary>()?;
         output.json(&document.text)?;
         return Ok(Exit::Ok);
     }
-    let first = sample(&agent, &options.window).await?;
-    if let Some(screen) = Screen::open() {
+    let first = sample(&agent, &options.window, name).await?;
+    if let Some((name, remedy)) = name.zip(first.unknown.as_ref()) {
+        return Err(Failure::no(format!(
+            "no project or service has the name {name:?}; {remedy}"
+        )));
+    }
+    if options.json {
+        output.json(&encode(&first.summary))?;
+    } else if let Some(screen) = Screen::open() {
         follow(&agent, options, first, screen).await?;
     } else {
         output.table(&table(&first.summary, options.sort))?;
@@ -77,16 +96,47 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     Ok(Exit::Ok)
 }
 
-async fn sample(agent: &Agent, window: &str) -> Result<Sample, Failure> {
-    let summary = traffic::summary(agent, window, None).await?;
+async fn sample(agent: &Agent, window: &str, name: Option<&str>) -> Result<Sample, Failure> {
+    let mut summary = traffic::summary(agent, window, None).await?;
     let Services { services, .. } = agent.read("/api/v2/services").await?;
-    let down = traffic::down(&services, &summary.services);
-    Ok(Sample { summary, down })
+    let mut down = traffic::down(&services, &summary.services);
+    let mut unknown = None;
+    if let Some(name) = name {
+        let selected = Vec::from_iter(
+            projects::select(name, &services)
+                .into_iter()
+                .map(str::to_owned),
+        );
+        summary
+            .services
+            .retain(|figures| figures.name == name || selected.contains(&figures.name));
+        unknown = (selected.is_empty() && summary.services.is_empty())
+            .then(|| suggestion(name, &services));
+        down.retain(|down| down == name || selected.contains(down));
+    }
+    let has_row = |name: &str| summary.services.iter().any(|figures| figures.name == name);
+    let hints = projects::http_hints(&services, &has_row);
+    Ok(Sample {
+        down,
+        hints: Vec::from_iter(
+            hints
+                .iter()
+                .take(HINTS_MAX)
+                .map(|hint| printable_message(&hint.to_string())),
+        ),
+        summary,
+        unknown,
+    })
 }
 
-async fn sample_at(agent: &Agent, window: &str, at: Instant) -> Result<Sample, Failure> {
+async fn sample_at(
+    agent: &Agent,
+    window: &str,
+    name: Option<&str>,
+    at: Instant,
+) -> Result<Sample, Failure> {
     sleep_until(at).await;
-    sample(agent, window).await
+    sample(agent, window, name).await
 }
 
 /// Returns the time at which the agent has new figures.
@@ -105,7 +155,8 @@ async fn follow(
     mut screen: Screen,
 ) -> Result<(), Failure> {
     let (mut window, mut sort, mut latest) = (&*options.window, options.sort, Ok(first));
-    let mut next = Box::pin(sample_at(agent, window, due(&latest)));
+    let name = options.name.as_deref();
+    let mut next = Box::pin(sample_at(agent, window, name, due(&latest)));
     loop {
         screen.draw(|width| match &latest {
             Ok(sample) => frame(sample, sort, width),
@@ -117,14 +168,14 @@ async fn follow(
         tokio::select! {
             received = &mut next => {
                 latest = received;
-                next = Box::pin(sample_at(agent, window, due(&latest)));
+                next = Box::pin(sample_at(agent, window, name, due(&latest)));
             }
             input = screen.input() => match input {
                 Input::End | Input::Letter(b'q') => return Ok(()),
                 Input::Letter(b's') => sort = after(Column::value_variants(), sort),
                 Input::Letter(b'w') => {
                     window = after(&WINDOWS.map(|(name, _)| name), window);
-                    next = Box::pin(sample_at(agent, window, Instant::now()));
+                    next = Box::pin(sample_at(agent, window, name, Instant::now()));
                 }
                 Input::Letter(_) | Input::Redraw => {}
             },
@@ -162,7 +213,14 @@ fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
 }
 
 /// Names the services in trouble, whose rows may be out of sight, and then all that the figures lack.
-fn notes(Sample { summary, down }: &Sample) -> Vec<String> {
+fn notes(
+    Sample {
+        summary,
+        down,
+        hints,
+        ..
+    }: &Sample,
+) -> Vec<String> {
     let mut notes = Vec::new();
     if !down.is_empty() {
         notes.push(format!("down: {}", some_of(down)));
@@ -191,6 +249,7 @@ fn notes(Sample { summary, down }: &Sample) -> Vec<String> {
         ));
     }
     notes.extend(coverage::gaps(summary, Figures::Latency));
+    notes.extend_from_slice(hints);
     for (gap, names) in names_by_gap {
         let (names, gap) = (some_of(&names), printable(gap));
         notes.push(format!("* {names}: errors do not include {gap}"));
@@ -272,7 +331,7 @@ mod tests {
         let services = format!(r#"{{"services":[{}]}}"#, services.join(","));
         let script = Script::default().v2("traffic", traffic);
         let (agent, _heads_rx) = scripted::agent(script.v2("services", &services)).await;
-        assert_eq!(sample(&agent, "1m").await.unwrap().down, expected);
+        assert_eq!(sample(&agent, "1m", None).await.unwrap().down, expected);
     }
 
     #[test]
@@ -285,7 +344,12 @@ mod tests {
                 {"name":"web\u001b","unit":"requests","per_second":2,"p50_ms":12,"p99_ms":1004,"waiting":3}]}"#;
         let summary: TrafficSummary = serde_json::from_str(summary).unwrap();
         let down = vec!["mail".to_owned()];
-        let sample = Sample { summary, down };
+        let sample = Sample {
+            summary,
+            down,
+            hints: Vec::new(),
+            unknown: None,
+        };
         let Frame { head, rows } = frame(&sample, Column::P99, 80);
         expect![[r#"
             last 1m on 1 of 2 hosts, by p99   w: window  s: sort  q: quit

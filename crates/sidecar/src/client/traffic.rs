@@ -22,7 +22,7 @@ const GLANCE: Duration = Duration::from_secs(1);
 /// Window in which failing calls are a present fault.
 pub(super) const RECENT: &str = "1m";
 
-/// Services whose calls fail now.
+/// The calls of the last minute, of which commands show those that fail.
 #[derive(Debug, Default)]
 pub(super) struct Failing {
     services: Vec<ServiceTraffic>,
@@ -68,11 +68,9 @@ impl Failing {
     fn of(summary: TrafficSummary) -> Self {
         let hosts = summary.hosts.into_iter().filter(|host| !is_complete(host));
         let hosts = some_of(&Vec::from_iter(hosts.map(|host| host.name)));
-        let mut services = summary.services;
-        services.retain(|service| service.failing);
         let gap = format!("traffic figures of {hosts} are missing; `sidecar top` says why");
         Self {
-            services,
+            services: summary.services,
             gap: (!hosts.is_empty()).then_some(gap),
         }
     }
@@ -84,30 +82,34 @@ impl Failing {
         }
     }
 
-    /// Describes the services that still have callers although none of their instances is left.
-    pub(super) fn of_removed(&self, services: &[ServiceSummary]) -> Vec<String> {
-        let mut lines = Vec::new();
-        for figures in &self.services {
-            let service = services.iter().find(|service| service.name == figures.name);
-            if service.is_none_or(|service| service.instances.are_removed()) {
-                let (name, calls) = (&figures.name, failed_calls(figures));
-                lines.push(format!(
-                    "{name} has no instances, and is still called: {calls}"
-                ));
-            }
-        }
-        lines
+    /// Returns the message about the calls that are unknown, if any are.
+    pub(super) fn gap(&self) -> Option<&str> {
+        self.gap.as_deref()
+    }
+
+    fn failing(&self) -> impl Iterator<Item = &ServiceTraffic> {
+        self.services.iter().filter(|service| service.failing)
+    }
+
+    /// Whether a service has calls, failing or not.
+    pub(super) fn has_calls(&self, name: &str) -> bool {
+        self.services.iter().any(|service| service.name == name)
+    }
+
+    /// See [`down`].
+    pub(super) fn down(&self, services: &[ServiceSummary]) -> Vec<String> {
+        down(services, &self.services)
     }
 
     /// Describes the calls of a service, if they fail.
     pub(super) fn of_service(&self, name: &str) -> Option<String> {
-        let service = self.services.iter().find(|service| service.name == name);
+        let service = self.failing().find(|service| service.name == name);
         service.map(failed_calls)
     }
 
     /// Describes the calls of an instance, if they fail.
     pub(super) fn of_instance(&self, host: &str, id: &str) -> Option<String> {
-        let mut instances = self.services.iter().flat_map(|service| &service.instances);
+        let mut instances = self.failing().flat_map(|service| &service.instances);
         let instance = instances.find(|instance| instance.host == host && instance.id == id)?;
         let share = percent(instance.error_share);
         instance.failing.then(|| format!("{share} of calls fail"))
@@ -116,7 +118,7 @@ impl Failing {
     /// Names the services whose calls fail at a host.
     pub(super) fn at_host(&self, host: &str) -> Option<String> {
         let mut names = Vec::new();
-        for service in &self.services {
+        for service in self.failing() {
             let mut instances = service.instances.iter();
             if instances.any(|instance| instance.failing && instance.host == host) {
                 names.push(service.name.clone());
@@ -163,15 +165,13 @@ mod tests {
     fn failing_calls_to_removed_and_unknown_services_are_named() {
         let summary = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
             "hosts":[{"name":"a"},{"name":"b","missing":"it is dead"}],
-            "services":[{"name":"calm"},{"name":"forgotten","failing":true,"error_share":1},
-                {"name":"old","failing":true,"error_share":1},{"name":"web","failing":true,"error_share":0.3}]}"#;
+            "services":[{"name":"calm"},{"name":"forgotten","failing":true,"down":true},
+                {"name":"old","failing":true,"down":true},{"name":"web","failing":true,"error_share":0.3}]}"#;
         let services = r#"[{"name":"old","instances":{"tombstone":1}},{"name":"web","instances":{"alive":1}}]"#;
         let services: Vec<ServiceSummary> = serde_json::from_str(services).unwrap();
         let failing = Failing::of(serde_json::from_str(summary).unwrap());
-        let expected = ["forgotten", "old"].map(|name| {
-            format!("{name} has no instances, and is still called: 100 % of calls fail")
-        });
-        assert_eq!(failing.of_removed(&services), expected);
+        assert_eq!(failing.down(&services), ["forgotten", "old"]);
+        assert_eq!(failing.of_service("calm"), None);
         assert_eq!(failing.of_service("web").unwrap(), "30 % of calls fail");
         assert!(failing.gap.unwrap().contains("of b are missing"));
     }

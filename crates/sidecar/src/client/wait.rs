@@ -52,9 +52,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let agent = Agent::of(&options.connection)?;
     let subject = Subject::of(&agent, &options.subject).await;
     let until = Instant::now() + options.timeout;
+    let removed = subject.removed().filter(|_| options.gone);
+    let selector = removed.map_or_else(|| subject.selector(), |container| &container.id);
     let document = tokio::select! {
-        document = options.request(&agent, subject.selector(), options.timeout) => document,
-        id = await_container(&agent, &options.subject), if subject.is_unknown_name() => {
+        document = options.request(&agent, selector, options.timeout) => document,
+        id = await_container(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
             options.request(&agent, &id, until.saturating_duration_since(Instant::now())).await
         }
     }?;
@@ -188,7 +190,7 @@ fn name_and_role(waited: &WaitedInstance) -> String {
 
 fn line(waited: &WaitedInstance) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
-    let mut line = format!("  {id} on {host} is {}", waited.instance.status);
+    let mut line = format!("  {id} on {host} is {}", waited.instance.shown_status());
     line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));
     printable(&line)
 }

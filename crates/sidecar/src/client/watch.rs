@@ -1,6 +1,6 @@
 //! `sidecar watch`: prints every change as it happens, and reconnects after connection loss.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use host::backoff::Backoff;
@@ -16,7 +16,7 @@ use super::{
     until_interrupted,
     wrap::columns,
 };
-use api::schema::Change;
+use api::schema::{Change, Hosts, shown_status};
 
 /// First and longest delay between attempts to reconnect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -52,12 +52,13 @@ impl Options {
         // A new connection resumes after the last received event.
         let mut last_id = None;
         let mut backoff = BACKOFF;
+        let mut down = DownInstances::default();
         loop {
             match changes.next().await {
                 Ok(events) => {
                     backoff.reset();
                     for event in events {
-                        self.show(&event, output)?;
+                        self.show(&event, agent, &mut down, output).await?;
                         last_id = Some(event.id).filter(|id| !id.is_empty()).or(last_id);
                     }
                 }
@@ -68,7 +69,13 @@ impl Options {
         }
     }
 
-    fn show(&self, event: &Event, output: &mut Output) -> Result<(), Failure> {
+    async fn show(
+        &self,
+        event: &Event,
+        agent: &Agent,
+        down: &mut DownInstances,
+        output: &mut Output,
+    ) -> Result<(), Failure> {
         let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
         match event.name.as_str() {
             "reset" => tell(MISSED),
@@ -76,12 +83,43 @@ impl Options {
                 Ok(change) if !is_wanted(&change.instance.name) => {}
                 // Line ends in JSON can only occur between tokens.
                 Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,
-                Ok(change) => output.lines(&[line(&change, output)])?,
+                Ok(mut change) => {
+                    let was_down = down.follow(&mut change, agent).await;
+                    output.lines(&[line(&change, was_down, output)])?;
+                }
                 Err(error) => tell(&format!("cannot read a change: {error}")),
             },
             _ => {}
         }
         Ok(())
+    }
+}
+
+/// Hosts and IDs of the instances of dead hosts. Events do not tell them from those of a host that has left.
+#[derive(Debug, Default)]
+struct DownInstances(BTreeSet<(String, String)>);
+
+impl DownInstances {
+    /// Marks the instance of a change if it is down now. Returns whether it was down before, if it was a tombstone.
+    async fn follow(&mut self, change: &mut Change, agent: &Agent) -> bool {
+        let instance = &mut change.instance;
+        let key = (instance.hostname.clone(), instance.id.clone());
+        if !(change.derived && instance.is_gone()) {
+            return self.0.remove(&key) || change.derived;
+        }
+        if !self.0.contains(&key) {
+            let Hosts { hosts, .. } = agent.read("/api/v2/hosts").await.unwrap_or_default();
+            self.0.clear();
+            for host in hosts {
+                self.0.extend(
+                    host.down_instances
+                        .into_iter()
+                        .map(|id| (host.name.clone(), id)),
+                );
+            }
+        }
+        instance.down = self.0.contains(&key);
+        false
     }
 }
 
@@ -113,17 +151,20 @@ async fn reconnect(
 
 /// Formats a change: time, service, instance, host, old and new status, and propagation delay. On a narrow terminal,
 /// the status starts a second line.
-fn line(change: &Change, output: &Output) -> String {
+fn line(change: &Change, was_down: bool, output: &Output) -> String {
     let instance = &change.instance;
     let [name, id, host] =
         [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
-    let status = printable(&instance.status);
+    let status = printable(instance.shown_status());
     let colour = match status.as_str() {
         "Alive" => Colour::Green,
-        "Unhealthy" | "Tombstone" => Colour::Red,
+        "Unhealthy" | "Gone" | "Down" => Colour::Red,
         _ => Colour::Yellow,
     };
-    let previous = printable(change.previous.as_deref().unwrap_or("new"));
+    let previous = printable(shown_status(
+        change.previous.as_deref().unwrap_or("new"),
+        was_down,
+    ));
     let taken = match change.latency_ms {
         Some(latency) => format!("after {}", millis(latency.max(0.0))),
         None if change.derived => "inferred by this agent".to_owned(),
@@ -155,11 +196,13 @@ mod tests {
         \"latency_ms\":null,\"derived\":true,\"previous\":null,\"instance\":{\"id\":\"x\\u001b[2J\",\
         \"name\":\"db\",\"hostname\":\"web-02\",\"status\":\"Tombstone\"}}\n\n";
 
-    /// Watches until the second request. Returns the output, and the head of that request.
+    /// Watches until the second subscription. Returns the output, and the head of that request.
     async fn watched(json: bool, service: Option<&str>) -> (Output, String) {
         let response =
             format!("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n{CHANGES}");
-        let (agent, mut heads_rx) = scripted::agent(Script::raw(&response)).await;
+        let hosts = r#"{"hosts":[{"name":"web-02","down_instances":["x\u001b[2J"]}]}"#;
+        let (agent, mut heads_rx) =
+            scripted::agent(Script::raw(&response).v2("hosts", hosts)).await;
         let options = Options {
             service: service.map(str::to_owned),
             connection: Connection::default(),
@@ -168,7 +211,12 @@ mod tests {
         let mut output = Output::kept();
         let second = async {
             heads_rx.recv().await.unwrap();
-            heads_rx.recv().await.unwrap()
+            loop {
+                let head = heads_rx.recv().await.unwrap();
+                if head.contains("/events") {
+                    return head;
+                }
+            }
         };
         let head = tokio::select! {
             biased;
@@ -184,7 +232,7 @@ mod tests {
         assert!(head.contains("last-event-id: 1f-6\r\n"), "{head}");
         expect![[r#"
             2026-02-03T12:00:00.123Z  web                   0123456789ab    web-01            Unknown → Alive  after 12 ms
-            2026-02-03T12:00:01.000Z  db                    x\u{1b}[2J      web-02            new → Tombstone  inferred by this agent
+            2026-02-03T12:00:01.000Z  db                    x\u{1b}[2J      web-02            new → Down  inferred by this agent
         "#]].assert_eq(&output.text());
     }
 

@@ -299,17 +299,58 @@ pub(crate) fn is_setting(name: &str) -> bool {
     names.any(|candidate| candidate == name)
 }
 
+/// The settings that most hosts need, which the help lists first.
+const COMMON: [&str; 11] = [
+    JOIN.name(),
+    SEEDS.name(),
+    NODE_NAME.name(),
+    ADVERTISE_IP.name(),
+    HTTP_BIND.name(),
+    API_TOKEN.name(),
+    STATE_DIR.name(),
+    PROXY.name(),
+    DISCOVERY.name(),
+    STATIC_CONFIG_FILE.name(),
+    LOGGING_LEVEL.name(),
+];
+
+/// Headings of the other settings in the help, each with the first row of the table that it applies to.
+const GROUPS: [(&str, &str); 12] = [
+    (CLUSTER_NAME.name(), "Cluster"),
+    (GOSSIP_KEY.name(), "Encryption and access"),
+    (API_TOKEN_FILE.name(), "API and page"),
+    (BIND_IP.name(), "Data plane"),
+    (HAPROXY_DISABLE.name(), "HAProxy"),
+    (ENVOY_USE_GRPC_API.name(), "Envoy"),
+    (DNS_BIND.name(), "DNS"),
+    (DOCKER_URL.name(), "Docker"),
+    (K8S_KUBE_API_IP.name(), "Kubernetes"),
+    (LISTENERS_URLS.name(), "Webhooks, shutdown and checks"),
+    (GOSSIP_INTERVAL.name(), "Tuning of gossip"),
+    (STATS_ADDR.name(), "Metrics and logs"),
+];
+
 /// Returns the text of `sidecar help variables`.
 pub fn help_text() -> String {
-    let mut out = String::from("Environment variables (a flag overrides its variable):\n");
+    let mut common =
+        String::from("Environment variables (a flag overrides its variable).\n\nCommon:\n");
+    let mut others = String::new();
     for variable in VARIABLES {
         let Variable { name, help, .. } = variable;
+        if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| first == name) {
+            others += &format!("\n{heading}:\n");
+        }
         let flag = enclosed(" (--", variable.flag_name(), ")");
         let default = enclosed(" [default: ", variable.default, "]");
         let fallbacks = enclosed(" [fallback: ", &variable.fallbacks.join(", "), "]");
-        out += &format!("  {name}{flag}\n          {help}{default}{fallbacks}\n");
+        let out = if COMMON.contains(name) {
+            &mut common
+        } else {
+            &mut others
+        };
+        *out += &format!("  {name}{flag}\n          {help}{default}{fallbacks}\n");
     }
-    out
+    common + &others
 }
 
 /// Returns a text between two others; nothing if it is empty.
@@ -335,6 +376,19 @@ mod tests {
             out += &format!("| `{name}` | {flag} | {default} | {help}{fallbacks} |\n");
         }
         out
+    }
+
+    #[test]
+    fn help_has_each_setting_once_and_the_common_ones_first() {
+        let help = help_text();
+        let lines = help
+            .lines()
+            .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let names = Vec::from_iter(lines.filter(|name| !name.is_empty()));
+        assert_eq!(names.len(), VARIABLES.len());
+        assert_eq!(names[..COMMON.len()], COMMON);
+        let (before, _) = help.split_once("\nCluster:\n").unwrap();
+        assert_eq!(before.lines().count(), 3 + 2 * COMMON.len());
     }
 
     /// Compares the table in the page; `UPDATE_EXPECT=1 cargo test` updates it.

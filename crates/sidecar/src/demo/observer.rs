@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
+use api::schema::shown_status;
 use catalog::Status;
 
 /// Instances by host and ID, with name and status.
@@ -109,7 +110,8 @@ impl Observer {
         });
         let lines = completed.map(|(key, PendingChange { name, to, first })| {
             let from = self.agreed.insert(key.clone(), to);
-            let from = from.map_or_else(|| "new".to_owned(), |from| from.to_string());
+            let from = from.map_or_else(|| "new".to_owned(), word);
+            let to = word(to);
             let (host, took) = (
                 key.0,
                 at.saturating_duration_since(first).as_secs_f64() * 1000.0,
@@ -118,6 +120,11 @@ impl Observer {
         });
         lines.collect()
     }
+}
+
+/// In the demo, instances end only with their hosts.
+fn word(status: Status) -> String {
+    shown_status(&status.to_string(), true).to_owned()
 }
 
 #[cfg(test)]
@@ -141,7 +148,7 @@ mod tests {
         record(0, None);
         assert_eq!(record(1, view(Status::Alive)), "");
         assert_eq!(record(2, view(Status::Alive)), "");
-        let expected = "h1 responds|web on h1: Tombstone → Alive, on all 3 hosts in 0.0 ms";
+        let expected = "h1 responds|web on h1: Down → Alive, on all 3 hosts in 0.0 ms";
         assert_eq!(record(0, view(Status::Alive)), expected);
     }
 
@@ -151,7 +158,7 @@ mod tests {
         observer.complete = true;
         let start = Instant::now();
         let started = "web on h1: new → Alive, on both hosts in 2.0 ms";
-        let removed = "c no longer responds|web on h1: Alive → Tombstone, on both hosts in 4.0 ms";
+        let removed = "c no longer responds|web on h1: Alive → Down, on both hosts in 4.0 ms";
         for (agent, millis, view, lines, all_alive) in [
             (0, 0, Some([].into()), "a responds", Some(0)),
             (1, 0, Some([].into()), "b responds", Some(0)),

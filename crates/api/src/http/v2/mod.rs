@@ -152,6 +152,10 @@ impl RequestHandler {
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.
             V2Endpoint::Local => {
+                // Other parameters have always been ignored.
+                if head.uri.query() == Some("probe=true") {
+                    self.api.local.calls.probe().await;
+                }
                 let audience = self.api.access.audience(head);
                 Ok(json(encode_indented(&self.api.local.document(audience))))
             }

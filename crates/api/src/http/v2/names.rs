@@ -40,10 +40,20 @@ impl RequestHandler {
                 status: record.map(|record| record.status.to_string()),
             }
         });
+        let sources = self.api.local.sources_rx.borrow();
+        let last = sources.last_container(name.trim_start_matches('/'));
+        let record = last.and_then(|id| catalog.service(&catalog.hostname, id));
+        let record = record.filter(|_| listing.is_ok() && container.is_none());
+        let removed = record.map(|record| Container {
+            id: record.id.clone(),
+            service: record.name.clone(),
+            status: Some(record.status.to_string()),
+        });
         let trouble = listing.err();
         Ok(uncached_json(encode(&Named {
             instances,
             container,
+            removed,
             trouble,
         })))
     }

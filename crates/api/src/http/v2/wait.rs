@@ -26,7 +26,7 @@ use crate::{
         query::{Query, invalid},
         response::Outcome,
     },
-    schema::{ConfirmedHost, Waited, WaitedInstance, encode},
+    schema::{ConfirmedHost, Instance, Waited, WaitedInstance, encode},
     selection::begins_id,
 };
 
@@ -227,7 +227,7 @@ async fn document(
             exclusion(&view.routes, service).map(|exclusion| exclusion.reason.to_string());
         let evidence = failures.remove(&(service.hostname.clone(), service.id.clone()));
         WaitedInstance {
-            instance: (&***service).into(),
+            instance: Instance::of(&view.catalog, service),
             reason: evidence.or(excluded),
             standby: standby.contains(&(&service.hostname, &service.id)),
         }

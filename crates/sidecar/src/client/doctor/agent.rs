@@ -30,7 +30,7 @@ pub(super) struct Running {
 
 /// Returns the findings, and the agent's documents if one is running.
 pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
-    let documents = tokio::try_join!(agent.read("/api/v2/overview"), agent.read("/api/v2/local"));
+    let documents = tokio::try_join!(agent.read("/api/v2/overview"), agent.probed());
     let (overview, local): (Overview, Local) = match documents {
         Ok(documents) => documents,
         Err(failure) => {

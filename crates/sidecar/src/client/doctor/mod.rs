@@ -136,11 +136,7 @@ async fn look(
         }
         _ => configuration(running.is_some(), settings, own),
     };
-    findings.extend(
-        packaged
-            .iter()
-            .flat_map(|service| service.findings("doctor")),
-    );
+    findings.extend(packaged.iter().flat_map(Packaged::diagnosis));
     findings.extend(reported);
     let Some(config) = config else {
         return Ok(findings);

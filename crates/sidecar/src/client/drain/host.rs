@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::schema::{HostCommanded, HostInstance, Overview};
+use api::schema::{HostCommanded, HostInstance, Overview, shown_status};
 use host::{
     text::{counted, to_millis},
     values::print_duration,
@@ -141,7 +141,7 @@ fn connections(instance: &HostInstance, wait: Duration) -> String {
 
 fn health(instance: &HostInstance, wait: Duration) -> String {
     let (id, wait) = (&instance.id, print_duration(wait));
-    match &*instance.status {
+    match shown_status(&instance.status, false) {
         "Alive" => "is Alive".to_owned(),
         "Draining" => format!("was drained separately, and stays so until `sidecar undrain {id}`"),
         status => format!("is still {status} after {wait}; see `sidecar explain {id}`"),

@@ -149,6 +149,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .or(&["NotModified"]),
         Operation::new("GET /api/v2/local", "local", &["documents"])
             .summary("State of this host: sources, checks, webhooks, data plane")
+            .text("query", "probe", "`true` asks the data plane first, for up to 3 s, so that a proxy that hangs is among the problems.")
             .json(200, "The state", types.subschema_for::<Local>()),
         Operation::new("GET /api/v2/access", "access", &["documents"])
             .summary("Whether the agent accepts commands from this client")

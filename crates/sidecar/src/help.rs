@@ -1,0 +1,74 @@
+//! `sidecar --help`: the commands in groups. It fits on two screens of 24 lines and 80 columns. Pure.
+
+use std::fmt::Write as _;
+
+use clap::{Command, builder::StyledStr};
+
+/// Commands by purpose. Each gets a line with its description.
+const GROUPS: [(&str, &str); 4] = [
+    ("Observe", "status services members top watch history"),
+    ("Diagnose", "explain doctor"),
+    ("Run services", "compose home wait drain undrain connect"),
+    ("Add and remove hosts", "invite join join-token expel"),
+];
+/// Commands of which only the names are listed.
+const OTHERS: &str =
+    "services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
+const OTHERS_PER_LINE: usize = 5;
+const NAME_COLUMNS: usize = 10;
+
+/// Replaces the plain list of commands in the help of the program.
+pub(crate) fn grouped(program: Command) -> Command {
+    let (heading, literal) = (
+        program.get_styles().get_header(),
+        program.get_styles().get_literal(),
+    );
+    let mut text = StyledStr::from("{about}\n{usage-heading} {usage}\n");
+    // Writing to a text cannot fail.
+    for (title, names) in GROUPS {
+        let _ = writeln!(text, "{heading}{title}:{heading:#}");
+        // Some commands exist only on Linux.
+        for command in names
+            .split(' ')
+            .filter_map(|name| program.find_subcommand(name))
+        {
+            let (name, about) = (
+                command.get_name(),
+                command.get_about().cloned().unwrap_or_default(),
+            );
+            let _ = writeln!(text, "  {literal}{name:NAME_COLUMNS$}{literal:#}  {about}");
+        }
+    }
+    let _ = writeln!(
+        text,
+        "{heading}Other commands{heading:#} (see `sidecar help COMMAND`):"
+    );
+    for names in Vec::from_iter(OTHERS.split(' ')).chunks(OTHERS_PER_LINE) {
+        let _ = writeln!(text, "  {literal}{}{literal:#}", names.join(", "));
+    }
+    let _ = write!(
+        text,
+        "\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
+    );
+    program.help_template(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_command_is_in_one_group() {
+        let program = crate::cli::command();
+        let groups = GROUPS.iter().map(|(_, names)| *names).chain([OTHERS]);
+        let mut listed = Vec::from_iter(groups.flat_map(|names| names.split(' ')));
+        listed.retain(|name| cfg!(target_os = "linux") || program.find_subcommand(name).is_some());
+        let visible = program
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set());
+        let mut visible = Vec::from_iter(visible.map(Command::get_name));
+        listed.sort_unstable();
+        visible.sort_unstable();
+        assert_eq!(listed, visible, "add a new command to GROUPS");
+    }
+}

@@ -1,0 +1,71 @@
+//! A project in `status`, `services`, `top` and `explain`.
+
+use super::*;
+use crate::cluster_fixtures::{run, run_until};
+
+fn file(label: &str) -> String {
+    let service = format!("image: {IMAGE}, stop_signal: SIGKILL, labels: [{label}]");
+    format!(
+        "services:
+  web: {{ {service}, depends_on: [api] }}
+  api: {{ {service} }}
+"
+    )
+}
+
+#[test]
+fn commands_show_a_project_its_modes_and_a_stopped_service() {
+    let lab = Lab::new(&["front", "back"]);
+    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), &lab.host(host).name));
+    let _agents = agents(&lab, &engines);
+    let [front, back] =
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let shows = |line, parts: &[&str]| run_until(lab.host(0), line, 0, parts);
+    for (project, services) in [(&back, "api"), (&front, "web api")] {
+        project.write("compose.yaml", &file(""));
+        project.types(&format!(
+            "sidecar compose {services} && docker compose up -d"
+        ));
+    }
+    shows("wait shop/api --count 2", &[]);
+    shows(
+        "status",
+        &[
+            "2 hosts alive",
+            "api on back, front",
+            "web on front",
+            "http://10.88.0.1:7777/ui/",
+        ],
+    );
+    shows("services shop", &["shop/api", "shop/web"]);
+    wait("top has the calls and the option", || {
+        front.attempts("docker exec shop-web-1 /bin/busybox wget -qO- http://api/")?;
+        contains(
+            front.attempts("sidecar top shop 2>&1")?,
+            "sidecar compose --http",
+        )
+    });
+    shows("explain api", &["shop/api", "sidecar compose --http api"]);
+    run(lab.host(0), "explain shop").prints(1, &["shop/api, shop/web"]);
+    run(lab.host(0), "top shpo").fails(1, &["did you mean shop"]);
+
+    front.write("compose.yaml", &file("ProxyMode=http"));
+    front.types("sidecar compose && docker compose up -d");
+    for line in ["status", "explain api", "doctor"] {
+        wait(line, || {
+            contains(run(lab.host(0), line).stdout, "instances on back lack")
+        });
+    }
+    // The option replaces the host's list.
+    shows("explain api", &["sidecar compose --http api,web &&"]);
+
+    back.types("docker compose stop api");
+    wait("the mode is that of the route", || {
+        let document = run(lab.host(0), "services shop --json").stdout;
+        let document: serde_json::Value = serde_json::from_str(&document).map_err(describe)?;
+        equals(document["services"][0]["mode"].as_str(), Some("http"))
+    });
+    front.types("docker compose stop api");
+    shows("status", &["shop/api is down", "still has callers"]);
+    shows("services api --all", &["Gone"]);
+}
