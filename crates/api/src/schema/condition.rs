@@ -6,24 +6,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use catalog::{Service, Snapshot};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 
-use super::{Counts, ServiceState, ServiceSummary};
-
-/// How commands and the page show a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Condition {
-    /// It has a healthy instance, and none that fails or is on a dead host.
-    Up,
-    /// It has a healthy instance, and one that fails or is on a dead host.
-    Degraded,
-    /// It should run, or has callers, and no instance is healthy.
-    Down,
-    /// No instance is healthy, and none is expected to be.
-    Idle,
-}
+use super::{Condition, Counts, ServiceState, ServiceSummary};
 
 /// Services of projects that a running container of their project may call, as project and service.
 ///

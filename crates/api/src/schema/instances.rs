@@ -7,8 +7,6 @@ use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Condition;
-
 /// Number of instances by status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ByStatus")]
@@ -33,6 +31,20 @@ pub enum ServiceState {
     Down,
     /// All its instances were stopped or removed.
     Removed,
+}
+
+/// How commands and the page show a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Condition {
+    /// It has a healthy instance, and none that fails or is on a dead host.
+    Up,
+    /// It has a healthy instance, and one that fails or is on a dead host.
+    Degraded,
+    /// It should run, or has callers, and no instance is healthy.
+    Down,
+    /// No instance is healthy, and none is expected to be.
+    Idle,
 }
 
 impl Counts {

@@ -28,9 +28,10 @@ pub use traffic::{
     VersionTraffic,
 };
 
+pub(crate) use self::condition::Expected;
 pub use self::{
-    admissions::*, agent::*, commands::*, condition::*, explanation::*, homes::*, hosts::*,
-    instances::*, news::*, routing::*,
+    admissions::*, agent::*, commands::*, explanation::*, homes::*, hosts::*, instances::*,
+    news::*, routing::*,
 };
 
 /// Encodes a document as JSON.

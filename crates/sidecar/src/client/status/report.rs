@@ -105,11 +105,11 @@ fn page(place: &Place, own: Option<IpAddr>, documents: &Documents) -> String {
 
 fn hosts_by_project(documents: &Documents) -> BTreeMap<&str, BTreeMap<&str, BTreeSet<&str>>> {
     let mut projects = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
-    let shown = documents
+    let services = documents
         .services
         .iter()
         .filter(|service| service.condition() != Condition::Idle);
-    for (project, name) in shown.filter_map(projects::split) {
+    for (project, name) in services.filter_map(projects::split) {
         projects
             .entry(project)
             .or_default()
