@@ -256,6 +256,7 @@ fn control_characters_from_api_are_escaped() {
         ("instances?service=x", &instances),
         ("routes", &routes),
         ("local", &local),
+        ("local?probe=true", &local),
         ("proxy", &proxy),
         (drain, &drained),
     ] {

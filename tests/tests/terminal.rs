@@ -131,7 +131,8 @@ fn no_command_is_wider_than_the_terminal() {
 
     let status = on_terminal(&lab, "sidecar status");
     assert!(status.lines().count() <= 22, "{status}");
-    fitting(&lab, "sidecar", "`sidecar status`");
+    let beside = piped(&lab, "sidecar");
+    contains(&beside, &["an agent already runs", "`sidecar status`"]).unwrap();
 
     let history = on_terminal(&lab, "sidecar history");
     let has_event = |row: &str| row.starts_with("20") && row.contains("Alive → Unhealthy");
