@@ -79,7 +79,7 @@ impl PublishedPorts {
                     self.add_created(client, id, service_ports).await;
                 }
                 EventAction::Ended(id) | EventAction::Removed(id) => {
-                    drop(self.containers.remove(&id))
+                    drop(self.containers.remove(&id));
                 }
                 _ => continue,
             }
