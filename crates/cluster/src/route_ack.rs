@@ -740,7 +740,7 @@ mod tests {
 
     #[test]
     fn distinguishes_unserved_ports_from_excluded_instances() {
-        let record = crate::testing::service("a", "1", 1, catalog::Status::Alive);
+        let record = crate::testing::service("a", "1", 1, Status::Alive);
         let port = record.port_list()[0].service_port;
         let mut routed = RoutedState::default();
         assert!(routed.serves_ports(&record) && !routed.leaves_out(&record));
