@@ -142,7 +142,7 @@ impl Setup<'_> {
 
 #[cfg(target_os = "linux")]
 fn start_kernel(setup: Setup<'_>) {
-    setup.drive(proxy::kernel::KernelPlane::new(proxy::kernel::Settings {
+    setup.drive(crate::kernel::KernelPlane::new(crate::kernel::Settings {
         bind: setup.bind,
         gossip_port: setup.gossip_port,
         reserved_ports: setup.reserved_ports.clone(),

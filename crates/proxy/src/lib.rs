@@ -1,13 +1,13 @@
-//! The contract of data planes, and those that are part of this program: the built-in proxy and the kernel.
+//! The contract of data planes, and the built-in proxy.
 
 #[cfg(target_os = "linux")]
 pub mod acknowledgements;
 pub mod admission;
+#[cfg(target_os = "linux")]
+pub mod bpf;
 pub mod builtin;
 pub mod calls;
-pub mod closed_ports;
-pub mod kernel;
-mod lost_host;
+pub mod lost_host;
 #[cfg(target_os = "linux")]
 pub mod nft;
 pub mod plane;
@@ -16,8 +16,6 @@ pub mod steering;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_data;
 pub mod traffic;
-#[cfg(target_os = "linux")]
-pub mod worker;
 
 use std::net::{IpAddr, SocketAddr};
 

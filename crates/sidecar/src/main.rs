@@ -4,9 +4,9 @@ use std::{env, net::SocketAddr, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser as _};
 use control::envoy::bootstrap::Bootstrap;
-use host::process;
 #[cfg(target_os = "linux")]
-use proxy::worker;
+use control::worker;
+use host::process;
 use sidecar::{
     agent,
     cli::{self, Cli, Command, StaticAction},

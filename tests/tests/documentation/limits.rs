@@ -63,10 +63,10 @@ datagrams waiting in a socket | proxy/src/builtin/datagrams.rs SOCKET_BUFFER_BYT
 HAProxy, runtime mode: pools of each kind | control/src/haproxy/settings.rs MAX
 HAProxy, runtime mode: connections | control/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
 HAProxy, classic mode: time for a command | control/src/haproxy/command.rs COMMAND_TIMEOUT
-kernel: services | proxy/src/kernel/tables.rs SERVICES_MAX
-kernel: endpoints | proxy/src/kernel/tables.rs ENDPOINTS_MAX
-kernel: round-robin slots in total | proxy/src/kernel/tables.rs TURNS_MAX
-kernel: slots per service (sum of its weights in lowest terms) | proxy/src/kernel/round_robin.rs TURNS_MAX
+kernel: services | control/src/kernel/tables.rs SERVICES_MAX
+kernel: endpoints | control/src/kernel/tables.rs ENDPOINTS_MAX
+kernel: round-robin slots in total | control/src/kernel/tables.rs TURNS_MAX
+kernel: slots per service (sum of its weights in lowest terms) | control/src/kernel/round_robin.rs TURNS_MAX
 connected Envoys | control/src/envoy/server.rs STREAMS_MAX
 connections | api/src/http/limits.rs CONNECTIONS_MAX
 event streams | api/src/http/limits.rs WATCHERS_MAX

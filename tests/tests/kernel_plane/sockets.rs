@@ -276,17 +276,18 @@ fn real_udp_clients_reach_their_services() {
 fn checked_in_programs_match_their_source() {
     require("clang-14");
     require("llvm-objcopy-14");
-    let proxy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/proxy");
-    let (script, dir) = (proxy.join("build-bpf"), tempfile::tempdir().unwrap());
-    for module in ["kernel", "steering"] {
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates");
+    let (script, dir) = (crates.join("proxy/build-bpf"), tempfile::tempdir().unwrap());
+    for module in ["control/src/kernel", "proxy/src/steering"] {
+        let module = crates.join(module);
         let built = dir.path().join("program.o");
-        let output = Command::new(&script).arg(module).arg(&built).output();
+        let output = Command::new(&script).arg(&module).arg(&built).output();
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
-        let checked_in = proxy.join("src").join(module).join("program.o");
+        let checked_in = module.join("program.o");
         let is_same = fs::read(built).unwrap() == fs::read(checked_in).unwrap();
         assert!(
             is_same,
-            "program.o is not that of program.c: run {script:?} {module}"
+            "program.o is not that of program.c: run {script:?} {module:?}"
         );
     }
 }

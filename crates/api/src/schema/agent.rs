@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use catalog::Timestamp;
 use cluster::readiness;
+use control::kernel::KernelStatus;
 use control::{envoy::EnvoyStatus, haproxy::HaproxyStatus};
 use problem::Problem;
-use proxy::kernel::KernelStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -133,7 +133,7 @@ impl Succession {
 
     fn detach_programs(&self) {
         #[cfg(target_os = "linux")]
-        proxy::kernel::detach(self.gossip_port);
+        crate::kernel::detach(self.gossip_port);
     }
 
     fn retire_haproxy(&self) {

@@ -25,12 +25,13 @@ use net::linux::nft::{
     socket::{Nft, NftError},
     table::{elements, read_location, remove_table},
 };
-use proxy::kernel::{
+use proxy::nft::names::table_name;
+use routes::View;
+
+use crate::kernel::{
     departures::{Departures, ServiceEndpoint},
     host_test::lost_hosts,
 };
-use proxy::nft::names::table_name;
-use routes::View;
 
 /// Chain with the rules for new connections.
 const ROUTE_CHAIN: &str = "route";

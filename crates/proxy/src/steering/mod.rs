@@ -30,7 +30,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
 use self::markers::Markers;
-use crate::kernel::{KernelError, ip_bytes, raise_locked_memory};
+use crate::bpf::{KernelError, ip_bytes, raise_locked_memory};
 
 /// Built from `program.c` by `build-bpf`.
 const OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");

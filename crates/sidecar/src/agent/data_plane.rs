@@ -28,7 +28,7 @@ use tracing::info;
 
 use super::Agent;
 #[cfg(target_os = "linux")]
-use proxy::worker;
+use control::worker;
 
 /// Interval of the checks whether the host still has the bind address.
 const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -75,7 +75,7 @@ impl Agent {
         let (predecessor_tx, predecessor_rx) = watch::channel(Predecessor::Absent);
         let bind_ip = (kind != Kind::None).then(|| self.start_planes(kind, &others));
         match bind_ip {
-            Some(bind) => self.spawn(proxy::closed_ports::run(planes.clone(), bind)),
+            Some(bind) => self.spawn(control::closed_ports::run(planes.clone(), bind)),
             None => info!("no data plane: SIDECAR_PROXY is none"),
         }
         let stand_ins = state_directory.map(|directory| directory.join(STAND_INS));

@@ -23,7 +23,7 @@ impl Agent {
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         // The worker of an earlier agent may still hold the port.
         #[cfg(target_os = "linux")]
-        let (port, inherited) = proxy::worker::GossipPort::reclaim(config.bind).await;
+        let (port, inherited) = control::worker::GossipPort::reclaim(config.bind).await;
         #[cfg(not(target_os = "linux"))]
         let inherited = None;
         let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);

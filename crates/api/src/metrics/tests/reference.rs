@@ -5,14 +5,16 @@ use std::{collections::BTreeSet, fmt::Write as _, fs};
 
 use super::*;
 use crate::{http::tests::passed_check, webhooks::ListenerStatus};
-use control::haproxy::HaproxyStatus;
+use control::{
+    haproxy::HaproxyStatus,
+    kernel::{KernelEndpoint, KernelPort, KernelStatus},
+};
 use health::{CheckResults, Checks};
 use host::released;
 use proxy::{
     builtin::{
         BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
     },
-    kernel::{KernelEndpoint, KernelPort, KernelStatus},
     plane::{Detail, Report, Reports},
 };
 

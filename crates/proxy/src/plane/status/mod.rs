@@ -3,7 +3,7 @@
 pub(crate) mod builtin;
 pub mod envoy;
 pub mod haproxy;
-pub(crate) mod kernel;
+pub mod kernel;
 
 use std::sync::Arc;
 

@@ -42,7 +42,7 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
             "becomes available with the bind address"
         }
         #[cfg(target_os = "linux")]
-        Err(_) if port == AgentPort::Gossip && proxy::worker::holds(address) => {
+        Err(_) if port == AgentPort::Gossip && control::worker::holds(address) => {
             "is kept by the proxy for the next agent"
         }
         Err(error) => return port.problem(address, &error).into(),
@@ -81,13 +81,13 @@ fn bind_ip(config: &Config) -> Finding {
 
 #[cfg(target_os = "linux")]
 fn bpf(config: &Config) -> Finding {
-    let settings = proxy::kernel::Settings {
+    let settings = control::kernel::Settings {
         bind: config.bind_ip,
         gossip_port: config.gossip_bind.port(),
         reserved_ports: Vec::new(),
         control_group: config.control_group.clone(),
     };
-    match proxy::kernel::check_requirements(&settings) {
+    match control::kernel::check_requirements(&settings) {
         Ok(()) => Finding::ok("kernel", "the kernel loads the BPF programs"),
         Err(error) => error.problem().into(),
     }

@@ -22,8 +22,8 @@ use std::{
 use serde::Deserialize;
 
 use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
-use crate::builtin::Listeners;
 use net::linux::unix_socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors};
+use proxy::builtin::Listeners;
 use routes::{Endpoint, Route, Routes};
 
 /// Time for a released worker to open its sockets. It closes the stream and does not report that.

@@ -71,7 +71,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         open_files: 1024,
         can_steer: true,
         follows_exclusions: true,
-        options: crate::builtin::Options::default(),
+        options: proxy::builtin::Options::default(),
     };
     let versions = versions();
     assert!(versions.len() >= 2);

@@ -1,7 +1,7 @@
 use catalog::Protocol;
 
 use super::*;
-use crate::test_data;
+use proxy::test_data;
 
 const PORT: u16 = 10_000;
 

@@ -30,15 +30,15 @@ use super::{
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
-use crate::{
+use crate::kernel;
+use host::process::ends_with_parent;
+use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     calls::Readout,
-    kernel,
     plane::Predecessor,
     plane::{Counters, NextCheck, Plane, Report},
 };
-use host::process::ends_with_parent;
-use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use routes::{Routes, View};
 
 /// Timeout for a new worker to start serving, and for a running one to send its hello.

@@ -19,23 +19,21 @@ use aya::{
     maps::MapData,
     programs::{CgroupAttachMode, CgroupSockAddr, Program, links::FdLink},
 };
+use proxy::bpf::{KernelError, ip_bytes, locked_memory_kib, raise_locked_memory};
 use rustix::{
     fs::{Access, access, statfs},
     io::Errno,
     mount::{MountFlags, mount},
-    process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 use tracing::{debug, info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Settings, eligibility,
-    error::{KernelError, locked_memory_kib},
-    masquerade,
-    tables::{MAPS, SOCKETS, ip_bytes},
+    Settings, eligibility, masquerade,
+    tables::{MAPS, SOCKETS},
 };
 
-/// Built from `program.c` by `build-bpf`.
+/// Built from `program.c` by `crates/proxy/build-bpf`.
 const OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
 /// Names of the programs in `program.c`. Each is attached where its section says.
 const PROGRAMS: [&str; 9] = [
@@ -202,14 +200,6 @@ fn load(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
         }
     }
     Ok(object)
-}
-
-/// Raises the limit of locked memory, as which maps count before Linux 5.11. More than the hard limit needs a privilege.
-pub(crate) fn raise_locked_memory() {
-    for maximum in [getrlimit(Resource::Memlock).maximum, None] {
-        let current = maximum;
-        let _ = setrlimit(Resource::Memlock, Rlimit { current, maximum });
-    }
 }
 
 fn remove_directory(path: &Path) -> io::Result<()> {

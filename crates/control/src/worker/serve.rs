@@ -31,13 +31,13 @@ use super::{
     messages::{FromWorker, HandoverState, Hello, StatusChange, ToWorker, read, write},
     socket,
 };
-use crate::{
+use crate::kernel;
+use host::{compact::boxed, repeated_failure::RepeatedFailure};
+use proxy::{
     builtin::{Acceptor, BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
     calls::Readout,
-    kernel,
     plane::Planes,
 };
-use host::{compact::boxed, repeated_failure::RepeatedFailure};
 use routes::View;
 
 /// Time in which the agent gets the log line about a panic of the data plane, before the worker ends.

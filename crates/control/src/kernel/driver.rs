@@ -16,9 +16,12 @@ use tracing::{info, warn};
 
 use super::{
     KernelState, KernelStatus, Mechanism, Settings, attachment::detach, balancer::Balancer,
-    closing, error::KernelError, host_test::lost_hosts,
+    closing, host_test::lost_hosts,
 };
-use crate::plane::{Counters, Detail, NextCheck, Plane, Report, Schedule, Served};
+use proxy::{
+    bpf::KernelError,
+    plane::{Counters, Detail, NextCheck, Plane, Report, Schedule, Served},
+};
 use routes::View;
 
 /// Interval between counter reads.

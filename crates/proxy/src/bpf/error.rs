@@ -73,7 +73,7 @@ impl KernelError {
         })
     }
 
-    pub(super) fn remedy(&self) -> &'static str {
+    fn remedy(&self) -> &'static str {
         match self {
             // The bind address is a loopback address if the agent lacks the privilege to add the configured one.
             Self::Bind(_) => {
@@ -117,7 +117,7 @@ impl KernelError {
     }
 
     /// Whether the kernel has refused programs or maps.
-    pub(super) fn is_of_loader(&self) -> bool {
+    pub fn is_of_loader(&self) -> bool {
         matches!(
             self,
             Self::LockedMemory(_) | Self::NotPermitted(_) | Self::Rejected(_)
@@ -125,7 +125,7 @@ impl KernelError {
     }
 
     /// Classifies a failure to write to the BPF file system.
-    pub(super) fn of_file_system(error: io::Error) -> Self {
+    pub fn of_file_system(error: io::Error) -> Self {
         let label = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
         Self::of_write(error, &label)
     }
@@ -170,7 +170,7 @@ impl KernelError {
 }
 
 /// Limit of locked memory, if the kernel applies it to maps and the process has the capabilities to create them.
-pub(super) fn locked_memory_kib() -> Option<u64> {
+pub fn locked_memory_kib() -> Option<u64> {
     let effective = capabilities(None).ok()?.effective;
     let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)
         && effective.contains(CapabilitySet::NET_ADMIN);

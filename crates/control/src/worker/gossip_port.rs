@@ -21,9 +21,9 @@ use std::{
     time::Duration,
 };
 
-use crate::builtin::Acceptor;
 use catalog::TunnelKey;
 use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use proxy::builtin::Acceptor;
 use routes::View;
 use serde::Deserialize as _;
 use tokio::{

@@ -1,11 +1,9 @@
 //! Latency of changes in the kernel data plane: 2,000 services with 5 endpoints each,
 //! 100,000 changes of one endpoint of one service. Run as root in a separate network namespace:
-//! `unshare -n cargo bench -p proxy --bench kernel_apply`. A number after `--` sets the number of
+//! `unshare -n cargo bench -p control --bench kernel_apply`. A number after `--` sets the number of
 //! changes.
 #![cfg_attr(not(target_os = "linux"), allow(unused))]
 #![allow(clippy::print_stdout, clippy::unwrap_used, missing_docs)]
-
-mod common;
 
 #[cfg(not(target_os = "linux"))]
 fn main() {}
@@ -20,10 +18,8 @@ mod linux {
     use std::{sync::Arc, time::Instant};
 
     use catalog::{ProxyMode, Snapshot};
-    use proxy::kernel::{Balancer, Settings, detach};
+    use control::kernel::{Balancer, Settings, detach};
     use routes::{Endpoint, Route, Routes};
-
-    use crate::common::{self, print_quantiles, route};
 
     const SERVICES: u16 = 2_000;
     const ENDPOINTS: u8 = 5;
@@ -55,7 +51,12 @@ mod linux {
             let endpoints = (0..ENDPOINTS)
                 .map(|number| endpoint(service, number, 0))
                 .collect();
-            let route = route(service, ProxyMode::Tcp, endpoints);
+            let route = Arc::new(Route {
+                service: format!("service-{service}"),
+                mode: ProxyMode::Tcp,
+                endpoints,
+                ..Route::default()
+            });
             routes.by_port.insert(FIRST_PORT + service, route);
         }
         let began = Instant::now();
@@ -75,7 +76,12 @@ mod linux {
             outcome.unwrap();
             assert_eq!(changed, 1);
         }
-        print_quantiles("from the routes to the kernel's answer", &mut times);
+        times.sort_unstable();
+        let [median, p99, worst] =
+            [50, 99, 100].map(|percent| times[(times.len() - 1) * percent / 100]);
+        println!(
+            "from the routes to the kernel's answer: p50 {median:.3?}, p99 {p99:.3?}, worst {worst:.3?}"
+        );
         detach(GOSSIP_PORT);
         std::fs::remove_dir(group).unwrap();
     }
@@ -86,6 +92,13 @@ mod linux {
             true => [10, number, high, low],
             false => [11 + a, b, c, number],
         };
-        common::endpoint(&format!("{service}-{number}-{change}"), (ip, 8080).into())
+        Endpoint {
+            hostname: "node".to_owned(),
+            id: format!("{service}-{number}-{change}"),
+            address: (ip, 8080).into(),
+            weight: 100,
+            tunnel: None,
+            residence: None,
+        }
     }
 }

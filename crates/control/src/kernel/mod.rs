@@ -30,8 +30,6 @@ mod driver;
 #[cfg(target_os = "linux")]
 mod eligibility;
 #[cfg(target_os = "linux")]
-mod error;
-#[cfg(target_os = "linux")]
 pub mod host_test;
 #[cfg(target_os = "linux")]
 mod masquerade;
@@ -47,9 +45,8 @@ pub use self::{
     attachment::{can_detach, check_requirements, detach},
     balancer::Balancer,
     driver::KernelPlane,
-    error::KernelError,
 };
-pub use crate::plane::status::kernel::{
+pub use proxy::plane::status::kernel::{
     KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism,
 };
 
@@ -65,6 +62,3 @@ pub struct Settings {
     /// Control group of the clients; by default all programs of this machine.
     pub control_group: Option<PathBuf>,
 }
-
-#[cfg(target_os = "linux")]
-pub(crate) use self::{attachment::raise_locked_memory, tables::ip_bytes};

@@ -18,7 +18,7 @@ use aya::{
 };
 use catalog::Protocol;
 use host::compact::set_of;
-
+use proxy::bpf::ip_bytes;
 use routes::PortKey;
 
 /// Names of the maps in `program.c`.
@@ -367,14 +367,6 @@ fn turn_key(generation: u64, number: usize) -> TurnKey {
 
 fn turn_generation(key: &TurnKey) -> u64 {
     key.first_chunk().copied().map_or(0, u64::from_ne_bytes)
-}
-
-/// An address as the programs read it: IPv4 is mapped to IPv6, and everything is in network byte order.
-pub(crate) fn ip_bytes(ip: IpAddr) -> [u8; 16] {
-    match ip {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
-        IpAddr::V6(ip) => ip.octets(),
-    }
 }
 
 fn endpoint_key(port: PortKey, address: SocketAddr) -> EndpointKey {

@@ -31,7 +31,7 @@ use super::{
     messages::{read, write},
     socket,
 };
-use crate::builtin::Acceptor;
+use proxy::builtin::Acceptor;
 
 /// Interval of the attempts to open or reach the socket, and of the looks for expired invitations.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -18,7 +18,6 @@ use super::{
     closing,
     departures::Departures,
     eligibility::{self, IneligibleReason},
-    error::KernelError,
     masquerade::Masquerade,
     round_robin::Turns,
     tables::Tables,
@@ -27,6 +26,7 @@ use net::{
     interfaces::{interfaces, source_towards},
     linux::{rtnetlink, sock_diag},
 };
+use proxy::bpf::KernelError;
 use routes::{PortKey, Route, Routes, View};
 
 /// Attached programs with their routes.

@@ -12,13 +12,13 @@ use std::{
 
 use tracing::debug;
 
-use crate::nft::names::table_name;
 use net::linux::nft::{
     batch::Batch,
     expressions::{META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
     kept_table::KeptTable,
     table::{Elements, Ruleset, location, remove_table},
 };
+use proxy::nft::names::table_name;
 
 const CHAIN: &str = "postrouting";
 const SET: &str = "endpoints";

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::{
+use futures_util::future::BoxFuture;
+use proxy::{
     calls::{Histogram, Reading, Readout},
     plane::Counters,
 };
-use futures_util::future::BoxFuture;
 use tokio::{sync::mpsc, time::timeout};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +70,7 @@ fn without_gauges(mut readout: Readout) -> Readout {
 
 #[cfg(test)]
 mod tests {
-    use crate::calls::Calls;
+    use proxy::calls::Calls;
 
     use super::*;
 

@@ -113,8 +113,8 @@ fn is_scoped(ip: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_data;
     use catalog::ProxyMode;
+    use proxy::test_data;
 
     fn route(addresses: &[(&str, u8)]) -> Route {
         let endpoint = |&(address, weight): &(&str, u8)| {

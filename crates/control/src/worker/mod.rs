@@ -39,8 +39,8 @@ pub use self::{
     logs::Logs,
     serve::run,
 };
-use crate::builtin::Options;
 use host::log_format::LogFormat;
+use proxy::builtin::Options;
 
 /// Binary of this process, even if its file has been replaced meanwhile.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";

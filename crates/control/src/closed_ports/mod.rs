@@ -20,10 +20,11 @@ use routes::{PortKey, View};
 use tokio::time::{Instant, sleep_until};
 
 use self::requests::{PORTS_MAX, Requests};
-use crate::{
+use host::lock;
+use proxy::{
+    builtin::ListenState,
     calls::{Calls, Reading, Readout, Source, Unit, Unseen},
-    lock,
-    plane::{Counters, Planes, status::builtin::ListenState},
+    plane::{Counters, Planes},
 };
 
 /// Shortest pause between two searches of the catalog. They take a fiftieth of the time at most.

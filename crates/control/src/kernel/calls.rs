@@ -19,9 +19,9 @@ use tokio::task::spawn_blocking;
 use super::tables::{
     CALLS, ENDPOINTS, EndpointKey, OVERFLOW_CALLS, Table, decode_endpoint, decode_service_key, open,
 };
-use crate::{
+use host::lock;
+use proxy::{
     calls::{Calls, Increase, InstanceCalls, InstanceName, Reading, Readout, Source, Unseen},
-    lock,
     plane::Counters,
 };
 
@@ -168,7 +168,7 @@ mod tests {
     /// Source, total and open connections of the calls to `db`, at TCP port 80.
     fn read(reader: &mut Reader, has_route: bool) -> Vec<(Source, u64, u64)> {
         let db = [(80, "db", catalog::ProxyMode::Tcp)];
-        let routes = crate::test_data::routes(if has_route { &db } else { &[] });
+        let routes = proxy::test_data::routes(if has_route { &db } else { &[] });
         let calls = reader.read(routes).unwrap().calls.into_iter();
         Vec::from_iter(calls.map(|calls| (calls.source, calls.total, calls.open)))
     }
