@@ -235,7 +235,8 @@ impl Agent {
         let history = self
             .start_history(directory, &gossip, &changes, &members, &views_rx)
             .await;
-        self.start_locks(stored.directory.clone(), &gossip, &views_rx)
+        let locks_tx = self
+            .start_locks(stored.directory.clone(), &gossip, &views_rx)
             .await;
         self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
         // Subscribe before the writer makes the first change.
@@ -275,6 +276,7 @@ impl Agent {
             keys: keys.clone(),
             state_directory: stored.directory.clone(),
             join_tx,
+            locks_tx,
             join_state_rx,
             writer,
         });

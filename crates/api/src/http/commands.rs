@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Api,
+    open_connections::await_connections,
     query::{Query, invalid},
     request_handler::RequestHandler,
     response::{JSON, Outcome, body, go_string, reject},
@@ -74,9 +75,13 @@ pub(super) async fn handle_drain(
     if api_version == ApiVersion::V2 && id.len() == FULL_ID_CHARS {
         id = short_id(&id).to_owned();
     }
-    let (timeout, wait) = match api_version {
-        ApiVersion::Legacy => (None, None),
-        ApiVersion::V2 => timeout_and_wait(&Query::of(head, parameters(command.undrain))?)?,
+    let ((timeout, wait), idle) = match api_version {
+        ApiVersion::Legacy => ((None, None), None),
+        ApiVersion::V2 => {
+            let query = Query::of(head, parameters(command.undrain))?;
+            let idle = query.duration("idle", WAIT_MAX, "a duration such as 10s, up to 5m")?;
+            (timeout_and_wait(&query)?, idle)
+        }
     };
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = DrainRequest {
@@ -131,8 +136,21 @@ pub(super) async fn handle_drain(
         applied_rx?.await.ok()
     });
     let applied = applied.await.ok().flatten();
-    let document = document(id, &done, applied);
+    let connections = match idle {
+        Some(within) => await_idle(api, &id, within).await,
+        None => None,
+    };
+    let document = document(id, &done, applied, connections);
     Ok(body(StatusCode::ACCEPTED, JSON, document))
+}
+
+/// Waits until an instance of this host has no connection. Returns the number of the remaining ones, if they are visible.
+async fn await_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
+    let view = api.views_rx.borrow().clone();
+    let record = view.catalog.service(&view.catalog.hostname, id)?;
+    let until = tokio::time::Instant::now() + within;
+    let open = await_connections(&view, std::slice::from_ref(record), until).await;
+    open.first()?.as_ref().map(|open| open.len())
 }
 
 /// Waits until this revision of the drains is on disk. Returns `false` if that fails or takes too long.
@@ -150,7 +168,12 @@ fn legacy_response(id: &str, name: &str, status: Status) -> Response {
     body(StatusCode::ACCEPTED, JSON, document)
 }
 
-fn document(id: String, done: &Commanded, applied: Option<Applied>) -> String {
+fn document(
+    id: String,
+    done: &Commanded,
+    applied: Option<Applied>,
+    connections: Option<usize>,
+) -> String {
     schema::encode(&schema::Commanded {
         id,
         name: done.name.clone(),
@@ -164,6 +187,7 @@ fn document(id: String, done: &Commanded, applied: Option<Applied>) -> String {
         }),
         host_drained: done.is_host_drained,
         one_off: false,
+        connections,
     })
 }
 
@@ -178,6 +202,7 @@ fn one_off_document(id: String, name: String, hostname: String, waits: bool) -> 
         applied: waits.then(schema::Applied::default),
         host_drained: false,
         one_off: true,
+        connections: None,
     }
 }
 
@@ -207,7 +232,7 @@ fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
 fn parameters(undrain: bool) -> &'static [&'static str] {
     match undrain {
         true => &["wait"],
-        false => &["timeout", "wait"],
+        false => &["timeout", "wait", "idle"],
     }
 }
 

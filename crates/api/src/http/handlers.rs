@@ -18,7 +18,7 @@ use super::{
         redirect, with_header,
     },
     router::{ApiEndpoint, RouteError, resolve},
-    servers_page, ui,
+    servers_page, turns, ui,
     v2::admissions::GUEST_REFUSAL,
     watch::Watcher,
 };
@@ -85,6 +85,8 @@ impl RequestHandler {
             ApiEndpoint::ForgetHost(name) => forget::handle(&self.api, name, head).await?,
             ApiEndpoint::ChooseHome(name) => homes::choose(&self.api, name, head).await?,
             ApiEndpoint::ForgetHome(name) => homes::forget(&self.api, name, head).await?,
+            ApiEndpoint::TakeTurn(name) => turns::take(&self.api, name, head).await?,
+            ApiEndpoint::EndTurn(name) => turns::end(&self.api, name, head).await?,
             ApiEndpoint::DrainHost => host_drain::drain(&self.api, head).await?,
             ApiEndpoint::UndrainHost => host_drain::undrain(&self.api, head).await?,
             ApiEndpoint::ChangeKeys(order) => key_commands::handle(&self.api, order, head).await?,

@@ -3,25 +3,25 @@
 //! Both wait for the confirmations of all hosts. A drain then waits for the end of the open connections, and an undrain
 //! first waits for the checks. Instances without a ServicePort are drained, too, but nothing waits for them.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::http::{StatusCode, request::Parts};
-use catalog::{Access, Protocol, Service, Status};
+use catalog::{Access, Service, Status};
 use cluster::{
     drains_file::Kept,
     registry::{DrainOrder, HostDrainRequest, RoutingRequest},
 };
-use host::{compact::set_of, task::blocking, text::some_of};
-use net::connections::{Connection, InstancePort, Observer};
+use host::{compact::set_of, text::some_of};
 use routes::View;
 use tokio::{
     sync::oneshot,
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 
 use super::{
     Api,
     commands::{COMMAND_TIMEOUT, await_saved, timeout_and_wait},
+    open_connections::{Connections, await_connections},
     query::Query,
     response::{JSON, Outcome, body, reject},
     v2::wait::is_routed,
@@ -34,14 +34,9 @@ const WAIT: Duration = Duration::from_secs(30);
 const CONFIRMATION_TIME_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances in one request for confirmations.
 const INQUIRY_INSTANCES_MAX: usize = 256;
-/// Pause between two counts of the connections.
-const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of services in a refusal, and of clients of one instance.
 const SERVICES_NAMED_MAX: usize = 16;
 const CLIENTS_NAMED_MAX: usize = 4;
-
-/// Open connections of an instance; `None` if some of them are not visible.
-type Connections = Option<BTreeSet<Connection>>;
 
 pub(super) async fn drain(api: &Api, head: &Parts) -> Outcome {
     let query = Query::of(head, &["timeout", "wait", "force"])?;
@@ -174,7 +169,7 @@ async fn order(api: &Api, order: DrainOrder) -> Outcome<Kept> {
     }
 }
 
-fn stopping<T>() -> Outcome<T> {
+pub(super) fn stopping<T>() -> Outcome<T> {
     reject(
         StatusCode::SERVICE_UNAVAILABLE,
         "the agent is stopping or does not answer",
@@ -212,62 +207,6 @@ async fn confirm(
         unconfirmed: unconfirmed.into_iter().collect(),
         not_asked: not_asked.into_iter().collect(),
     })
-}
-
-/// Waits until each instance has been seen without a connection, or until `until`. Returns the remaining connections.
-async fn await_connections(
-    view: &View,
-    instances: &[Arc<Service>],
-    until: Instant,
-) -> Vec<Connections> {
-    let mut owners = Vec::new();
-    let mut ports = Vec::new();
-    for (index, record) in instances.iter().enumerate() {
-        ports.extend(tcp_ports(view, record));
-        owners.resize(ports.len(), index);
-    }
-    let observer = Arc::new(blocking(move || Observer::new(&ports)).await);
-    // Later connections are those of health checks, or of clients that bypass the routes.
-    let mut was_idle = vec![false; instances.len()];
-    loop {
-        let counting = observer.clone();
-        let of_ports = blocking(move || counting.connections()).await;
-        let mut open = vec![BTreeSet::new(); instances.len()];
-        let mut is_visible = vec![true; instances.len()];
-        for (index, connections) in owners.iter().zip(of_ports) {
-            match connections {
-                _ if was_idle[*index] && connections.is_some() => {}
-                Some(connections) => open[*index].extend(connections),
-                None => is_visible[*index] = false,
-            }
-        }
-        was_idle = open.iter().map(BTreeSet::is_empty).collect();
-        if !was_idle.contains(&false) || Instant::now() >= until {
-            let known = open.into_iter().zip(is_visible);
-            return Vec::from_iter(
-                known.map(|(open, is_visible)| (is_visible || !open.is_empty()).then_some(open)),
-            );
-        }
-        sleep(COUNT_INTERVAL).await;
-    }
-}
-
-/// Returns the TCP ports of an instance to which proxies lead.
-fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
-    // The proxy reaches an isolated container from inside the container's own network.
-    let container = view.host.containers.get(&record.id);
-    let is_isolated = container.is_some_and(|container| container.namespace.is_some());
-    let ports = record.port_list().iter();
-    let ports = ports.filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp));
-    let ports = ports.filter_map(|port| {
-        let announced = SocketAddr::new(Service::address_of(port)?, port.port);
-        Some(InstancePort {
-            id: record.id.clone(),
-            address: view.host.way_to(Protocol::Tcp, announced),
-            is_relayed: port.is_private() && !is_isolated,
-        })
-    });
-    ports.collect()
 }
 
 async fn respond(

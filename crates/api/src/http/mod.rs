@@ -32,6 +32,7 @@ mod homes;
 mod host_drain;
 mod key_commands;
 mod limits;
+mod open_connections;
 mod profile;
 mod proxy_document;
 mod query;
@@ -44,6 +45,7 @@ mod service_documents;
 mod streaming;
 mod tls;
 mod traffic_cache;
+mod turns;
 mod ui;
 mod v2;
 mod watch;
@@ -114,6 +116,8 @@ pub struct Api {
     pub host_drain_tx: mpsc::Sender<cluster::registry::HostDrainRequest>,
     /// Destination of requests to ask all agents whether they route to instances.
     pub routing_tx: mpsc::Sender<cluster::registry::RoutingRequest>,
+    /// Destination of requests for the turn of a deploy.
+    pub locks_tx: mpsc::Sender<cluster::locks::Request>,
     /// Destination of commands to forget a dead host; `None` without gossip.
     pub departures: Option<cluster::departures::Departures>,
     /// Destination of commands that name the home of a service; `None` without gossip.

@@ -40,6 +40,10 @@ pub(super) enum ApiEndpoint {
     ChooseHome(String),
     /// Forgets the home of a service.
     ForgetHome(String),
+    /// Takes or renews this host's turn to replace a service.
+    TakeTurn(String),
+    /// Ends that turn.
+    EndTurn(String),
     /// Drains the whole host.
     DrainHost,
     /// Undrains the whole host.
@@ -141,6 +145,8 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
             post(ApiEndpoint::ChooseHome(decode(name)?))
         }
         ["api", "v2", "homes", name, "forget"] => post(ApiEndpoint::ForgetHome(decode(name)?)),
+        ["api", "v2", "turns", name, "take"] => post(ApiEndpoint::TakeTurn(decode(name)?)),
+        ["api", "v2", "turns", name, "end"] => post(ApiEndpoint::EndTurn(decode(name)?)),
         ["api", "v2", "host", "join"] => post(ApiEndpoint::Join),
         ["api", "v2", "invitations"] => post(ApiEndpoint::Invite),
         ["api", "v2", "guests"] => post(ApiEndpoint::InviteGuest),

@@ -266,6 +266,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         },
         drain_tx,
         host_drain_tx,
+        locks_tx: mpsc::channel(1).0,
         routing_tx,
         departures: None,
         homes: None,

@@ -26,6 +26,20 @@ pub struct Commanded {
     /// Whether it is a job of `docker compose run`, which gets no traffic, so that the command had nothing to do; missing if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_off: bool,
+    /// TCP connections that were still open after the time of `idle`. Missing without that parameter, and if the agent cannot
+    /// see them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connections: Option<usize>,
+}
+
+/// State of this host's turn to replace a service.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Turn {
+    /// `granted`: this host has it for 15 s. `held`: another host has it. `failed`: a host that grants it does not answer.
+    #[schemars(extend("enum" = ["granted", "held", "failed", "ended"]))]
+    pub outcome: String,
+    /// Reason why it is not granted.
+    pub reason: Option<String>,
 }
 
 /// Outcome of a drain or undrain of a whole host.

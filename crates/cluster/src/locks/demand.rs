@@ -1,4 +1,4 @@
-//! The time for which this host needs the lock of one job: from the grant to the end of the job's containers. Pure.
+//! The time for which this host needs one lock: from the grant to the end of the job's containers, or of the deploy. Pure.
 
 use std::time::{Duration, Instant};
 
@@ -6,6 +6,8 @@ use discovery::docker::jobs::Job;
 
 /// Time in which Compose starts a job after the grant. It needs a second, unless it was cancelled.
 pub(super) const START_WITHIN: Duration = Duration::from_secs(30);
+/// Time for which a turn lasts without a renewal, as after a kill of `sidecar deploy`.
+const TURN_TTL: Duration = Duration::from_secs(15);
 
 /// The starts of a job for which the lock was granted.
 #[derive(Debug, Default)]
@@ -14,6 +16,8 @@ pub(super) struct Demand {
     starts_due: u64,
     /// End of the wait for them.
     start_by: Option<Instant>,
+    /// End of a turn, which has no container to watch.
+    turn_until: Option<Instant>,
 }
 
 /// State of a job on this host.
@@ -38,9 +42,19 @@ impl Demand {
         self.start_by = Some(now + START_WITHIN);
     }
 
+    /// Records the grant or the renewal of a turn.
+    pub(super) fn grant_turn(&mut self, now: Instant) {
+        self.turn_until = Some(now + TURN_TTL);
+    }
+
+    pub(super) fn end_turn(&mut self) {
+        self.turn_until = None;
+    }
+
     pub(super) fn phase(&self, job: &Job, now: Instant) -> Phase {
+        let has_turn = self.turn_until.is_some_and(|end| now < end);
         match self.start_by.filter(|_| job.starts < self.starts_due) {
-            _ if job.is_running => Phase::Running,
+            _ if job.is_running || has_turn => Phase::Running,
             Some(end) if now < end => Phase::Starting,
             Some(_) => Phase::Abandoned,
             None => Phase::Idle,
@@ -87,6 +101,18 @@ mod tests {
         demand.grant(&job(0, false), now);
         assert_eq!(demand.phase(&job(1, false), now), Phase::Starting);
         assert_eq!(demand.phase(&job(2, false), now), Phase::Idle);
+    }
+
+    #[test]
+    fn turn_lasts_until_its_end_or_the_last_renewal() {
+        let (mut demand, now, none) = (Demand::default(), Instant::now(), Job::default());
+        demand.grant_turn(now);
+        assert_eq!(demand.phase(&none, now), Phase::Running);
+        assert_eq!(demand.phase(&none, now + TURN_TTL), Phase::Idle);
+        demand.grant_turn(now + TURN_TTL);
+        assert_eq!(demand.phase(&none, now + TURN_TTL), Phase::Running);
+        demand.end_turn();
+        assert_eq!(demand.phase(&none, now + TURN_TTL), Phase::Idle);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use super::{
     demand::{Demand, Phase, START_WITHIN},
     grantor::Grantor,
     grantors::{self, Grantors, Members, Role, home},
-    problems::{cannot_get, may_overlap, runs_twice, waits_for},
+    problems::{cannot_get, is_turn, may_overlap, runs_twice, turn_of, waits_for},
     table::{LockAnswer, LockQuestion},
 };
 use crate::{
@@ -40,18 +40,30 @@ const WAITING_TTL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after its start in which an agent leaves the locks of the previous one alone: their jobs may be about to start.
 const INHERITED_FOR: Duration = Duration::from_secs(4);
-/// Maximum number of attempts in one round.
-const ATTEMPTS_MAX: usize = 256;
+/// Maximum number of requests in one round.
+const REQUESTS_MAX: usize = 256;
 
-/// One attempt of a lock container.
+/// A request to the holder.
 #[derive(Debug)]
-pub struct Attempt {
-    /// A name such as `shop/migrate`.
-    pub job: String,
-    /// The services that it depends on.
-    pub dependencies: Vec<String>,
-    /// Receives the outcome.
-    pub outcome_tx: oneshot::Sender<Outcome>,
+pub enum Request {
+    /// One attempt of a lock container.
+    Job {
+        /// A name such as `shop/migrate`.
+        job: String,
+        /// The services that it depends on.
+        dependencies: Vec<String>,
+        /// Receives the outcome.
+        outcome_tx: oneshot::Sender<Outcome>,
+    },
+    /// Takes or renews this host's turn to replace the containers of a service.
+    Turn {
+        /// A name such as `shop/worker`.
+        service: String,
+        /// Receives the outcome.
+        outcome_tx: oneshot::Sender<Outcome>,
+    },
+    /// Ends the turn for this service.
+    EndTurn(String),
 }
 
 /// Result of an attempt.
@@ -93,16 +105,16 @@ struct JobLock {
 }
 
 impl Holder {
-    /// Runs until the last sender of attempts is dropped.
-    pub async fn run(mut self, mut attempts_rx: mpsc::Receiver<Attempt>) {
+    /// Runs until the last sender of requests is dropped.
+    pub async fn run(mut self, mut requests_rx: mpsc::Receiver<Request>) {
         let mut locks = BTreeMap::<String, JobLock>::new();
         let mut overlaps = Reporter::default();
         let mut inherited_until = Some(Instant::now() + INHERITED_FOR);
         loop {
-            let mut attempts = Vec::new();
+            let mut requests = Vec::new();
             let has_jobs = !self.jobs_rx.borrow().existing.is_empty();
             tokio::select! {
-                count = attempts_rx.recv_many(&mut attempts, ATTEMPTS_MAX) => if count == 0 { return },
+                count = requests_rx.recv_many(&mut requests, REQUESTS_MAX) => if count == 0 { return },
                 Ok(()) = self.jobs_rx.changed() => {}
                 () = sleep(RENEW_INTERVAL), if !locks.is_empty() => {}
                 () = sleep(IDLE_INTERVAL), if has_jobs => {}
@@ -120,10 +132,8 @@ impl Holder {
             {
                 self.inherit(&mut locks);
             }
-            for attempt in attempts {
-                let lock = locks.entry(attempt.job).or_default();
-                lock.dependencies = attempt.dependencies;
-                lock.attempts.push(attempt.outcome_tx);
+            for request in requests {
+                note_request(&mut locks, request);
             }
             join_all(locks.iter_mut().map(|(job, lock)| self.maintain(job, lock))).await;
             locks.retain(|_, lock| !lock.asked.is_empty() || lock.waiting.is_some());
@@ -158,7 +168,13 @@ impl Holder {
             for outcome_tx in lock.attempts.drain(..) {
                 // The job cannot start before its container has the outcome.
                 let before = self.observed(job);
-                if outcome_tx.send(outcome.clone()).is_ok() && lock.waiting.is_none() {
+                let is_received = outcome_tx.send(outcome.clone()).is_ok();
+                if !is_received || lock.waiting.is_some() {
+                    continue;
+                }
+                if is_turn(job) {
+                    lock.demand.grant_turn(Instant::now());
+                } else {
                     info!(job, "this host has the lock of a job");
                     lock.demand.grant(&before, Instant::now());
                 }
@@ -291,5 +307,33 @@ impl Holder {
             answer.map_err(|error| format!("does not answer at {address}: {error}"))?
         };
         Ok(answer.holder.filter(|holder| **holder != *own))
+    }
+}
+
+/// Leaves a request for the next round of its lock.
+fn note_request(locks: &mut BTreeMap<String, JobLock>, request: Request) {
+    match request {
+        Request::Job {
+            job,
+            dependencies,
+            outcome_tx,
+        } => {
+            let lock = locks.entry(job).or_default();
+            lock.dependencies = dependencies;
+            lock.attempts.push(outcome_tx);
+        }
+        Request::Turn {
+            service,
+            outcome_tx,
+        } => {
+            let lock = locks.entry(turn_of(&service)).or_default();
+            lock.attempts.push(outcome_tx);
+        }
+        Request::EndTurn(service) => {
+            if let Some(lock) = locks.get_mut(&turn_of(&service)) {
+                lock.attempts.clear();
+                lock.demand.end_turn();
+            }
+        }
     }
 }

@@ -8,6 +8,9 @@
 //! A lock container starts when all other dependencies of its job are met. So a job that has its lock waits for no other,
 //! and chains of jobs cannot deadlock.
 //!
+//! A *turn* is the same lock for `sidecar deploy`, while it replaces a service that it has to stop first. The command asks
+//! through the API, and renews the turn itself.
+//!
 //! Two timers remain, where nothing can be observed: for a job that Compose never starts, and for a holder whose machine is
 //! silent. The agent cannot stop a container, so a job that runs without its lock is a problem that it reports.
 
@@ -20,5 +23,5 @@ mod table;
 
 pub use self::{
     grantor::Grantor,
-    holder::{Attempt, Holder, Outcome},
+    holder::{Holder, Outcome, Request},
 };

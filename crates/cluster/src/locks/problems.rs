@@ -11,9 +11,33 @@ use super::{grantor::FILE, grantors::Members};
 const PART: &str = "compose";
 /// Maximum number of hosts that a text names.
 const HOSTS_MAX: usize = 4;
+/// Beginning of the name of a turn. No job has a blank in its name.
+const TURN_PREFIX: &str = "deploy of ";
+
+/// Name of the lock by which hosts take turns to replace a service.
+pub(super) fn turn_of(service: &str) -> String {
+    format!("{TURN_PREFIX}{service}")
+}
+
+pub(super) fn is_turn(lock: &str) -> bool {
+    lock.starts_with(TURN_PREFIX)
+}
+
+/// The kind of work that a lock is for.
+fn work(lock: &str) -> &'static str {
+    if is_turn(lock) { "deploy" } else { "job" }
+}
+
+/// Names that work at the beginning of a sentence.
+fn title(lock: &str) -> String {
+    match is_turn(lock) {
+        true => format!("the {lock}"),
+        false => format!("job {lock}"),
+    }
+}
 
 pub(super) fn cannot_get(job: &str, cause: String) -> Problem {
-    Problem::warning(PART, format!("job {job} cannot get its lock"))
+    Problem::warning(PART, format!("{} cannot get its lock", title(job)))
         .about(job)
         .because(cause)
         .fix("if this lasts, run `sidecar doctor` on that host")
@@ -28,11 +52,12 @@ pub(super) fn waits_for(
 ) -> Problem {
     const WITHOUT_AGENT: &str =
         "that host has the lock, and keeps it without its agent while its machine answers";
-    let problem = Problem::warning(PART, format!("job {job} waits for {holder}")).about(job);
+    let (title, work) = (title(job), work(job));
+    let problem = Problem::warning(PART, format!("{title} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {
         Some(host) if host.is_dead() => problem
             .because(WITHOUT_AGENT)
-            .fix("start its agent; if the job no longer runs there")
+            .fix(format!("start its agent; if the {work} no longer runs there"))
             .run(format!("sidecar members --forget {}", shell_word(holder))),
         Some(_) => problem
             .because("that host has left the cluster with the lock")
@@ -43,16 +68,25 @@ pub(super) fn waits_for(
             FILE.name
         )),
         None => problem
-            .because("that host has the lock until the job ends there")
-            .fix("wait, or stop the job there"),
+            .because(format!("that host has the lock until the {work} ends there"))
+            .fix(format!("wait, or stop the {work} there")),
     }
 }
 
 pub(super) fn runs_twice(job: &str, holder: &str) -> Problem {
-    Problem::failed(PART, format!("job {job} runs here while {holder} has its lock"))
-        .about(job)
-        .because("it has started without the lock, as by `docker start` or `--no-deps`, or this host was cut off")
-        .fix("stop it on one of the two hosts, and check its data")
+    let cause = match is_turn(job) {
+        true => "this host was cut off",
+        false => {
+            "it has started without the lock, as by `docker start` or `--no-deps`, or this host was cut off"
+        }
+    };
+    Problem::failed(
+        PART,
+        format!("{} runs here while {holder} has its lock", title(job)),
+    )
+    .about(job)
+    .because(cause)
+    .fix("stop it on one of the two hosts, and check its data")
 }
 
 /// Returns a warning if other hosts have services of the job's project, and this host or one of those takes no locks.

@@ -54,6 +54,7 @@ pub(super) struct ApiInputs {
     pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) state_directory: StateDirectory,
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
+    pub(super) locks_tx: mpsc::Sender<cluster::locks::Request>,
     pub(super) join_state_rx: watch::Receiver<JoinState>,
     pub(super) writer: Writer,
 }
@@ -141,6 +142,7 @@ impl Agent {
             drain_tx: inputs.writer.drain_tx,
             host_drain_tx: inputs.writer.host_drain_tx,
             routing_tx: inputs.writer.routing_tx,
+            locks_tx: inputs.locks_tx,
             departures: Some(inputs.writer.departures),
             homes: Some(inputs.writer.homes),
             history: inputs.history,

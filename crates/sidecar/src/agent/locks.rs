@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster::{
-    locks::{Attempt, Grantor, Holder},
+    locks::{Grantor, Holder, Request},
     query::Topic,
 };
 use host::{state_file::StateDirectory, task::blocking};
@@ -15,16 +15,17 @@ use super::{Agent, gossip::Gossip};
 #[cfg(target_os = "linux")]
 mod socket;
 
-/// Capacity of the queue of attempts. Lock containers wait while it is full.
+/// Capacity of the queue of requests. Lock containers wait while it is full.
 const QUEUE_DEPTH: usize = 256;
 
 impl Agent {
+    /// Returns the destination of requests for locks.
     pub(super) async fn start_locks(
         &self,
         directory: StateDirectory,
         gossip: &Gossip,
         views_rx: &watch::Receiver<Arc<View>>,
-    ) {
+    ) -> mpsc::Sender<Request> {
         let stored = directory.clone();
         let own = blocking(move || Grantor::load(stored)).await;
         let answering = own.clone();
@@ -37,16 +38,13 @@ impl Agent {
             views_rx: views_rx.clone(),
             jobs_rx: self.jobs_tx.subscribe(),
         };
-        #[cfg_attr(
-            not(target_os = "linux"),
-            expect(unused_variables, reason = "only Linux has lock containers")
-        )]
-        let (attempts_tx, attempts_rx) = mpsc::channel::<Attempt>(QUEUE_DEPTH);
-        self.spawn(holder.run(attempts_rx));
+        let (requests_tx, requests_rx) = mpsc::channel(QUEUE_DEPTH);
+        self.spawn(holder.run(requests_rx));
         #[cfg(target_os = "linux")]
         if let Some(path) = directory.path() {
             let stand_ins = path.join(super::data_plane::STAND_INS);
-            self.spawn(socket::serve(stand_ins, attempts_tx));
+            self.spawn(socket::serve(stand_ins, requests_tx.clone()));
         }
+        requests_tx
     }
 }

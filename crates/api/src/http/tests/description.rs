@@ -47,6 +47,8 @@ paths! {
     ApiEndpoint::ChooseHome(_) => "/api/v2/homes/{service}",
     ApiEndpoint::ForgetHome(_) => "/api/v2/homes/{service}/forget",
     ApiEndpoint::V2(V2Endpoint::Homes) => "/api/v2/homes",
+    ApiEndpoint::TakeTurn(_) => "/api/v2/turns/{service}/take",
+    ApiEndpoint::EndTurn(_) => "/api/v2/turns/{service}/end",
     ApiEndpoint::DrainHost => "/api/v2/host/drain",
     ApiEndpoint::UndrainHost => "/api/v2/host/undrain",
     ApiEndpoint::ChangeKeys(KeyChange::Rotate) => "/api/v2/gossip-keys/rotate",

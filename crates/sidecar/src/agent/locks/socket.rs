@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::locks::{Attempt, Outcome};
+use cluster::locks::{self, Outcome};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use net::linux::job_lock::{self, Reply, Request, SOCKET_NAME};
 use problem::{Problem, Reporter};
@@ -24,10 +24,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Passes requests to the holder, without end.
-pub(super) async fn serve(directory: PathBuf, attempts_tx: mpsc::Sender<Attempt>) {
+pub(super) async fn serve(directory: PathBuf, requests_tx: mpsc::Sender<locks::Request>) {
     let mut reporter = Reporter::default();
     loop {
-        let Err(error) = accept(&directory, &attempts_tx, &mut reporter).await;
+        let Err(error) = accept(&directory, &requests_tx, &mut reporter).await;
         let problem = Problem::warning("compose", "jobs cannot ask this agent for their locks")
             .because(format!(
                 "{}: {error}",
@@ -41,7 +41,7 @@ pub(super) async fn serve(directory: PathBuf, attempts_tx: mpsc::Sender<Attempt>
 
 async fn accept(
     directory: &Path,
-    attempts_tx: &mpsc::Sender<Attempt>,
+    requests_tx: &mpsc::Sender<locks::Request>,
     reporter: &mut Reporter,
 ) -> io::Result<Infallible> {
     let mut listener = job_lock::listen(directory)?;
@@ -50,7 +50,7 @@ async fn accept(
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                connections.push(answer(accepted?.0, attempts_tx));
+                connections.push(answer(accepted?.0, requests_tx));
             }
             Some(_) = connections.next() => {}
             _ = checks.tick() => if !directory.join(SOCKET_NAME).exists() {
@@ -61,17 +61,20 @@ async fn accept(
 }
 
 /// After a failure, the container asks again.
-async fn answer(mut container: UnixStream, attempts_tx: &mpsc::Sender<Attempt>) -> Option<()> {
+async fn answer(
+    mut container: UnixStream,
+    requests_tx: &mpsc::Sender<locks::Request>,
+) -> Option<()> {
     let request = timeout(REQUEST_TIMEOUT, Request::receive(&mut container)).await;
     let Request { job, dependencies } = request.ok()?.ok()?;
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let granted = format!("job {job} has its lock");
-    let attempt = Attempt {
+    let attempt = locks::Request::Job {
         job,
         dependencies,
         outcome_tx,
     };
-    attempts_tx.send(attempt).await.ok()?;
+    requests_tx.send(attempt).await.ok()?;
     let reply = match outcome_rx.await.ok()? {
         Outcome::Granted(None) => Reply::Granted(granted),
         Outcome::Granted(Some(warning)) => Reply::Granted(warning.to_string()),

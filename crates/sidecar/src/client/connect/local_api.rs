@@ -72,6 +72,7 @@ impl LocalApi {
             },
             drain_tx: mpsc::channel(1).0,
             host_drain_tx: mpsc::channel(1).0,
+            locks_tx: mpsc::channel(1).0,
             routing_tx,
             departures: None,
             homes: None,

@@ -46,6 +46,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .shared_parameter("InstanceId")
             .text("query", "timeout", "Time after which the drain ends, as a Go duration such as 10m.")
             .shared_parameter("Wait")
+            .text("query", "idle", "Then wait at most this long for the end of its connections, up to 5m.")
             .json(202, "The instance is draining", types.subschema_for::<Commanded>())
             .or(&["BadQuery", "Forbidden", "NotOfThisHost", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/instances/{id}/undrain", "undrain", &["commands"])
@@ -108,6 +109,18 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .json(404, "The service has no home", named("Error"))
             .json(409, "The service runs", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
+        Operation::new("POST /api/v2/turns/{service}/take", "takeTurn", &["commands"])
+            .summary("Take or renew this host's turn to replace a service; for `sidecar deploy`")
+            .secured()
+            .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
+            .json(200, "The outcome of one attempt", types.subschema_for::<Turn>())
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
+        Operation::new("POST /api/v2/turns/{service}/end", "endTurn", &["commands"])
+            .summary("End that turn")
+            .secured()
+            .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
+            .json(200, "The turn ends", types.subschema_for::<Turn>())
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
             .json(200, "The lists", types.subschema_for::<Admissions>()),

@@ -1,0 +1,71 @@
+//! The wait for the end of the connections of drained instances.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+use catalog::{Protocol, Service};
+use host::task::blocking;
+use net::connections::{Connection, InstancePort, Observer};
+use routes::View;
+use tokio::time::{Instant, sleep};
+
+/// Pause between two counts of the connections.
+const COUNT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Open connections of an instance; `None` if some of them are not visible.
+pub(super) type Connections = Option<BTreeSet<Connection>>;
+
+/// Waits until each instance has been seen without a connection, or until `until`. Returns the remaining connections.
+pub(super) async fn await_connections(
+    view: &View,
+    instances: &[Arc<Service>],
+    until: Instant,
+) -> Vec<Connections> {
+    let mut owners = Vec::new();
+    let mut ports = Vec::new();
+    for (index, record) in instances.iter().enumerate() {
+        ports.extend(tcp_ports(view, record));
+        owners.resize(ports.len(), index);
+    }
+    let observer = Arc::new(blocking(move || Observer::new(&ports)).await);
+    // Later connections are those of health checks, or of clients that bypass the routes.
+    let mut was_idle = vec![false; instances.len()];
+    loop {
+        let counting = observer.clone();
+        let of_ports = blocking(move || counting.connections()).await;
+        let mut open = vec![BTreeSet::new(); instances.len()];
+        let mut is_visible = vec![true; instances.len()];
+        for (index, connections) in owners.iter().zip(of_ports) {
+            match connections {
+                _ if was_idle[*index] && connections.is_some() => {}
+                Some(connections) => open[*index].extend(connections),
+                None => is_visible[*index] = false,
+            }
+        }
+        was_idle = open.iter().map(BTreeSet::is_empty).collect();
+        if !was_idle.contains(&false) || Instant::now() >= until {
+            let known = open.into_iter().zip(is_visible);
+            return Vec::from_iter(
+                known.map(|(open, is_visible)| (is_visible || !open.is_empty()).then_some(open)),
+            );
+        }
+        sleep(COUNT_INTERVAL).await;
+    }
+}
+
+/// Returns the TCP ports of an instance to which proxies lead.
+fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
+    // The proxy reaches an isolated container from inside the container's own network.
+    let container = view.host.containers.get(&record.id);
+    let is_isolated = container.is_some_and(|container| container.namespace.is_some());
+    let ports = record.port_list().iter();
+    let ports = ports.filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp));
+    let ports = ports.filter_map(|port| {
+        let announced = SocketAddr::new(Service::address_of(port)?, port.port);
+        Some(InstancePort {
+            id: record.id.clone(),
+            address: view.host.way_to(Protocol::Tcp, announced),
+            is_relayed: port.is_private() && !is_isolated,
+        })
+    });
+    ports.collect()
+}
