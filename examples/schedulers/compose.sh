@@ -30,9 +30,18 @@ give_up() {
   exit 1
 }
 
+# The number of replicas in the file. That of the containers may be doubled, after a cancelled run.
+wanted() {
+  settings=$($compose config)
+  echo "$settings" | awk '
+    /^(  )?[^ ]/ { inside = $1 == "awesome-svc:" }
+    inside && ($1 == "replicas:" || $1 == "scale:") { number = $2 }
+    END { print number == "" ? 1 : number }'
+}
+
+number=$(wanted)
 old=$(replicas)
-number=$(echo "$old" | wc -w)
-if [ "$number" -eq 0 ]; then
+if [ -z "$old" ]; then
   $compose up --detach
   for id in $(replicas); do
     sidecar wait "$id" --timeout 60s
@@ -41,7 +50,7 @@ if [ "$number" -eq 0 ]; then
 fi
 
 # Compose would start stopped replicas of the old image, too.
-$compose up --no-start --no-deps --no-recreate --scale awesome-svc=$((2 * number)) awesome-svc
+$compose up --no-start --no-deps --no-recreate --scale awesome-svc=$(($(echo "$old" | wc -w) + number)) awesome-svc
 new=$(replicas | grep -vF "$old")
 
 # By ID, as other hosts may have healthy containers of the service, too.
