@@ -47,12 +47,8 @@ pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
 fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Value> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let image = service.image.as_str().filter(|_| service.build.is_null())?;
-    let builders = project.services.iter().filter(|(name, other)| {
-        let default = format!("{}-{name}", project.name);
-        let built = other.image.as_str().unwrap_or(&default);
-        !other.build.is_null()
-            && built.trim_end_matches(":latest") == image.trim_end_matches(":latest")
-    });
+    let services = project.services.iter();
+    let builders = services.filter(|(name, _)| project.builds_image(name, image));
     if builders
         .clone()
         .any(|(name, _)| plan.local.contains(name.as_str()))

@@ -31,9 +31,13 @@ pub struct Choice {
     /// Services of active profiles that version 0.4.0 has run here without a name. They do so until they are named once.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_tools: BTreeSet<String>,
+    /// Services that the user has given the mode `http`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub http: BTreeSet<String>,
     /// Whether the last containers have shown that the user names the file in each command.
     pub is_passed: bool,
-    /// Whether `COMPOSE_FILE` has named the file for the present containers. They then show nothing about the next command.
+    /// Whether `COMPOSE_FILE` or `sidecar deploy` has named the file for the present containers. They then show nothing about
+    /// the next command.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
     /// Named services that the Compose file lacks now, as after a rollback. They are chosen again when they return.

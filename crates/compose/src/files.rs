@@ -127,6 +127,11 @@ impl Files {
         }
     }
 
+    /// The files of the user, and this one after them.
+    pub fn with(&self, last: &Path) -> Vec<PathBuf> {
+        [&self.of_user[..], &[last.to_owned()]].concat()
+    }
+
     /// Whether `COMPOSE_FILE` names this file.
     pub fn is_listed(&self, target: &OverrideFile) -> bool {
         let is_target = |path: &PathBuf| path.file_name() == target.path.file_name();

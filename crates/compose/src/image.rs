@@ -4,10 +4,7 @@ use std::{fs, io};
 
 use host::compact::set_of;
 
-use crate::{
-    Failure,
-    programs::{failure, run},
-};
+use crate::{Failure, process::run, programs::failure};
 
 /// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for
 /// `up --pull always` and after a prune.

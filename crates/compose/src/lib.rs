@@ -5,7 +5,7 @@
 //! decisions are pure: `plan` gives each service its role, `guards` refuses what would lose or split data, `recreation`
 //! decides which containers keep their settings, `override_file` writes the result, and `coverage` compares it with the
 //! services that Compose starts.
-//! Flags and output are in `sidecar/client/compose/`.
+//! `deploy` applies such a file without an outage. Flags and output are in `sidecar/client/compose/`.
 
 #![cfg(target_os = "linux")]
 
@@ -14,6 +14,7 @@ mod builds;
 pub mod choice;
 mod contents;
 pub mod coverage;
+pub mod deploy;
 pub mod differences;
 mod failure;
 pub mod files;
@@ -26,6 +27,7 @@ mod networks;
 pub mod objection;
 pub mod override_file;
 pub mod plan;
+mod process;
 mod profiles;
 pub mod programs;
 pub mod project;

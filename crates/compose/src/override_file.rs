@@ -99,6 +99,9 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Value {
     } else if service.label(DATA).is_none() && service.data_mount().is_some() {
         labels[DATA] = json!("true");
     }
+    if plan.choice.http.contains(name) && service.label("ProxyMode").is_none() {
+        labels["ProxyMode"] = json!("http");
+    }
     if project.is_job(name) || plan.cluster.is_guest {
         labels["SidecarDiscover"] = json!("false");
     } else if guesses.is_worker {

@@ -37,7 +37,7 @@ pub struct ClusterFacts {
 pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
-    pub(crate) containers: &'a [LocalContainer],
+    pub containers: &'a [LocalContainer],
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.

@@ -2,28 +2,25 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::OsStr,
     net::IpAddr,
     path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
 };
 
-use api::schema::StandInDirectory;
+use api::{schema::StandInDirectory, selection::short_id};
 use discovery::docker::{
     choice::FILES,
     project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
 };
 use problem::{Problem, shell_word};
 use serde_json::Value;
-use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
-use crate::{Failure, files::Files, networks, project::Project, targets, variables::Variables};
+use crate::{
+    Failure, files::Files, networks, process::run, project::Project, targets, variables::Variables,
+};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
 const VOLUME_ID_DIGITS: usize = 64;
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Compose, with the user's flags.
 #[derive(Debug)]
@@ -35,9 +32,25 @@ pub struct Compose {
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
 pub struct LocalContainer {
+    /// Its ID as an instance.
+    pub id: String,
+    pub name: String,
     pub service: String,
     pub is_stand_in: bool,
+    /// Whether it runs, is paused, or waits for a restart.
     pub is_running: bool,
+    /// The engine's word, such as `created`, `restarting` or `exited`.
+    pub status: String,
+    pub exit_code: i64,
+    /// Number of restarts by the engine.
+    pub restarts: u64,
+    /// `starting`, `healthy` or `unhealthy`; empty without a `healthcheck`.
+    pub health: String,
+    /// Output of the last run of that check.
+    pub health_output: String,
+    pub(crate) exposes_ports: bool,
+    /// Whether it has a published port, a fixed address or a writable volume.
+    pub(crate) is_exclusive: bool,
     /// ID of a writable volume without a name, such as one that only its image declares.
     pub anonymous_volume: Option<String>,
     /// Whether it has the labels that an override file gives to a local service.
@@ -75,6 +88,25 @@ impl LocalContainer {
     /// Whether Compose has created it without the settings of an override file.
     pub fn is_uncovered(&self) -> bool {
         !self.has_labels && !self.is_stand_in
+    }
+
+    /// Whether its program exists now.
+    pub fn is_up(&self) -> bool {
+        self.is_running && self.status != "restarting"
+    }
+
+    pub fn has_succeeded(&self) -> bool {
+        self.status == "exited" && self.exit_code == 0
+    }
+
+    /// The tag of its image; empty if it has none.
+    pub fn version(&self) -> &str {
+        let last_part = self
+            .image
+            .as_deref()
+            .and_then(|image| image.rsplit('/').next());
+        let tag = last_part.and_then(|part| part.rsplit_once(':'));
+        tag.map_or("", |(_, tag)| tag)
     }
 }
 
@@ -239,7 +271,7 @@ impl Compose {
         Vec::from_iter(self.with(files).iter().map(|word| shell_word(word))).join(" ")
     }
 
-    fn with(&self, files: &[PathBuf]) -> Vec<String> {
+    pub(crate) fn with(&self, files: &[PathBuf]) -> Vec<String> {
         self.words
             .iter()
             .cloned()
@@ -261,6 +293,17 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
         "--filter=label=com.docker.compose.oneoff=False",
     ])
     .await?;
+    Ok(local_containers(project, &inspected))
+}
+
+/// The same for the containers with these IDs.
+pub(crate) async fn describe(project: &str, ids: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
+    let inspected = descriptions(ids).await;
+    let inspected = inspected.map_err(|cause| failure("cannot inspect a container", &cause))?;
+    Ok(local_containers(project, &inspected))
+}
+
+fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
     let containers = inspected.iter().map(|container| {
         let labels = &container["Config"]["Labels"];
         let volumes =
@@ -277,7 +320,27 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
             let values = networks().flat_map(|network| keys.map(|key| network.pointer(key)));
             Vec::from_iter(values.flatten().filter_map(networks::parsed::<IpAddr>))
         };
+        let (state, fixed_addresses) = (
+            &container["State"],
+            addresses(["/IPAMConfig/IPv4Address", "/IPAMConfig/IPv6Address"]),
+        );
+        let last_check = state["Health"]["Log"].as_array().and_then(|log| log.last());
+        let has_entries =
+            |value: &Value| value.as_object().is_some_and(|entries| !entries.is_empty());
         LocalContainer {
+            id: short_id(text(&container["Id"])).to_owned(),
+            name: text(&container["Name"]).trim_start_matches('/').to_owned(),
+            status: text(&state["Status"]).to_owned(),
+            exit_code: state["ExitCode"].as_i64().unwrap_or_default(),
+            restarts: container["RestartCount"].as_u64().unwrap_or_default(),
+            health: text(&state["Health"]["Status"]).to_owned(),
+            health_output: last_check
+                .map_or("", |check| text(&check["Output"]))
+                .to_owned(),
+            exposes_ports: has_entries(&container["Config"]["ExposedPorts"]),
+            is_exclusive: has_entries(&container["HostConfig"]["PortBindings"])
+                || !fixed_addresses.is_empty()
+                || mounts(container).any(|mount| mount["RW"] == true),
             hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
             image: container["Config"]["Image"].as_str().map(str::to_owned),
             entrypoint: container["Config"]["Entrypoint"].clone(),
@@ -288,10 +351,10 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
                 .filter_map(|alias| targets::parse_alias(alias, project))
                 .collect(),
             addresses: addresses(["/IPAddress", "/GlobalIPv6Address"]),
-            fixed_addresses: addresses(["/IPAMConfig/IPv4Address", "/IPAMConfig/IPv6Address"]),
+            fixed_addresses,
             service: text(&labels["com.docker.compose.service"]).to_owned(),
             is_stand_in: labels[STAND_IN].is_string(),
-            is_running: container["State"]["Running"] == true,
+            is_running: state["Running"] == true,
             anonymous_volume: volumes
                 .map(|mount| text(&mount["Name"]).to_owned())
                 .find(|name| name.len() == VOLUME_ID_DIGITS),
@@ -305,7 +368,7 @@ pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
             files: text(&labels[FILES]).split(',').map(PathBuf::from).collect(),
         }
     });
-    Ok(containers.collect())
+    containers.collect()
 }
 
 /// Adds the subnets of the external networks in which a service has a fixed address.
@@ -361,66 +424,27 @@ async fn inspect(filters: &[&str]) -> Result<Vec<Value>, Failure> {
             &[],
         )
         .await?;
-        if ids.trim().is_empty() {
-            return Ok(Vec::new());
-        }
-        let words = Vec::from_iter(
-            ["docker", "container", "inspect"]
-                .into_iter()
-                .chain(ids.lines()),
-        );
-        serde_json::from_str(&run(&words, &[]).await?).map_err(|error| error.to_string())
+        descriptions(&Vec::from_iter(ids.lines())).await
     };
     describe
         .await
         .map_err(|cause| failure("cannot list the containers of this host", &cause))
 }
 
+async fn descriptions(ids: &[&str]) -> Result<Vec<Value>, String> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let described = run(&[&["docker", "container", "inspect"], ids].concat(), &[]).await?;
+    serde_json::from_str(&described).map_err(|error| error.to_string())
+}
+
 fn mounts(container: &Value) -> impl Iterator<Item = &Value> {
     container["Mounts"].as_array().into_iter().flatten()
 }
 
-fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-/// Runs a program with this input. Returns its output, or the reason for its failure.
-pub(crate) async fn run(words: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).kill_on_drop(true);
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let ended = async {
-        let mut child = command.spawn()?;
-        if let Some(mut stdin) = child.stdin.take() {
-            // A program that has stopped reading gives the better reason.
-            let _ = stdin.write_all(input).await;
-        }
-        child.wait_with_output().await
-    };
-    let program = words[0].as_ref().display();
-    match timeout(TIMEOUT, ended).await {
-        Ok(Ok(output)) if output.status.success() => {
-            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-        }
-        Ok(Ok(output)) => {
-            let errors = String::from_utf8_lossy(&output.stderr);
-            let errors = Vec::from_iter(
-                errors
-                    .lines()
-                    .filter(|line| !line.contains("level=warning")),
-            );
-            Err(format!(
-                "{} ({program}, {})",
-                errors.join(" "),
-                output.status
-            ))
-        }
-        Ok(Err(error)) => Err(format!("cannot run {program}: {error}")),
-        Err(_) => Err(format!("{program} has not ended within {TIMEOUT:?}")),
-    }
 }
 
 pub(crate) fn failure(what: &str, cause: &str) -> Failure {

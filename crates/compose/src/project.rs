@@ -50,14 +50,18 @@ pub struct ComposeService {
     pub external_links: Vec<String>,
     pub network_mode: String,
     restart: String,
-    scale: Value,
-    deploy: Value,
+    pub(crate) scale: Value,
+    pub(crate) deploy: Value,
+    pub(crate) stop_grace_period: Value,
+    pub(crate) pre_stop: Vec<Value>,
+    pub(crate) pull_policy: String,
+    pub(crate) mac_address: Option<String>,
     pid: String,
     ipc: String,
     volumes_from: Vec<String>,
     pub volumes: Vec<Mount>,
     expose: Vec<String>,
-    ports: Vec<Value>,
+    pub(crate) ports: Vec<Value>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -105,11 +109,7 @@ impl Project {
     pub(crate) fn find_sources(&mut self, directory: &Path) {
         let directory = Path::new(".").join(directory).canonicalize().ok();
         for service in self.services.values_mut() {
-            for mount in service
-                .volumes
-                .iter_mut()
-                .filter(|mount| mount.kind == "bind")
-            {
+            for mount in service.volumes.iter_mut().filter(|mount| mount.is_bind()) {
                 let path = Path::new(&mount.source).canonicalize().ok();
                 mount.is_source = service.build["context"] == mount.source
                     || (path.is_some() && path == directory);
@@ -211,9 +211,14 @@ impl Project {
             .collect()
     }
 
-    /// Whether a service looks like a worker: another command in the image of a sibling, and nothing that leads to it. It
-    /// would fail a check of the ports that the image exposes.
+    /// Whether a service looks like a worker without a check of its own. It would fail a check of the ports that the image
+    /// exposes.
     pub fn is_worker(&self, name: &str) -> bool {
+        self.is_other_command(name) && !self.services[name].has_check()
+    }
+
+    /// Whether a service is another command in the image of a sibling, and nothing leads to it.
+    pub(crate) fn is_other_command(&self, name: &str) -> bool {
         let service = &self.services[name];
         let is_same = |one: &Value, other: &Value| !one.is_null() && one == other;
         let mut others = self
@@ -223,7 +228,7 @@ impl Project {
         let has_sibling = others.any(|(_, other)| {
             is_same(&service.image, &other.image) || is_same(&service.build, &other.build)
         });
-        has_sibling && !service.command.is_null() && !service.has_check() && !self.is_called(name)
+        has_sibling && !service.command.is_null() && !self.is_called(name)
     }
 
     /// Whether the file shows a port of a service, or another service that depends on it.
@@ -232,15 +237,41 @@ impl Project {
         others.any(|other| other.depends_on.contains_key(name)) || !self.ports(name).is_empty()
     }
 
+    /// Whether a service joins the namespaces or volumes of another.
+    pub(crate) fn joins(&self, user: &str, owner: &str) -> bool {
+        self.joining_keys(user, owner).next().is_some()
+    }
+
+    /// The keys by which it does that.
+    fn joining_keys<'a>(
+        &'a self,
+        user: &str,
+        owner: &'a str,
+    ) -> impl Iterator<Item = &'static str> + use<'a> {
+        let container_name = self
+            .services
+            .get(owner)
+            .and_then(|owner| owner.container_name.as_deref());
+        let joined = self.services[user].joined();
+        joined.filter_map(move |(key, joined)| {
+            (joined == owner || Some(joined) == container_name).then_some(key)
+        })
+    }
+
+    /// Whether the `build` of a service makes this image.
+    pub(crate) fn builds_image(&self, builder: &str, image: &str) -> bool {
+        let (service, default) = (&self.services[builder], format!("{}-{builder}", self.name));
+        let built = service.image.as_str().unwrap_or(&default);
+        !service.build.is_null()
+            && built.trim_end_matches(":latest") == image.trim_end_matches(":latest")
+    }
+
     /// Names the things that two services share, and that cannot cross hosts.
     pub fn shared(&self, name: &str, other_name: &str) -> Vec<String> {
         let (service, other) = (&self.services[name], &self.services[other_name]);
         let mut things = Vec::new();
-        for (user, owner_name, owner) in [(service, other_name, other), (other, name, service)] {
-            let joined = user.joined().filter(|(_, joined)| {
-                *joined == owner_name || Some(*joined) == owner.container_name.as_deref()
-            });
-            things.extend(joined.map(|(key, _)| format!("`{key}`")));
+        for (user, owner) in [(name, other_name), (other_name, name)] {
+            things.extend(self.joining_keys(user, owner).map(|key| format!("`{key}`")));
         }
         let may_differ = service.data_label() == Some(false) && other.data_label() == Some(false);
         for mount in service.volumes.iter().filter(|_| !may_differ) {
@@ -331,9 +362,18 @@ impl ComposeService {
         ["always", "unless-stopped"].contains(&&*self.restart)
     }
 
+    /// Number of containers that `up` leaves.
+    pub fn replicas(&self) -> usize {
+        let number = self
+            .scale
+            .as_u64()
+            .or_else(|| self.deploy["replicas"].as_u64());
+        number.map_or(1, |number| usize::try_from(number).unwrap_or(usize::MAX))
+    }
+
     /// Whether the file asks for no container, as for a base image.
     pub(crate) fn has_no_replicas(&self) -> bool {
-        self.scale == 0 || self.deploy["replicas"] == 0
+        self.replicas() == 0
     }
 
     /// The owner's statement on whether it stores data.
@@ -467,6 +507,10 @@ impl ComposeService {
 impl Mount {
     pub fn is_named_volume(&self) -> bool {
         self.kind == "volume" && !self.source.is_empty()
+    }
+
+    pub(crate) fn is_bind(&self) -> bool {
+        self.kind == "bind"
     }
 
     pub(crate) fn is_anonymous(&self) -> bool {

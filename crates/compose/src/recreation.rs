@@ -157,11 +157,8 @@ impl<'a> Plan<'a> {
 
     /// A service, and the local ones that Compose recreates with it since they join its namespaces or volumes.
     fn with_joiners(&self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let joiners = self.local.iter().copied().filter(move |local| {
-            self.project.services[*local]
-                .joined()
-                .any(|(_, joined)| joined == name)
-        });
+        let local = self.local.iter().copied();
+        let joiners = local.filter(move |local| self.project.joins(local, name));
         joiners.chain([name])
     }
 

@@ -13,7 +13,8 @@ use crate::{
     Failure,
     choice::Choice,
     plan::Plan,
-    programs::{LocalContainer, failure, run},
+    process::run,
+    programs::{LocalContainer, failure},
     project::Project,
 };
 
@@ -64,7 +65,7 @@ impl Store {
     }
 
     /// Stores the choice of a plan. The new volume exists before the old ones go.
-    pub async fn save(self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Failure> {
+    pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Failure> {
         let body = Some(body(plan, first_file));
         let number = match &self.latest {
             Some(latest) if latest.body == body => return Ok(()),
@@ -86,7 +87,7 @@ impl Store {
     }
 
     /// Removes the volumes that existed when it was opened.
-    pub async fn clear(self) -> Result<(), Failure> {
+    pub async fn clear(&self) -> Result<(), Failure> {
         for volume in &self.volumes {
             run(&["docker", "volume", "rm", volume], &[])
                 .await

@@ -1,6 +1,7 @@
 //! The decisions of the command. The black-box tests run it with Compose.
 
 mod coverage;
+mod deploy;
 mod homes;
 mod recreation;
 

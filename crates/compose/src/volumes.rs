@@ -10,7 +10,8 @@ use crate::{
     choice::Choice,
     contents::archive_has_data,
     image,
-    programs::{self, LocalContainer, TIMEOUT, run},
+    process::{TIMEOUT, run},
+    programs::{self, LocalContainer},
     project::Project,
 };
 

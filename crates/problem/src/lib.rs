@@ -42,6 +42,8 @@ pub enum Code {
     HostDrained,
     /// The agent has answered a command with the status 404.
     NotFound,
+    /// The agent has answered with the status 503, as while it stops.
+    Unavailable,
     /// A code of a later version.
     #[serde(other)]
     Other,

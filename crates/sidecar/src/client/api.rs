@@ -149,7 +149,8 @@ impl Agent {
         Ok(Subscription::new(response))
     }
 
-    async fn document(
+    /// Sends a query or a command.
+    pub(super) async fn document(
         &self,
         path: &str,
         is_command: bool,
@@ -211,7 +212,11 @@ impl Agent {
                 self.unexpected(path, &format!("status {status}: {reason}"))
             }
         };
-        problem.code = (status == 404).then_some(Code::NotFound);
+        problem.code = match status {
+            404 => Some(Code::NotFound),
+            503 => Some(Code::Unavailable),
+            _ => None,
+        };
         Err(Failure::of(Exit::No, problem))
     }
 

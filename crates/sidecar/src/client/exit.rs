@@ -33,7 +33,7 @@ Exit codes of the commands from members to services-file (others: 0 or 1):
   0  success; the answer is yes     1  the answer is no, or something failed
   2  the command line is invalid    3  cannot reach the agent
   4  the agent rejects the request  5  accepted, but not every host confirms
-  6  unhealthy, not gone or in use  7  wait: not confirmed by every host";
+  6  unhealthy, not gone or in use  7  not routed by every host";
 
 /// Error of a command: a problem, which is printed as one line, and the exit code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,6 +67,12 @@ impl Failure {
     /// Whether the agent does not know the path or its subject.
     pub(super) fn is_not_found(&self) -> bool {
         self.problem.code == Some(Code::NotFound)
+    }
+
+    /// Whether a restart of the agent would explain it.
+    #[cfg(target_os = "linux")]
+    pub(super) fn is_passing(&self) -> bool {
+        self.exit == Exit::Unreachable || self.problem.code == Some(Code::Unavailable)
     }
 }
 

@@ -13,6 +13,8 @@ mod compose;
 mod config;
 mod connect;
 mod coverage;
+#[cfg(target_os = "linux")]
+mod deploy;
 mod doctor;
 mod drain;
 mod events;
@@ -71,6 +73,9 @@ pub enum ClientCommand {
     /// Spread a Compose project: run these services on this host.
     #[cfg(target_os = "linux")]
     Compose(compose::Options),
+    /// Release a Compose project on this host without an outage.
+    #[cfg(target_os = "linux")]
+    Deploy(deploy::Options),
     /// Show or name the host that has the data of a service.
     Home(home::Options),
     /// Use services at localhost, as a guest or on a member.
@@ -134,6 +139,8 @@ pub async fn run(
         ClientCommand::Watch(options) => watch::run(options, output).await,
         #[cfg(target_os = "linux")]
         ClientCommand::Compose(options) => compose::run(options, output).await,
+        #[cfg(target_os = "linux")]
+        ClientCommand::Deploy(options) => deploy::run(options, output).await,
         ClientCommand::Home(options) => home::run(options, output).await,
         ClientCommand::Connect(options) => connect::run(options, output).await,
         ClientCommand::Drain(options) => drain::drain(options, output).await,

@@ -14,10 +14,10 @@ use problem::shell_word;
 use crate::client::{table::Table, text::printable_message};
 
 /// Maximum number of hosts or services in a list.
-pub(super) const NAMED_MAX: usize = 8;
+pub(in crate::client) const NAMED_MAX: usize = 8;
 
 /// Shows where each service runs.
-pub(super) fn table(plan: &Plan<'_>) -> Table {
+pub(in crate::client) fn table(plan: &Plan<'_>) -> Table {
     let mut table = Table::new(["SERVICE", "HERE", "OTHER HOSTS"]);
     for name in plan.project.services.keys() {
         let role = match (
@@ -44,7 +44,7 @@ pub(super) fn table(plan: &Plan<'_>) -> Table {
 }
 
 /// Names the effects that a user would not expect.
-pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
+pub(in crate::client) fn notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = vec![String::new()];
     for name in &plan.local {
         notes.extend(notes_on_local(plan, name));
@@ -62,7 +62,6 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
     notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan));
     notes.extend(differences::notes(plan));
-    notes.extend(notes_on_homes(plan));
     if plan.keeps_earlier_image() {
         notes.push(format!(
             "New stand-ins and jobs need the image {}, which `docker system prune -a` may remove. Repeat this command after that.",
@@ -104,8 +103,40 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
         };
         notes.push(format!("No host runs {awaited} yet{unseen}. Until one does, `up --wait` and `condition: service_healthy` wait."));
     }
-    notes.extend(notes_on_recreation(plan));
-    notes.iter().map(|note| printable_message(note)).collect()
+    let notes = notes.iter().map(|note| printable_message(note));
+    notes.chain(cautions(plan)).collect()
+}
+
+/// Those of them that can begin to apply while the choice stays the same.
+pub(in crate::client) fn cautions(plan: &Plan<'_>) -> Vec<String> {
+    let modes = plan
+        .local
+        .iter()
+        .filter_map(|name| note_on_mode(plan, name));
+    let notes = modes
+        .chain(notes_on_homes(plan))
+        .chain(notes_on_recreation(plan));
+    notes.map(|note| printable_message(&note)).collect()
+}
+
+/// Each host has its own `--http`.
+fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
+    let is_http = plan.choice.http.contains(name);
+    let others = plan
+        .elsewhere(name)
+        .filter(|other| !other.down && (other.mode == "http") != is_http);
+    let hosts = set_of(others.map(|other| &other.hostname));
+    let is_labelled = plan.project.services[name].label("ProxyMode").is_some();
+    if hosts.is_empty() || is_labelled || plan.cluster.is_guest {
+        return None;
+    }
+    let (hosts, lacking) = (
+        some_of(hosts, NAMED_MAX),
+        if is_http { "there" } else { "here" },
+    );
+    Some(format!(
+        "{name} has another mode on {hosts}, so its calls use tcp. For http, add `--http {name}` {lacking}."
+    ))
 }
 
 fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
@@ -287,11 +318,11 @@ pub(super) fn next_steps(
     let mut flagged = Vec::new();
     if is_read && !files.has_default_override() {
         if files.selection == Selection::Flags {
-            flagged.extend(files.of_user.iter().chain([&target.path]).cloned());
+            flagged = files.with(&target.path);
         }
         lines.push(format!("Wrote {path}. Apply it:"));
     } else {
-        flagged.extend(files.of_user.iter().chain([&target.path]).cloned());
+        flagged = files.with(&target.path);
         let listed = Vec::from_iter(flagged.iter().map(|path| path.display().to_string()));
         lines.extend([
             format!("Wrote {path}, which Compose does NOT read by itself. Without it, all services start here. Put this into .env:"),

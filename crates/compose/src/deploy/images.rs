@@ -1,0 +1,79 @@
+//! The images of a release. They are complete before any container is touched.
+
+use std::{io, process::Stdio};
+
+use tokio::process::Command;
+
+use super::{engine::Engine, steps::Release};
+use crate::{Failure, image, process::run, programs::failure};
+
+/// The user's wishes.
+#[derive(Debug, Clone, Copy)]
+pub struct Policy {
+    /// Whether services with a `build` are built. Otherwise their images are pulled.
+    pub builds: bool,
+    /// Whether images that the engine has are pulled too.
+    pub pulls_always: bool,
+}
+
+/// The services whose images are built.
+pub fn built<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
+    let services = release.services();
+    Vec::from_iter(services.filter(|name| policy.builds && !release.service(name).build.is_null()))
+}
+
+/// The services whose images are pulled. Call it after the build, which may make the images of other services.
+pub async fn pulled<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
+    let built = built(release, policy);
+    let image_of = |name: &str| release.service(name).image.as_str();
+    let (mut pulled, mut if_missing) = (Vec::new(), Vec::new());
+    for name in release.services().filter(|name| release.replicas(name) > 0) {
+        let Some(image) = image_of(name).filter(|image| *image != image::NAME) else {
+            continue;
+        };
+        let is_made_here = built
+            .iter()
+            .any(|builder| release.project.builds_image(builder, image));
+        match release.service(name).pull_policy.as_str() {
+            _ if is_made_here => {}
+            "never" => {}
+            "" | "missing" | "if_not_present" | "build" if !policy.pulls_always => {
+                if_missing.push((name, image))
+            }
+            _ => pulled.push(name),
+        }
+    }
+    // One call settles the usual case.
+    if !exist(&Vec::from_iter(if_missing.iter().map(|(_, image)| *image))).await {
+        for (name, image) in if_missing {
+            if !exist(&[image]).await {
+                pulled.push(name);
+            }
+        }
+    }
+    pulled
+}
+
+async fn exist(images: &[&str]) -> bool {
+    let words = [&["docker", "image", "inspect", "--format={{.Id}}"], images].concat();
+    images.is_empty() || run(&words, &[]).await.is_ok()
+}
+
+/// Runs Compose's `build` or `pull`. Its output goes to standard error, and it has no time limit.
+pub async fn provide(engine: &Engine, action: &str, services: &[&str]) -> Result<(), Failure> {
+    let words = engine.compose_for_user(&[&[action], services].concat());
+    let mut command = Command::new(&words[0]);
+    command
+        .args(&words[1..])
+        .stdin(Stdio::null())
+        .stdout(io::stderr());
+    let cause = match command.kill_on_drop(true).status().await {
+        Ok(status) if status.success() => return Ok(()),
+        Ok(status) => format!("Compose has ended with {status}"),
+        Err(error) => format!("cannot run Compose: {error}"),
+    };
+    Err(failure(
+        &format!("cannot {action} the images, so nothing was changed"),
+        &cause,
+    ))
+}

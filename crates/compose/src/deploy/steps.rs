@@ -1,0 +1,352 @@
+//! The steps that bring the containers of this host to a release. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use api::schema::Instance;
+use discovery::docker::project::STAND_IN;
+
+use super::{
+    order,
+    settings::{GRACE_PERIOD, Order},
+};
+use crate::{
+    plan::Plan,
+    programs::LocalContainer,
+    project::{ComposeService, Project},
+};
+
+/// The project as it is to run on this host.
+#[derive(Debug, Clone, Copy)]
+pub struct Release<'a> {
+    pub plan: &'a Plan<'a>,
+    /// The project with the override file.
+    pub project: &'a Project,
+}
+
+/// The difference between the containers and the release.
+#[derive(Debug, Default)]
+pub struct Changes {
+    /// IDs of the containers that are to be replaced.
+    pub outdated: BTreeSet<String>,
+    /// Services with a snapshot: a killed run was replacing them.
+    pub unfinished: BTreeSet<String>,
+    /// Whether the containers of services that the project no longer has are removed.
+    pub removes_orphans: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step<'a> {
+    /// Starts containers that replace none that serves.
+    Start(Vec<&'a str>),
+    /// Waits until services are healthy.
+    Check(Vec<&'a str>),
+    /// Runs a job to its end.
+    Job(&'a str),
+    /// Starts the new containers of a service beside the old ones, and then removes those.
+    StartFirst(&'a str),
+    /// Stops the old containers of a service and of those that join it, and then starts the new ones.
+    StopFirst {
+        services: Vec<&'a str>,
+        reason: &'static str,
+    },
+    /// Removes the containers of a service, apart from so many current ones.
+    Remove { service: &'a str, kept: usize },
+}
+
+impl<'a> Release<'a> {
+    /// The services that `up` acts on, including those for which it leaves no container.
+    pub fn services(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        let (plan, all) = (self.plan, self.project.services.iter());
+        let is_switched_on = move |name: &str| {
+            let own = plan.project.services.get(name);
+            plan.is_here(name) && own.is_some_and(|own| own.is_switched_on)
+                || plan.choice.kept_tools.contains(name)
+        };
+        let active =
+            all.filter(move |(name, service)| service.profiles.is_empty() || is_switched_on(name));
+        active.map(|(name, _)| name.as_str())
+    }
+
+    pub fn service(&self, name: &str) -> &'a ComposeService {
+        &self.project.services[name]
+    }
+
+    pub fn replicas(&self, name: &str) -> usize {
+        self.service(name).replicas()
+    }
+
+    /// Whether a service runs its own program here, and is no stand-in or lock.
+    pub fn is_local(&self, name: &str) -> bool {
+        self.service(name).label(STAND_IN).is_none()
+    }
+
+    /// Whether a service is a job of the user.
+    pub fn is_job(&self, name: &str) -> bool {
+        self.plan.project.is_job(name)
+    }
+
+    /// The service that waits for the lock of a job.
+    pub fn lock_of(&self, job: &str) -> Option<String> {
+        self.plan.takes_lock(job).then(|| self.plan.lock_of(job))
+    }
+
+    /// Whether the containers of a service become instances.
+    pub fn is_announced(&self, name: &str) -> bool {
+        !self.service(name).is_hidden()
+    }
+
+    /// Whether a service may end with success, as one that fills a bucket does.
+    pub fn may_end(&self, name: &str) -> bool {
+        !self.service(name).runs_forever() && self.plan.project.ports(name).is_empty()
+    }
+
+    /// Whether a new version may have changed data that an earlier one would then read.
+    pub fn has_data(&self, name: &str) -> bool {
+        let own = &self.plan.project.services[name];
+        own.data_label()
+            .unwrap_or_else(|| own.shows_data() || self.has_anonymous_volume(name))
+    }
+
+    /// The containers of services that the project no longer has.
+    pub fn orphans(&self) -> impl Iterator<Item = &'a LocalContainer> + use<'a> {
+        let (project, containers) = (self.project, self.plan.containers.iter());
+        containers.filter(move |container| !project.services.contains_key(&container.service))
+    }
+
+    /// Name of a service in the cluster. The project may no longer have it.
+    pub fn qualified(&self, name: &str) -> String {
+        match self.plan.project.services.contains_key(name) {
+            true => self.plan.project.qualified(name),
+            false => format!("{}/{name}", self.project.name),
+        }
+    }
+
+    /// Time that the open calls of a service may take.
+    pub fn grace_period(&self, name: &str) -> Duration {
+        let service = self.project.services.get(name);
+        service.map_or(GRACE_PERIOD, ComposeService::grace_period)
+    }
+
+    /// Whether an old container of a service listens at a port that nothing declares.
+    pub fn had_observed_port(&self, name: &str) -> bool {
+        let containers = self
+            .plan
+            .containers
+            .iter()
+            .filter(|container| container.service == name);
+        let instances = containers.filter_map(|container| self.instance(container));
+        instances
+            .flat_map(Instance::named_ports)
+            .any(|port| port.observed && port.kind == "tcp")
+    }
+
+    /// The containers of a service at the beginning of the run.
+    pub(super) fn containers(
+        &self,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a LocalContainer> + Clone + use<'a> {
+        let all = self.plan.containers.iter();
+        all.filter(move |container| container.service == name)
+    }
+
+    /// The instance that a container was at the beginning of the run.
+    pub fn instance(&self, container: &LocalContainer) -> Option<&'a Instance> {
+        let mut instances = self.plan.cluster.instances.iter();
+        instances.find(|instance| instance.id == container.id && !instance.is_gone())
+    }
+
+    /// Decides the steps. Adds the containers to `changes` that have to restart with a dependency.
+    pub fn steps(&self, changes: &mut Changes) -> Vec<Step<'a>> {
+        self.add_dependents(changes);
+        let mut actions = BTreeMap::new();
+        // A lock container is a job of the override file, and starts with the user's.
+        let is_job = |name: &str| {
+            (self.is_job(name) || self.project.is_job(name)) && self.replicas(name) > 0
+        };
+        for name in self.services().filter(|name| !is_job(name)) {
+            actions.insert(name, self.steps_of(name, changes));
+        }
+        // The step of a service covers those that join it.
+        for step in Vec::from_iter(actions.values().flatten().cloned()) {
+            if let Step::StopFirst { services, .. } = step {
+                for joiner in &services[1..] {
+                    actions.insert(joiner, Vec::new());
+                }
+            }
+        }
+        let has_changes = actions
+            .values()
+            .flatten()
+            .any(|step| !matches!(step, Step::Check(_)));
+        let jobs = Vec::from_iter(
+            self.services()
+                .filter(|name| self.is_job(name) && self.replicas(name) > 0),
+        );
+        if has_changes || jobs.iter().any(|job| self.is_due(job, changes)) {
+            actions.extend(jobs.into_iter().map(|job| (job, vec![Step::Job(job)])));
+        }
+        let (first, last) = self.orphan_removals(changes);
+        [first, order::arrange(self, actions), last].concat()
+    }
+
+    /// Compose restarts a service with a dependency that has `restart: true`.
+    fn add_dependents(&self, changes: &mut Changes) {
+        let is_changed = |name: &'a str, changes: &Changes| {
+            self.containers(name)
+                .any(|container| changes.outdated.contains(&container.id))
+        };
+        loop {
+            let before = changes.outdated.len();
+            for name in self
+                .services()
+                .filter(|name| self.is_local(name) && !self.is_job(name))
+            {
+                let mut dependencies = self.service(name).depends_on.iter();
+                if dependencies.any(|(other, dependency)| {
+                    dependency["restart"] == true && is_changed(other, changes)
+                }) {
+                    changes
+                        .outdated
+                        .extend(self.containers(name).map(|container| container.id.clone()));
+                }
+            }
+            if changes.outdated.len() == before {
+                return;
+            }
+        }
+    }
+
+    /// Whether a job has to run although no other service changes. The files that it mounts may have changed unseen.
+    fn is_due(&self, job: &'a str, changes: &Changes) -> bool {
+        let has_succeeded = |container: &LocalContainer| {
+            container.has_succeeded() && !changes.outdated.contains(&container.id)
+        };
+        let mounts_files = self.is_local(job)
+            && self
+                .service(job)
+                .volumes
+                .iter()
+                .any(|mount| mount.is_bind());
+        mounts_files || !self.containers(job).any(has_succeeded)
+    }
+
+    fn steps_of(&self, name: &'a str, changes: &Changes) -> Vec<Step<'a>> {
+        let (containers, wanted) = (self.containers(name), self.replicas(name));
+        let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
+        let serving = containers.clone().filter(|container| container.is_up());
+        let (old, current): (Vec<_>, Vec<_>) =
+            serving.partition(|container| is_outdated(container));
+        // A stand-in has no calls to finish, and must not stay beside its service.
+        let has_old = old.iter().any(|container| !container.is_stand_in);
+        let is_replaced = has_old || changes.unfinished.contains(name);
+        if wanted > 0 && self.is_local(name) && is_replaced {
+            return vec![self.replacement(name, changes)];
+        }
+        let mut steps = Vec::new();
+        if has_old || containers.count() > wanted {
+            let kept = if has_old { 0 } else { wanted };
+            steps.push(Step::Remove {
+                service: name,
+                kept,
+            });
+        }
+        if current.len() < wanted {
+            steps.push(Step::Start(vec![name]));
+        } else if wanted > 0
+            && self.is_local(name)
+            && !current
+                .iter()
+                .all(|container| self.is_well(name, container))
+        {
+            steps.push(Step::Check(vec![name]));
+        }
+        steps
+    }
+
+    /// Whether a container was healthy or drained at the beginning of the run.
+    pub fn is_well(&self, name: &str, container: &LocalContainer) -> bool {
+        let is_in_order = |instance: &Instance| ["Alive", "Draining"].contains(&&*instance.status);
+        let is_instance = self.is_announced(name) && container.has_labels;
+        container.is_up()
+            && ["", "healthy"].contains(&&*container.health)
+            && (!is_instance || self.instance(container).is_some_and(is_in_order))
+    }
+
+    fn replacement(&self, name: &'a str, changes: &Changes) -> Step<'a> {
+        let (service, services) = (self.service(name), self.with_joiners(name));
+        let reason = match service.order() {
+            _ if services.len() > 1 => Some("other containers join it"),
+            _ if changes.unfinished.contains(name) => Some("an earlier run has begun that"),
+            // Only Compose's own replacement passes such a volume on.
+            _ if self.has_data(name) && self.has_anonymous_volume(name) => Some("it has data"),
+            Some(Order::StartFirst) => service.obstacle(),
+            Some(Order::StopFirst) => Some("its update_config says so"),
+            None if self.plan.has_data_here(name) => Some("it has data"),
+            None => service.obstacle().or_else(|| {
+                (!self.has_port(name)).then_some("it has no port, and may be a scheduler")
+            }),
+        };
+        match reason {
+            Some(reason) => Step::StopFirst { services, reason },
+            None => Step::StartFirst(name),
+        }
+    }
+
+    fn has_anonymous_volume(&self, name: &str) -> bool {
+        let mut containers = self.plan.containers.iter();
+        containers
+            .any(|container| container.service == name && container.anonymous_volume.is_some())
+    }
+
+    /// A worker has the ports that the image of its sibling exposes, and listens at none.
+    fn has_port(&self, name: &'a str) -> bool {
+        let project = self.plan.project;
+        let exposes_ports = self
+            .containers(name)
+            .any(|container| container.exposes_ports);
+        !project.ports(name).is_empty()
+            || self.had_observed_port(name)
+            || (exposes_ports && !project.is_other_command(name))
+    }
+
+    /// A service, and after it the others that join it, directly or not.
+    fn with_joiners(&self, name: &'a str) -> Vec<&'a str> {
+        let mut services = vec![name];
+        let is_running = |other: &&str| !self.is_job(other) && self.replicas(other) > 0;
+        while let Some(joiner) = self.services().filter(is_running).find(|other| {
+            !services.contains(other)
+                && services
+                    .iter()
+                    .any(|owner| self.project.joins(other, owner))
+        }) {
+            services.push(joiner);
+        }
+        services
+    }
+
+    /// The removals before the other steps, and those after them. A renamed service needs the port or the data of its orphan.
+    fn orphan_removals(&self, changes: &Changes) -> (Vec<Step<'a>>, Vec<Step<'a>>) {
+        let (mut first, mut last) = (Vec::new(), Vec::new());
+        for orphan in self.orphans().filter(|_| changes.removes_orphans) {
+            let step = Step::Remove {
+                service: &orphan.service,
+                kept: 0,
+            };
+            let mut names = self
+                .project
+                .services
+                .values()
+                .map(|service| &service.container_name);
+            let is_in_the_way =
+                orphan.is_exclusive || names.any(|name| name.as_ref() == Some(&orphan.name));
+            let steps = if is_in_the_way { &mut first } else { &mut last };
+            if !steps.contains(&step) {
+                steps.push(step);
+            }
+        }
+        (first, last)
+    }
+}

@@ -1,0 +1,111 @@
+//! Child processes, and the reasons for their failures.
+
+use std::{
+    ffi::OsStr,
+    io,
+    process::{Output, Stdio},
+    time::Duration,
+};
+
+use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Runs a program with this input. Returns its output, or the reason for its failure.
+pub(crate) async fn run(words: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
+    let output = within_timeout(command(words), input).await?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Runs a program, and returns its output followed by its messages.
+pub(crate) async fn run_for_messages(words: &[impl AsRef<OsStr>]) -> Result<String, String> {
+    let output = within_timeout(command(words), &[]).await?;
+    let both = [output.stdout, output.stderr].concat();
+    Ok(String::from_utf8_lossy(&both).into_owned())
+}
+
+/// Runs a program that changes containers. It has no time limit, since those of the containers are the user's.
+pub(crate) async fn run_to_end(words: &[impl AsRef<OsStr>]) -> Result<(), String> {
+    let mut command = sheltered(words);
+    let outcome = command.stdin(Stdio::null()).output().await;
+    judge(&command, outcome).map(drop)
+}
+
+/// Sends bytes to the engine, and returns all that it answers.
+pub(crate) async fn ask_engine(request: &[u8]) -> Result<String, String> {
+    let mut command = sheltered(&["docker", "system", "dial-stdio"]);
+    let outcome = async {
+        let mut child = command.spawn()?;
+        // The engine cancels a request whose client has closed its side.
+        let mut stdin = child.stdin.take();
+        if let Some(stdin) = &mut stdin {
+            let _ = stdin.write_all(request).await;
+        }
+        child.wait_with_output().await
+    };
+    let outcome = outcome.await;
+    let output = judge(&command, outcome)?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// A command in a process group of its own, which Ctrl-C in a terminal does not reach.
+fn sheltered(words: &[impl AsRef<OsStr>]) -> Command {
+    let mut command = command(words);
+    command.process_group(0);
+    command
+}
+
+fn command(words: &[impl AsRef<OsStr>]) -> Command {
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).kill_on_drop(true);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command
+}
+
+async fn within_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {
+    let ended = async {
+        let mut child = command.spawn()?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // A program that has stopped reading gives the better reason.
+            let _ = stdin.write_all(input).await;
+        }
+        child.wait_with_output().await
+    };
+    match timeout(TIMEOUT, ended).await {
+        Ok(outcome) => judge(&command, outcome),
+        Err(_) => Err(format!(
+            "{} has not ended within {TIMEOUT:?}",
+            program(&command)
+        )),
+    }
+}
+
+fn judge(command: &Command, outcome: io::Result<Output>) -> Result<Output, String> {
+    let program = program(command);
+    let output = outcome.map_err(|error| format!("cannot run {program}: {error}"))?;
+    if output.status.success() {
+        return Ok(output);
+    }
+    let errors = String::from_utf8_lossy(&output.stderr);
+    // Compose indents the lines about its progress.
+    let is_progress = |line: &str| {
+        [" Container ", " Network ", " Volume ", " DRY-RUN"]
+            .iter()
+            .any(|start| line.starts_with(start))
+    };
+    let errors = errors
+        .lines()
+        .filter(|line| !line.contains("level=warning") && !is_progress(line));
+    Err(format!(
+        "{} ({program}, {})",
+        Vec::from_iter(errors).join(" "),
+        output.status
+    ))
+}
+
+fn program(command: &Command) -> String {
+    command.as_std().get_program().display().to_string()
+}

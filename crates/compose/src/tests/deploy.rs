@@ -1,0 +1,344 @@
+//! The steps of `sidecar deploy`, and the reading of Compose's dry run.
+
+use api::schema::Port;
+
+use super::*;
+use crate::deploy::{
+    engine::hook_command,
+    forecast,
+    steps::{Changes, Release, Step},
+};
+
+/// A running container with the ID `SERVICE-NUMBER`.
+fn container(id: &str) -> LocalContainer {
+    LocalContainer {
+        id: id.into(),
+        name: format!("shop-{id}"),
+        service: id.rsplit_once('-').unwrap().0.into(),
+        is_running: true,
+        status: "running".into(),
+        has_labels: true,
+        ..LocalContainer::default()
+    }
+}
+
+fn ended(id: &str, exit_code: i64) -> LocalContainer {
+    LocalContainer {
+        is_running: false,
+        status: "exited".into(),
+        exit_code,
+        ..container(id)
+    }
+}
+
+/// A host on which all services run, with healthy instances.
+struct Host {
+    project: Project,
+    containers: Vec<LocalContainer>,
+    instances: Vec<Instance>,
+    changes: Changes,
+}
+
+impl Host {
+    fn new(services: Value, running: &str) -> Self {
+        let instance = |id: &str| Instance {
+            id: id.into(),
+            status: "Alive".into(),
+            ..Instance::default()
+        };
+        Self {
+            project: project(services),
+            containers: running.split_whitespace().map(container).collect(),
+            instances: running.split_whitespace().map(instance).collect(),
+            changes: Changes::default(),
+        }
+    }
+
+    fn steps(&mut self, outdated: &str) -> String {
+        let (chosen, cluster) = (
+            self.project.services.keys().cloned().collect(),
+            cluster(&self.instances),
+        );
+        let plan = Plan::new(&self.project, chosen, None, &cluster, &self.containers);
+        let release = Release {
+            plan: &plan,
+            project: &self.project,
+        };
+        self.changes.outdated = names(outdated);
+        let words = release
+            .steps(&mut self.changes)
+            .into_iter()
+            .map(|step| match step {
+                Step::Start(services) => format!("start {}", services.join(" ")),
+                Step::Check(services) => format!("check {}", services.join(" ")),
+                Step::Job(job) => format!("run {job}"),
+                Step::StartFirst(service) => format!("swap {service}"),
+                Step::StopFirst { services, .. } => format!("recreate {}", services.join(" ")),
+                Step::Remove { service, kept } => format!("keep {kept} of {service}"),
+            });
+        Vec::from_iter(words).join(", ")
+    }
+}
+
+fn shop() -> Value {
+    let done = json!({ "migrate": { "condition": "service_completed_successfully" } });
+    json!({
+        "admin": { "expose": ["80"], "environment": { "API": "http://api/" } },
+        "api": { "expose": ["80"], "depends_on": done },
+        "cache": { "expose": ["6379"] },
+        "db": { "expose": ["5432"], "volumes": [{ "type": "volume", "source": "rows" }] },
+        "migrate": { "depends_on": { "db": { "condition": "service_healthy" } } },
+    })
+}
+
+fn running_shop() -> Host {
+    let mut host = Host::new(shop(), "admin-1 api-1 cache-1 db-1");
+    host.containers.push(ended("migrate-1", 0));
+    host
+}
+
+#[test]
+fn first_start_runs_jobs_after_their_dependencies_and_checks_at_the_end() {
+    assert_eq!(
+        Host::new(shop(), "").steps(""),
+        "start db, run migrate, start api admin cache, check db api admin cache"
+    );
+}
+
+#[test]
+fn jobs_come_before_all_that_they_do_not_need_and_callees_before_callers() {
+    assert_eq!(
+        running_shop().steps("admin-1 api-1 cache-1 db-1"),
+        "recreate db, run migrate, swap api, swap admin, swap cache"
+    );
+}
+
+#[test]
+fn job_runs_without_another_change_only_if_it_may_have_work() {
+    let mut host = running_shop();
+    assert_eq!(host.steps(""), "");
+    assert_eq!(host.steps("migrate-1"), "run migrate");
+    host.containers[4] = ended("migrate-1", 1);
+    assert_eq!(host.steps(""), "run migrate");
+
+    let mut services = shop();
+    services["migrate"]["volumes"] =
+        json!([{ "type": "bind", "source": "/shop/sql", "read_only": true }]);
+    let mut host = Host {
+        project: project(services),
+        ..running_shop()
+    };
+    assert_eq!(host.steps(""), "run migrate");
+}
+
+#[test]
+fn started_callee_is_checked_before_its_callers_are_replaced() {
+    let mut host = running_shop();
+    host.containers[3] = ended("db-1", 1);
+    assert_eq!(
+        host.steps("db-1 api-1"),
+        "start db, run migrate, check db, swap api"
+    );
+}
+
+#[test]
+fn service_that_was_unhealthy_before_blocks_no_step_and_is_checked() {
+    let mut host = running_shop();
+    host.instances[1].status = "Unhealthy".into();
+    assert_eq!(host.steps(""), "check api");
+    assert_eq!(host.steps("admin-1"), "run migrate, swap admin, check api");
+}
+
+#[test]
+fn service_stops_first_if_it_cannot_or_may_not_run_twice() {
+    let volume = json!([{ "type": "volume", "source": "rows" }]);
+    for (settings, by_default, on_request) in [
+        (json!({ "expose": ["80"] }), "swap", "swap"),
+        (json!({ "ports": [{ "target": 80 }] }), "swap", "swap"),
+        (json!({}), "recreate", "swap"),
+        (
+            json!({ "expose": ["80"], "volumes": volume }),
+            "recreate",
+            "swap",
+        ),
+        (
+            json!({ "expose": ["80"], "container_name": "app" }),
+            "recreate",
+            "recreate",
+        ),
+        (
+            json!({ "ports": [{ "target": 80, "published": "8080" }] }),
+            "recreate",
+            "recreate",
+        ),
+        (
+            json!({ "expose": ["80"], "network_mode": "host" }),
+            "recreate",
+            "recreate",
+        ),
+        (
+            json!({ "expose": ["80"], "networks": { "default": { "ipv4_address": "10.5.0.2" } } }),
+            "recreate",
+            "recreate",
+        ),
+    ] {
+        for (order, way) in [
+            ("", by_default),
+            ("start-first", on_request),
+            ("stop-first", "recreate"),
+        ] {
+            let mut settings = settings.clone();
+            settings["deploy"] = json!({ "update_config": { "order": order } });
+            let mut host = Host::new(json!({ "app": settings }), "app-1");
+            assert_eq!(host.steps("app-1"), format!("{way} app"), "{settings}");
+        }
+    }
+}
+
+#[test]
+fn data_in_a_volume_without_a_name_never_starts_first() {
+    let settings =
+        json!({ "expose": ["80"], "deploy": { "update_config": { "order": "start-first" } } });
+    let mut host = Host::new(json!({ "app": settings }), "app-1");
+    host.containers[0].anonymous_volume = Some("0f".into());
+    assert_eq!(host.steps("app-1"), "recreate app");
+}
+
+#[test]
+fn port_of_a_shared_image_counts_only_where_it_is_served() {
+    let beat =
+        json!({ "image": "app", "command": ["beat"], "healthcheck": { "test": ["CMD", "true"] } });
+    let mut host = Host::new(
+        json!({ "api": { "image": "app" }, "beat": beat }),
+        "api-1 beat-1",
+    );
+    host.containers
+        .iter_mut()
+        .for_each(|container| container.exposes_ports = true);
+    assert_eq!(host.steps("api-1 beat-1"), "swap api, recreate beat");
+    host.instances[1].ports.push(Port {
+        kind: "tcp".into(),
+        private: Some("tunnel".into()),
+        observed: true,
+        ..Port::default()
+    });
+    assert_eq!(host.steps("beat-1"), "swap beat");
+}
+
+#[test]
+fn joiners_and_dependents_with_restart_follow_their_service() {
+    let after = |restart| json!({ "vpn": { "condition": "service_started", "restart": restart } });
+    let services = json!({
+        "vpn": { "expose": ["80"] },
+        "client": { "network_mode": "service:vpn", "depends_on": after(true) },
+        "eager": { "expose": ["80"], "depends_on": after(true) },
+        "calm": { "expose": ["80"], "depends_on": after(false) },
+    });
+    let mut host = Host::new(services, "vpn-1 client-1 eager-1 calm-1");
+    assert_eq!(host.steps("vpn-1"), "recreate vpn client, swap eager");
+    assert_eq!(host.steps("client-1"), "recreate client");
+}
+
+#[test]
+fn leftovers_of_a_killed_run_lead_to_the_right_number_of_replicas() {
+    let services = || json!({ "api": { "expose": ["80"], "scale": 2 } });
+    let mut host = Host::new(services(), "api-1 api-2 api-3 api-4");
+    assert_eq!(host.steps("api-1 api-2"), "swap api");
+    assert_eq!(host.steps(""), "keep 2 of api");
+    host.containers[..2].fill(ended("api-1", 0));
+    assert_eq!(host.steps("api-1"), "keep 2 of api");
+    assert_eq!(
+        Host::new(services(), "api-3").steps(""),
+        "start api, check api"
+    );
+
+    let mut host = Host::new(services(), "");
+    host.changes.unfinished = names("api");
+    assert_eq!(host.steps(""), "recreate api");
+}
+
+#[test]
+fn orphans_go_on_request_and_first_if_they_are_in_the_way() {
+    let mut host = Host::new(json!({ "web": {} }), "nginx-1 old-1");
+    host.containers[0].is_exclusive = true;
+    assert_eq!(host.steps(""), "start web, check web");
+    host.changes.removes_orphans = true;
+    assert_eq!(
+        host.steps(""),
+        "keep 0 of nginx, start web, check web, keep 0 of old"
+    );
+}
+
+#[test]
+fn dry_runs_of_both_major_versions_name_the_outdated_containers() {
+    let half_made = LocalContainer {
+        name: "0123456789ab_shop-web-1".into(),
+        ..ended("web-1", 0)
+    };
+    let containers = [
+        &container("api-1"),
+        &container("db-1"),
+        &ended("job-1", 0),
+        &half_made,
+    ];
+    for prefix in [" DRY-RUN MODE - ", ""] {
+        let events = [
+            "shop-db-1  Running",
+            "shop-api-1  Recreate",
+            "shop-api-1  Recreated",
+        ];
+        let report =
+            String::from_iter(events.map(|event| format!("{prefix} Container {event} \n")));
+        assert_eq!(
+            forecast::parse(&report, &containers).unwrap(),
+            names("api-1 web-1")
+        );
+    }
+}
+
+#[test]
+fn dry_run_that_is_unreadable_or_replaces_a_network_is_an_error() {
+    for (report, expected) in [
+        (
+            "{\"id\":\"shop-api-1\",\"status\":\"Recreate\"}",
+            "does not mention the container shop-api-1",
+        ),
+        (
+            " Container shop-api-1 Stopped\n Network shop_default Removed",
+            "shop_default has new settings",
+        ),
+    ] {
+        let failure = forecast::parse(report, &[&container("api-1")]).unwrap_err();
+        assert!(format!("{failure:?}").contains(expected), "{failure:?}");
+    }
+}
+
+#[test]
+fn hook_runs_with_its_settings() {
+    let hook = json!({ "command": ["sh", "-c", "kill $$PID"], "user": "app", "environment": { "PID": "1" } });
+    let words = [
+        "docker",
+        "exec",
+        "--user=app",
+        "--env=PID=1",
+        "0f",
+        "sh",
+        "-c",
+        "kill $PID",
+    ];
+    assert_eq!(hook_command(&hook, "0f"), words);
+}
+
+#[test]
+fn mode_http_is_a_label_that_yields_to_the_users_own() {
+    let project =
+        project(json!({ "api": {}, "chat": { "labels": { "ProxyMode": "ws" } }, "db": {} }));
+    let cluster = cluster(&[]);
+    let mut plan = Plan::new(&project, names("api chat db"), None, &cluster, &[]);
+    plan.choice.http = names("api chat");
+    let file = override_file::render(&plan, "/state");
+    let has_label =
+        ["api", "chat", "db"].map(|name| settings(&file, name).contains(r#""ProxyMode":"http""#));
+    assert_eq!(has_label, [true, false, false]);
+    assert_eq!(Choice::of_file(&file).unwrap().http, plan.choice.http);
+}
