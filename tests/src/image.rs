@@ -3,7 +3,7 @@
 use std::{
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use tempfile::TempDir;
@@ -53,6 +53,66 @@ impl Image {
             }
         }
         Self::of_directory(root.path())
+    }
+
+    /// This machine's PostgreSQL, with its clients and `bash`. `/start` runs the server.
+    ///
+    /// # Panics
+    /// When it is not installed.
+    pub fn of_postgres(lab: &Lab) -> Self {
+        let programs = tools::postgres_programs();
+        let start = format!(
+        "#!/bin/sh
+        export PGDATA=/var/lib/postgresql/data
+        [ $(id -u) != 0 ] || {{ chown postgres $PGDATA; exec start-stop-daemon -S -c postgres -p /none -x /start; }}
+        {0}/initdb --no-sync --no-locale
+        echo host all all all trust >$PGDATA/pg_hba.conf
+        exec {0}/postgres -F -h '*' -k '' -c jit=off",
+        programs.display()
+    );
+        let mut files = vec![
+            (lab.script("start-postgres", &start), "start".to_owned()),
+            (
+                lab.write(
+                    "passwd",
+                    "root:x:0:0::/:/bin/sh\npostgres:x:70:70::/:/bin/sh\n",
+                ),
+                "etc/passwd".to_owned(),
+            ),
+            (tools::require("busybox"), "bin/sh".to_owned()),
+            (tools::require("bash"), "bin/bash".to_owned()),
+        ];
+        files.extend(
+            ["psql", "pg_isready", "pg_dump"]
+                .map(|name| (programs.join(name), format!("bin/{name}"))),
+        );
+        let server = [
+            "postgres",
+            "initdb",
+            "../lib/plpgsql.so",
+            "../lib/dict_snowball.so",
+        ]
+        .map(|name| programs.join(name));
+        let shared = PathBuf::from(
+            programs
+                .with_file_name("")
+                .to_string_lossy()
+                .replace("/lib/", "/share/"),
+        );
+        for path in server
+            .into_iter()
+            .chain([shared, "/usr/share/zoneinfo/Etc".into()])
+        {
+            let place = fs::canonicalize(&path)
+                .expect("the package has it")
+                .to_string_lossy()[1..]
+                .to_owned();
+            files.push((path, place));
+        }
+        Self::of_files(
+            lab,
+            &Vec::from_iter(files.iter().map(|(path, place)| (&**path, &**place))),
+        )
     }
 
     /// An image with busybox, which serves `page` at `/`.

@@ -109,12 +109,26 @@ pub struct Traffic {
 struct Control {
     stop: AtomicBool,
     sent: AtomicUsize,
+    only_posts: bool,
 }
 
 impl Traffic {
     /// Starts clients on a host.
     pub fn start(host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
-        let control = Arc::new(Control::default());
+        Self::with(host, to, per_second, Control::default())
+    }
+
+    /// The same with only POSTs, which no proxy may repeat.
+    pub fn posts(host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
+        let control = Control {
+            only_posts: true,
+            ..Control::default()
+        };
+        Self::with(host, to, per_second, control)
+    }
+
+    fn with(host: &Arc<Host>, to: SocketAddr, per_second: u32, control: Control) -> Self {
+        let control = Arc::new(control);
         let (host, shared) = (Arc::clone(host), Arc::clone(&control));
         let thread = thread::spawn(move || {
             host.within(|| {
@@ -166,7 +180,7 @@ async fn send(to: SocketAddr, per_second: u32, control: &Control) -> Report {
         sleep_until(due.into()).await;
         let now = Instant::now();
         while due <= now {
-            requests.spawn(Arc::clone(&clients).request(number, due));
+            requests.spawn(Arc::clone(&clients).request(Kind::of(number, control.only_posts), due));
             number += 1;
             due += pause;
         }
@@ -201,8 +215,9 @@ struct Kind {
 }
 
 impl Kind {
-    fn of(number: usize) -> Self {
+    fn of(number: usize, only_posts: bool) -> Self {
         let (request, idempotent) = match number / NEW_CONNECTION_EVERY % KINDS {
+            _ if only_posts => ("POST /", false),
             3 => (SLOW, true),
             7 | 14 => ("POST /", false),
             _ => ("/", true),
@@ -229,8 +244,7 @@ impl Clients {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn request(self: Arc<Self>, number: usize, due: Instant) {
-        let kind = Kind::of(number);
+    async fn request(self: Arc<Self>, kind: Kind, due: Instant) {
         let sent = Instant::now();
         let old = if kind.kept { self.kept() } else { None };
         let was_kept = old.is_some();

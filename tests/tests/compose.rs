@@ -1,12 +1,13 @@
 //! One Compose file on several hosts.
 
 mod database;
-pub(crate) mod example;
+mod example;
 mod files;
 mod guest;
 mod homes;
 mod jobs;
 mod ports;
+mod releases;
 mod splits;
 mod spread;
 

@@ -121,6 +121,16 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
     ),
     (
+        "docs/releases.md",
+        "git pull && sidecar deploy",
+        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
+    ),
+    (
+        "docs/releases.md",
+        "for host in db-01 web-01 web-02; do",
+        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
+    ),
+    (
         "docs/deploys.md",
         "deploy.sh nginx:1.28",
         "schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
@@ -311,7 +321,7 @@ fn laptop_page_works_as_shown() {
     let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
     let engine = Engine::start(&lab, lab.host(0), "");
-    let image = crate::compose::example::postgres(&lab);
+    let image = blackbox::Image::of_postgres(&lab);
     engine.import(
         &image,
         "postgres",

@@ -272,7 +272,11 @@ fn compose_replaces_containers_or_keeps_the_old_ones() {
     let script = format!("COMPOSE=docker-compose\n{}", example("compose.sh"));
     site.deploy_twice(2, &script);
 
-    // A stopped replica is replaced, and a job is none.
+    // A stopped replica is replaced, a job is none, and the replicas of a cancelled run go.
+    site.run(
+        &format!("docker-compose up --detach --no-recreate --scale {SERVICE}=4"),
+        0,
+    );
     let old = site.engine.containers(false);
     site.engine.docker(&["kill", &old[0]]);
     site.run(
@@ -313,9 +317,11 @@ fn yaml(name: &str) -> Value {
 /// No runner is available here, so this test reads the files.
 #[test]
 fn pipelines_end_at_the_first_failed_host() {
-    let strategy = &yaml("github-actions.yml")["jobs"]["deploy"]["strategy"];
-    assert_eq!(strategy["max-parallel"], 1);
-    assert_eq!(strategy["fail-fast"], true);
+    for name in ["github-actions.yml", "github-compose.yml"] {
+        let strategy = &yaml(name)["jobs"]["deploy"]["strategy"];
+        assert_eq!(strategy["max-parallel"], 1);
+        assert_eq!(strategy["fail-fast"], true);
+    }
     let gitlab = yaml("gitlab-ci.yml");
     let jobs = gitlab.as_object().expect("a mapping").iter();
     let mut needs = Value::Null;

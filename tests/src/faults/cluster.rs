@@ -128,10 +128,13 @@ impl<'lab> Cluster<'lab> {
 
     /// Starts a new container of a service.
     pub(super) fn run(&self, service: usize, host: usize) -> Container<'lab> {
-        let number = self.numbers[service].fetch_add(1, Ordering::Relaxed);
-        let container = Container::server(self.lab, host, service, number);
+        let container = Container::server(self.lab, host, service, self.next_number(service));
         self.bring(&container, State::Running);
         container
+    }
+
+    pub(super) fn next_number(&self, service: usize) -> usize {
+        self.numbers[service].fetch_add(1, Ordering::Relaxed)
     }
 
     /// Brings a container into a state, and notes that.

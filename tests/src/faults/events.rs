@@ -80,6 +80,7 @@ impl Cluster<'_> {
                 self.roll_out(event, |node| self.switch(host, node, event.plane));
             }
             Change::HostGuest => self.host_guest(event),
+            Change::Release => self.release(event),
             Change::MoveStore => self.move_store(event),
             Change::RotateKey => {
                 let _keys = lock(&self.keys);

@@ -26,6 +26,8 @@ pub(super) const SERVICES: [Service; 5] = [
 const IN_PROJECTS: [usize; 2] = [3, 2];
 /// The service with `Sticky=cookie`. Only clients with kept connections return the cookie.
 pub(super) const STICKY: usize = 2;
+/// The service that also gets instances from `sidecar deploy`.
+pub(super) const RELEASED: usize = 3;
 /// The service with `OnUnhealthy=close`. Its first replica is the primary, and the others have `SidecarBackup`.
 pub(super) const WITH_BACKUPS: usize = 4;
 /// Host of that primary. It has a sticky instance too.

@@ -24,6 +24,7 @@ mod layout;
 mod leaks;
 mod node;
 mod outages;
+mod release;
 mod run;
 mod schedule;
 mod server;

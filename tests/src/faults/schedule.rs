@@ -51,6 +51,8 @@ kinds! {
         MoveStore,
         /// The primary is drained and undrained, so that a backup serves in between.
         FailOver,
+        /// `sidecar deploy` replaces a container, is killed, and is repeated.
+        Release,
     }
 }
 
@@ -104,7 +106,7 @@ impl Kind {
         };
         matches!(
             self,
-            Self::Change(Change::MoveStore | Change::FailOver)
+            Self::Change(Change::MoveStore | Change::FailOver | Change::Release)
                 | Self::Fault(
                     RestoreStore
                         | ReturnFormerHome

@@ -50,7 +50,7 @@ fn orders(project: &ProjectDirectory<'_>) -> String {
 fn postgres_is_moved_and_restored_as_the_manual_says() {
     let lab = Lab::new(&["db-01", "db-02", "db-03"]);
     let engines = [0, 1, 2].map(|host| Engine::launch(&lab, lab.host(host), &[]));
-    let postgres = example::postgres(&lab);
+    let postgres = Image::of_postgres(&lab);
     let busybox = Image::of_files(&lab, &[(&require("busybox"), "bin/tar")]);
     for engine in &engines {
         engine.wait();

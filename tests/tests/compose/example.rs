@@ -1,6 +1,6 @@
 //! The application in `examples/shop` on three hosts, with this machine's PostgreSQL and Redis in place of their images.
 
-use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use blackbox::{Browser, Host, Image, Page, project, require};
 
@@ -126,7 +126,7 @@ fn engines(lab: &Lab) -> [Engine; 3] {
     ];
     let web = Image::of_files(lab, &applets.map(|path| (&*busybox, path)));
     let redis = Image::of_files(lab, &[(&require("redis-server"), "bin/redis-server")]);
-    let postgres = postgres(lab);
+    let postgres = Image::of_postgres(lab);
     for engine in &engines {
         engine.wait();
         engine.import(&web, "busybox:1.36", &[]);
@@ -150,56 +150,4 @@ fn engines(lab: &Lab) -> [Engine; 3] {
         );
     }
     engines
-}
-
-pub(crate) fn postgres(lab: &Lab) -> Image {
-    let programs = blackbox::postgres_programs();
-    let start = format!(
-        "#!/bin/sh
-        export PGDATA=/var/lib/postgresql/data
-        [ $(id -u) != 0 ] || {{ chown postgres $PGDATA; exec start-stop-daemon -S -c postgres -p /none -x /start; }}
-        {0}/initdb --no-sync --no-locale
-        echo host all all all trust >$PGDATA/pg_hba.conf
-        exec {0}/postgres -F -h '*' -k '' -c jit=off",
-        programs.display()
-    );
-    let mut files = vec![
-        (lab.script("start-postgres", &start), "start".to_owned()),
-        (
-            lab.write(
-                "passwd",
-                "root:x:0:0::/:/bin/sh\npostgres:x:70:70::/:/bin/sh\n",
-            ),
-            "etc/passwd".to_owned(),
-        ),
-        (require("busybox"), "bin/sh".to_owned()),
-        (require("bash"), "bin/bash".to_owned()),
-    ];
-    files.extend(
-        ["psql", "pg_isready", "pg_dump"].map(|name| (programs.join(name), format!("bin/{name}"))),
-    );
-    let server = [
-        "postgres",
-        "initdb",
-        "../lib/plpgsql.so",
-        "../lib/dict_snowball.so",
-    ]
-    .map(|name| programs.join(name));
-    let shared = PathBuf::from(
-        programs
-            .with_file_name("")
-            .to_string_lossy()
-            .replace("/lib/", "/share/"),
-    );
-    for path in server
-        .into_iter()
-        .chain([shared, "/usr/share/zoneinfo/Etc".into()])
-    {
-        let place = fs::canonicalize(&path).unwrap().to_string_lossy()[1..].to_owned();
-        files.push((path, place));
-    }
-    Image::of_files(
-        lab,
-        &Vec::from_iter(files.iter().map(|(path, place)| (&**path, &**place))),
-    )
 }

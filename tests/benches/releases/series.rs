@@ -1,0 +1,216 @@
+//! Twenty releases under load.
+
+use std::{thread, time::Instant};
+
+use blackbox::{Lab, PROXY_IP, ProjectDirectory, Traffic};
+
+use crate::site;
+
+const RELEASES: usize = 20;
+const SERVICE_PORT: u16 = 10_080;
+const PER_SECOND: u32 = 40;
+/// The broken releases, each with its `FAULT`.
+const FAULTS: [(usize, &str); 5] = [
+    (3, "import"),
+    (7, "late-crash"),
+    (10, "migration"),
+    (14, "deaf"),
+    (18, "worker"),
+];
+/// Each host's services.
+const CHOICES: [&str; 3] = ["db web api worker", "web api worker", "web api worker"];
+
+const COMPOSE: &str = "name: shop
+x-app: &app { build: app, image: shop-app, restart: unless-stopped, init: true }
+services:
+  web:
+    image: lab/nginx
+    command: [nginx, -e, stderr, -c, /nginx.conf]
+    environment: { RELEASE: $WEB }
+    volumes: ['./nginx.conf:/nginx.conf:ro']
+    labels: { ServicePort_80: '10080' }
+    restart: unless-stopped
+    depends_on: [api]
+  api:
+    <<: *app
+    command: [python3, -m, gunicorn, --bind=0.0.0.0:8000, --threads=4, 'app:serve']
+    expose: ['8000']
+    depends_on: { migrate: { condition: service_completed_successfully } }
+  worker:
+    image: shop-app
+    command: [python3, -c, 'import app; app.work()']
+    restart: unless-stopped
+    init: true
+    depends_on: { migrate: { condition: service_completed_successfully } }
+  migrate:
+    image: shop-app
+    command: [python3, -c, 'import app; app.migrate()']
+    depends_on: { db: { condition: service_healthy } }
+  db:
+    image: lab/postgres
+    volumes: ['rows:/var/lib/postgresql/data']
+    healthcheck: { test: [CMD, pg_isready, -h, 127.0.0.1], interval: 2s, start_period: 2m }
+volumes: { rows: {} }
+";
+
+const NGINX: &str = "daemon off; user root; pid /pid; events {}
+http { access_log off; server { listen 80; location / { proxy_pass http://api:8000; } } }";
+
+/// The migration takes no lock of its own, like Django's.
+const APP: &str = r#"
+import os, signal, sys, threading, time
+import psycopg2
+
+def connect() -> "psycopg2.extensions.cursor":
+    connection = psycopg2.connect(host="db", user="postgres")
+    connection.autocommit = True
+    return connection.cursor()
+
+def migrate() -> None:
+    db = connect()
+    db.execute("create table if not exists steps (release int); create table if not exists orders (release int)")
+    db.execute("select from steps where release = %s", [RELEASE])
+    if db.rowcount == 0:
+        time.sleep(1)
+        db.execute("select broken" if FAULT == "migration" else "insert into steps values (%s)", [RELEASE])
+
+def work() -> None:
+    db = connect()
+    while FAULT != "worker":
+        db.execute("select count(*) from orders")
+        time.sleep(1)
+    sys.exit("the worker cannot go on")
+
+own = threading.local()
+
+def serve(request: dict, respond) -> list[bytes]:
+    if request["REQUEST_METHOD"] == "POST":
+        request["wsgi.input"].read()
+        own.db = getattr(own, "db", None) or connect()
+        own.db.execute("insert into orders values (%s)", [RELEASE])
+        time.sleep(0.02)
+    body = str(RELEASE).encode()
+    respond("200 OK", [("Content-Length", str(len(body)))])
+    return [body]
+
+if "gunicorn" in sys.modules and FAULT == "import":
+    raise ImportError("no module named payments")
+if "gunicorn" in sys.modules and FAULT == "late-crash":
+    threading.Timer(2, os.kill, [os.getppid(), signal.SIGKILL]).start()
+"#;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Way {
+    Http,
+    Tcp,
+    /// `sidecar compose`, in mode `http`, and then Compose alone.
+    Plain,
+}
+
+pub(crate) fn run(way: Way) {
+    let lab = Lab::alone(&["one", "two", "three"]);
+    let (engines, _agents) = site::start(&lab);
+    site::import_images(&lab, &engines);
+    let projects = [0, 1, 2].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let mode = if way == Way::Tcp { "" } else { "web,api" };
+    for (project, choice) in projects.iter().zip(CHOICES) {
+        check_out(project, 0, "");
+        project.types(&format!("sidecar deploy {choice} --http={mode} --watch 0s"));
+    }
+    let database = || engines[0].inspect("shop-db-1")["State"]["StartedAt"].clone();
+    let (database_before, began) = (database(), Instant::now());
+    let traffic = Traffic::posts(lab.host(1), (PROXY_IP, SERVICE_PORT).into(), PER_SECOND);
+    let (mut broken_reported, mut sound_failed, mut starts) = (0, 0, Vec::new());
+    for release in 1..=RELEASES {
+        let fault = FAULTS
+            .iter()
+            .find(|(broken, _)| *broken == release)
+            .map_or("", |(_, fault)| fault);
+        starts.push(Instant::now());
+        match roll_out(way, &projects, release, fault) {
+            Err(_) if !fault.is_empty() => broken_reported += 1,
+            Err(output) => {
+                sound_failed += 1;
+                println!("release {release} has failed:\n{output}");
+            }
+            Ok(()) => {}
+        }
+    }
+    let report = traffic.stop();
+    let query = "select count(*), count(distinct release) from steps";
+    let steps = projects[0].types(&format!(
+        "docker exec shop-db-1 psql -h 127.0.0.1 -U postgres -Atc '{query}'"
+    ));
+    let (runs, migrations) = steps.split_once('|').unwrap();
+    let of_new = Vec::from_iter(report.failures.iter().filter(|failure| !failure.kept));
+    println!(
+        "{way:?}: {} of {} POSTs failed, {} on new connections; {broken_reported} of {} broken releases reported, {sound_failed} sound \
+         ones failed; {migrations} migrations applied {runs} times; database restarted: {}; {:.0?}",
+        report.failed,
+        report.requests,
+        of_new.len(),
+        FAULTS.len(),
+        database() != database_before,
+        began.elapsed()
+    );
+    let unexpected = report
+        .failures
+        .iter()
+        .filter(|failure| way == Way::Http || (way == Way::Tcp && !failure.kept));
+    for failure in unexpected.take(10) {
+        let release = starts.partition_point(|start| *start <= failure.sent);
+        println!(
+            "  {:.1?} into release {release}: {}",
+            failure.sent - starts[release.max(1) - 1],
+            failure.error
+        );
+    }
+}
+
+/// Every second release goes to all hosts at once. The others end at the first host that fails.
+fn roll_out(
+    way: Way,
+    projects: &[ProjectDirectory<'_>],
+    release: usize,
+    fault: &str,
+) -> Result<(), String> {
+    let script = match way {
+        Way::Plain => "sidecar compose && docker compose up -d --build --wait",
+        Way::Http | Way::Tcp => "sidecar deploy --timeout 20s",
+    };
+    let deploy = |project: &ProjectDirectory<'_>| {
+        check_out(project, release, fault);
+        project.attempts(script).map(drop)
+    };
+    if !release.is_multiple_of(2) {
+        return projects.iter().try_for_each(deploy);
+    }
+    thread::scope(|scope| {
+        let running = Vec::from_iter(
+            projects
+                .iter()
+                .map(|project| scope.spawn(|| deploy(project))),
+        );
+        running
+            .into_iter()
+            .try_for_each(|running| running.join().unwrap())
+    })
+}
+
+/// Writes the files of a release. Every fourth changes nginx too.
+fn check_out(project: &ProjectDirectory<'_>, release: usize, fault: &str) {
+    let address = if fault == "deaf" {
+        "127.0.0.1"
+    } else {
+        "0.0.0.0"
+    };
+    std::fs::create_dir_all(project.path().join("app")).unwrap();
+    project.write("compose.yaml", &COMPOSE.replace("0.0.0.0", address));
+    project.write(".env", &format!("WEB={}", release / 4));
+    project.write("nginx.conf", NGINX);
+    project.write("app/Dockerfile", "FROM lab/python\nCOPY app.py /\n");
+    project.write(
+        "app/app.py",
+        &format!("RELEASE, FAULT = {release}, {fault:?}\n{APP}"),
+    );
+}

@@ -1,0 +1,49 @@
+//! The command's own time, on one host with 15 services.
+
+use std::time::Instant;
+
+use blackbox::{IMAGE, Lab, ProjectDirectory};
+
+use crate::site;
+
+const SERVICES: usize = 15;
+const ROUNDS: usize = 7;
+
+pub(crate) fn run() {
+    let lab = Lab::alone(&["one"]);
+    let (engines, _agents) = site::start(&lab);
+    let project = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let names = Vec::from_iter((0..SERVICES).map(|number| format!("service-{number}")));
+    let service =
+        |name| format!("  {name}: {{ image: {IMAGE}, stop_signal: SIGKILL, expose: ['80'] }}\n");
+    let services = String::from_iter(names.iter().map(service));
+    let services = services.replacen("image:", "environment: [RELEASE], image:", 1);
+    project.write("compose.yaml", &format!("services:\n{services}"));
+    project.types(&format!("sidecar deploy {} --watch 0s", names.join(" ")));
+    let median = |script: &dyn Fn(usize) -> String| {
+        let mut seconds = Vec::from_iter((0..ROUNDS).map(|round| {
+            let began = Instant::now();
+            project.types(&script(round));
+            began.elapsed().as_secs_f64()
+        }));
+        seconds.sort_by(f64::total_cmp);
+        seconds[ROUNDS / 2]
+    };
+    let unchanged = median(&|_| "sidecar deploy".to_owned());
+    let plain = median(&|_| "docker compose up -d".to_owned());
+    println!(
+        "no change, {SERVICES} services: {unchanged:.2} s, {:.1} times `docker compose up -d`",
+        unchanged / plain
+    );
+    let changed = median(&|round| format!("RELEASE={round} sidecar deploy --watch 0s"));
+    let own = median(&|_| {
+        format!(
+            "docker run -d --name own --network shop_default --stop-signal KILL {IMAGE}; docker stop own; docker rm own"
+        )
+    });
+    println!(
+        "one replacement: {:.2} s more than no change, of which the container's own start and stop take {own:.2} s; it adds {:.2} s",
+        changed - unchanged,
+        changed - unchanged - own
+    );
+}

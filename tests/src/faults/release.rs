@@ -1,0 +1,74 @@
+//! The event in which `sidecar deploy` adds an instance to a service, replaces it, and removes it.
+
+use super::{
+    PATIENCE,
+    cluster::{Cluster, lock},
+    docker::{IMAGE, PROGRAM},
+    judge::Condition,
+    layout::{DATAGRAM_PORT, HOSTS, RELEASED, SERVICES, STREAM_PORT, instance_name},
+    schedule::Event,
+};
+use crate::{ProjectDirectory, eventually};
+
+impl Cluster<'_> {
+    /// The first attempt at the replacement is killed after the event's hold.
+    pub(super) fn release(&self, event: &Event) {
+        let (service, host) = (SERVICES[RELEASED], event.host);
+        let _service = lock(&self.services[RELEASED]);
+        self.announce(event, &format!("{} on {}", service.name, HOSTS[host]));
+        let [old, new] =
+            [(); 2].map(|()| instance_name(RELEASED, host, self.next_number(RELEASED)));
+        let directory = ProjectDirectory::new(self.lab, host, &lock(&self.engines[host]), &old);
+        directory.write("compose.yaml", &compose_file());
+        let deploy = |name: &str, replicas: usize| {
+            format!("env NAME={name} REPLICAS={replicas} sidecar deploy app --watch 1s")
+        };
+        let insist = |script: &str| {
+            eventually(script, PATIENCE, || directory.attempts(script));
+            self.step(format!("  `{script}` succeeds"));
+        };
+        let containers = || {
+            let list = "docker ps --all --no-trunc --filter label=com.docker.compose.service=app --format {{.Command}}";
+            eventually(list, PATIENCE, || directory.attempts(list))
+        };
+        // An attempt that meets a fault may stop either container.
+        self.begin(Condition::Ending(old.clone()));
+        self.begin(Condition::Ending(new.clone()));
+        insist(&deploy(&old, 1));
+        let killed = format!(
+            "timeout -s KILL {}s {}",
+            1.0 + event.hold.as_secs_f64(),
+            deploy(&new, 1)
+        );
+        let outcome = directory.attempts(&killed);
+        self.step(format!("  `{killed}`: {outcome:?}"));
+        insist(&deploy(&new, 1));
+        assert_eq!(containers(), format!("\"/{PROGRAM} serve {new}\""));
+        insist(&deploy(&new, 0));
+        assert_eq!(containers(), "");
+        insist(&format!("NAME={new} REPLICAS=0 sidecar compose --off"));
+    }
+}
+
+fn compose_file() -> String {
+    let service = SERVICES[RELEASED];
+    let (project, port) = (service.stem(), service.port);
+    format!(
+        "name: {project}
+services:
+  app:
+    image: {IMAGE}
+    entrypoint: [/{PROGRAM}, serve, $NAME]
+    scale: $REPLICAS
+    network_mode: bridge
+    restart: unless-stopped
+    stop_grace_period: 3s
+    expose: ['{STREAM_PORT}', {DATAGRAM_PORT}/udp]
+    labels:
+      ServicePort_{STREAM_PORT}: '{port}'
+      ServicePort_{DATAGRAM_PORT}: '{port}'
+      HealthCheck: Tcp
+      HealthCheckTimeout: 10s
+"
+    )
+}

@@ -1,0 +1,255 @@
+//! `sidecar deploy`.
+
+use std::time::Duration;
+
+use blackbox::{Image, PROXY_IP, Page, Traffic, eventually, require};
+
+use super::*;
+
+const SERVICE_PORT: u16 = 10_080;
+/// Time for several calls of Compose on a busy machine.
+const STEPS: Duration = Duration::from_secs(180);
+/// A deploy that stays in the watch of its first new container.
+const STAYING: &str = "echo $$ >pid; exec sidecar deploy --watch 1h";
+
+/// A container ends once its host has the file `crash-RELEASE`, and `migrate` fails while it has the file `bad`.
+fn services() -> String {
+    let until_crash = |release: &str| {
+        format!(
+            "trap exit TERM; until [ -e /host/crash-{release} ]; do busybox sleep 0.1; done; echo out of luck; exit 3"
+        )
+    };
+    format!(
+        "x-app: &app {{ image: lab/app:1, volumes: ['.:/host:ro'], stop_grace_period: 20s }}
+services:
+  api:
+    <<: *app
+    command: [sh, -c, '/lab-backend 0.0.0.0:80 api-${{API:-1}} & {}']
+    expose: ['80']
+    labels: {{ ServicePort_80: '{SERVICE_PORT}', HealthCheck: Tcp, HealthCheckTimeout: 30s }}
+    depends_on: {{ migrate: {{ condition: service_completed_successfully }} }}
+  worker:
+    <<: *app
+    container_name: worker
+    command: [sh, -c, 'echo ${{WORKER:-w1}} >>/starts; {}']
+  migrate:
+    image: lab/app:1
+    command: [sh, -c, '${{MIGRATION:-true}}']
+    depends_on: [db]
+  db:
+    image: lab/app:1
+    command: [sh, -c, '${{DB:-true}} && exec /lab-backend 0.0.0.0:5432 db']
+    expose: ['5432']
+    volumes: ['rows:/rows']
+    stop_signal: SIGKILL
+volumes: {{ rows: {{}} }}
+",
+        until_crash("${API:-1}"),
+        until_crash("${WORKER:-w1}"),
+    )
+}
+
+fn engines(lab: &Lab) -> [Engine; 2] {
+    let engines = [
+        Engine::start(lab, lab.host(0), "one"),
+        Engine::start_newest(lab, lab.host(1), "two"),
+    ];
+    let (busybox, backend) = (
+        require("busybox"),
+        Path::new(env!("CARGO_BIN_EXE_lab-backend")),
+    );
+    let files = [
+        (&*busybox, "bin/sh"),
+        (&*busybox, "bin/busybox"),
+        (backend, "lab-backend"),
+    ];
+    let image = Image::of_files(lab, &files);
+    for engine in &engines {
+        engine.import(&image, "lab/app:1", &["ENV PATH=/bin"]);
+    }
+    engines
+}
+
+fn projects<'lab>(lab: &'lab Lab, engines: &[Engine]) -> [ProjectDirectory<'lab>; 2] {
+    [0, 1].map(|host| {
+        let project = ProjectDirectory::new(lab, host, &engines[host], "shop");
+        project.write("compose.yaml", &services());
+        project
+    })
+}
+
+/// Runs a script that has to end with this code, and returns its output.
+#[track_caller]
+fn ends(project: &ProjectDirectory<'_>, script: &str, code: u8) -> String {
+    let output = project.types(&format!("sh -c '{script}' || echo \"exit $?\""));
+    assert!(output.ends_with(&format!("exit {code}")), "{output}");
+    output
+}
+
+fn await_output(project: &ProjectDirectory<'_>, script: &str, part: &str) {
+    eventually(part, STEPS, || {
+        contains(project.types(&format!("{script} || true")), part)
+    });
+}
+
+fn replicas(project: &ProjectDirectory<'_>, service: &str) -> Vec<String> {
+    let ids = project.types(&format!(
+        "docker ps -aq -f label=com.docker.compose.service={service}"
+    ));
+    ids.lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn releases_lose_no_request_and_failed_ones_leave_the_old_containers() {
+    let lab = Lab::new(&["one", "two"]);
+    let engines = engines(&lab);
+    let _agents = agents(&lab, &engines);
+    let [one, two] = projects(&lab, &engines);
+    // Compose would read this file in place of the written one.
+    two.write(
+        "compose.override.yaml",
+        "services: { api: { environment: { OWN: file } } }",
+    );
+    let plan = one.types("sidecar deploy db api --dry-run; ls");
+    assert_says(&plan, &["run migrate", "Nothing was changed"]);
+    assert!(!plan.contains("compose.override.yaml") && engines[0].containers(true).is_empty());
+    one.types("sidecar deploy db api --http api --watch 0s");
+    two.types("sidecar deploy api --http api --watch 0s");
+    assert_says(
+        &two.types("docker exec shop-api-1 busybox env"),
+        &["OWN=file"],
+    );
+    assert_says(
+        &ends(&two, "sidecar compose", 1),
+        &["Compose would start db"],
+    );
+    let database = || engines[0].inspect("shop-db-1")["State"]["StartedAt"].clone();
+    let database_before = database();
+
+    let traffic = Traffic::start(lab.host(1), (PROXY_IP, SERVICE_PORT).into(), 20);
+    let pulls = "git() { echo API=2 >.env; }";
+    let release = &Page::read("docs/releases.md").part("# Releases of a Compose project")[0].text;
+    thread::scope(|scope| {
+        for project in [&one, &two] {
+            scope.spawn(|| {
+                assert_says(
+                    &project.types(&format!("{pulls}; {release}")),
+                    &["api: drain shop-api-1", "Deployed shop"],
+                )
+            });
+        }
+    });
+    assert_says(
+        &one.types("sidecar services shop/api --json"),
+        &[r#""mode":"http""#],
+    );
+    assert_eq!(one.types("sidecar deploy"), "shop is up to date on one.");
+    let up = one.types("docker compose --dry-run up --no-start");
+    assert!(up.contains("Running") && !up.contains("reat"), "{up}");
+
+    let serving = replicas(&one, "api");
+    let failed_job = ends(
+        &one,
+        "API=3 MIGRATION=\"echo no such table; false\" sidecar deploy",
+        6,
+    );
+    assert_says(&failed_job, &["shop-migrate-1 | no such table"]);
+    thread::scope(|scope| {
+        let crashing = scope.spawn(|| ends(&one, "API=3 sidecar deploy --watch 1h", 6));
+        await_output(&one, "sidecar services shop/api", "Draining");
+        one.write("crash-3", "");
+        let parts = [
+            "| out of luck",
+            "it has ended with code 3; the old api serves",
+        ];
+        assert_says(&crashing.join().unwrap(), &parts);
+    });
+    assert_eq!(replicas(&one, "api"), serving);
+
+    // The loop of the manual, which ends at the host that fails.
+    let hosts = &Page::read("docs/releases.md").part("## Several hosts")[0].text;
+    let ssh = "git() { :; }; ssh() { echo on $1; [ $1 = db-01 ] && (cd ..; eval \"$2\"); }";
+    let output = one.types(&format!("{ssh}; {hosts}"));
+    assert_says(&output, &["up to date on one", "on web-01"]);
+    assert!(!output.contains("on web-02"), "{output}");
+
+    let report = traffic.stop();
+    assert!(report.failures.is_empty(), "{:#?}", report.failures);
+    assert!(
+        report.answers.keys().any(|answer| answer.contains("api-2")),
+        "{:?}",
+        report.answers
+    );
+    assert_eq!(database(), database_before);
+
+    for _repetition in 0..2 {
+        assert_says(
+            &ends(&one, "DB=false sidecar deploy", 6),
+            &["shop-db-1 has failed"],
+        );
+        assert_says(
+            &engines[0].inspect("shop-db-1")["Config"]["Cmd"].to_string(),
+            &["false &&"],
+        );
+    }
+}
+
+#[test]
+fn hosts_take_turns_and_interrupted_releases_are_undone_or_repaired() {
+    let lab = Lab::new(&["one", "two"]);
+    let engines = engines(&lab);
+    let _agents = agents(&lab, &engines);
+    let [one, two] = projects(&lab, &engines);
+    let without_job = services().replace("depends_on: { migrate", "x-depends_on: { migrate");
+    for (project, chosen) in [(&one, "api worker"), (&two, "worker")] {
+        project.write("compose.yaml", &without_job);
+        project.types(&format!("sidecar deploy {chosen} --watch 0s"));
+    }
+    let starts = "docker exec worker busybox cat /starts";
+
+    thread::scope(|scope| {
+        let interrupted = scope.spawn(|| one.attempts(&format!("export WORKER=w2; {STAYING}")));
+        await_output(&one, starts, "w2");
+        let waiting = scope.spawn(|| two.types("WORKER=w2 sidecar deploy --watch 0s"));
+        await_output(
+            &two,
+            "sidecar doctor",
+            "the deploy of shop/worker waits for one",
+        );
+        assert_eq!(two.types(starts), "w1");
+        one.types("kill -INT $(cat pid)");
+        assert_says(
+            &interrupted.join().unwrap().unwrap_err(),
+            &["interrupted; the old worker serves again"],
+        );
+        waiting.join().unwrap();
+    });
+    await_output(&one, starts, "w1\nw1");
+
+    let killed = |variable: &str, script: &str, sign: &str| {
+        thread::scope(|scope| {
+            let running = scope.spawn(|| one.attempts(&format!("export {variable}; {STAYING}")));
+            await_output(&one, script, sign);
+            one.types("kill -KILL $(cat pid)");
+            running.join().unwrap().unwrap_err();
+        });
+    };
+    killed("WORKER=w3", starts, "w3");
+    one.write("crash-w3", "");
+    assert_says(
+        &ends(&one, "WORKER=w3 sidecar deploy --watch 1h", 6),
+        &["the old worker serves again"],
+    );
+    await_output(&one, starts, "w1\nw1\nw1");
+    assert_eq!(one.types("docker images -q 'sidecar-previous/*'"), "");
+
+    killed("API=2", "sidecar services shop/api", "Draining");
+    let both = replicas(&one, "api");
+    assert_eq!(both.len(), 2);
+    one.types("API=2 sidecar deploy --watch 0s");
+    assert_eq!(replicas(&one, "api"), both[..1], "the new container stays");
+    let response = lab
+        .host(1)
+        .get_patiently((PROXY_IP, SERVICE_PORT).into(), "/", SETTLED);
+    assert_says(&response.unwrap().body, &["api-2"]);
+}
