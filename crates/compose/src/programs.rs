@@ -49,8 +49,9 @@ pub struct LocalContainer {
     /// Output of the last run of that check.
     pub health_output: String,
     pub(crate) exposes_ports: bool,
-    /// Whether it has a published port, a fixed address or a writable volume.
-    pub(crate) is_exclusive: bool,
+    /// Whether it has a published port or a fixed address.
+    pub has_fixed_place: bool,
+    pub has_writable_mount: bool,
     /// ID of a writable volume without a name, such as one that only its image declares.
     pub anonymous_volume: Option<String>,
     /// Whether it has the labels that an override file gives to a local service.
@@ -64,7 +65,7 @@ pub struct LocalContainer {
     pub files: Vec<PathBuf>,
     /// Compose recreates it when the settings of its service have another hash.
     pub(crate) hash: String,
-    pub(crate) image: Option<String>,
+    pub image: Option<String>,
     pub(crate) entrypoint: Value,
     /// The names that an override file has linked, each with its [target](crate::links).
     pub(crate) links: BTreeMap<String, String>,
@@ -100,7 +101,7 @@ impl LocalContainer {
     }
 
     /// The tag of its image; empty if it has none.
-    pub fn version(&self) -> &str {
+    pub(crate) fn version(&self) -> &str {
         let last_part = self
             .image
             .as_deref()
@@ -338,9 +339,9 @@ fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
                 .map_or("", |check| text(&check["Output"]))
                 .to_owned(),
             exposes_ports: has_entries(&container["Config"]["ExposedPorts"]),
-            is_exclusive: has_entries(&container["HostConfig"]["PortBindings"])
-                || !fixed_addresses.is_empty()
-                || mounts(container).any(|mount| mount["RW"] == true),
+            has_fixed_place: has_entries(&container["HostConfig"]["PortBindings"])
+                || !fixed_addresses.is_empty(),
+            has_writable_mount: mounts(container).any(|mount| mount["RW"] == true),
             hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
             image: container["Config"]["Image"].as_str().map(str::to_owned),
             entrypoint: container["Config"]["Entrypoint"].clone(),

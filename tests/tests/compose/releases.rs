@@ -205,6 +205,10 @@ fn hosts_take_turns_and_interrupted_releases_are_undone_or_repaired() {
         project.write("compose.yaml", &without_job);
         project.types(&format!("sidecar deploy {chosen} --watch 0s"));
     }
+    assert_says(
+        &ends(&one, "sidecar deploy worker", 1),
+        &["would remove api, which no other host runs"],
+    );
     let starts = "docker exec worker busybox cat /starts";
 
     thread::scope(|scope| {
@@ -252,4 +256,11 @@ fn hosts_take_turns_and_interrupted_releases_are_undone_or_repaired() {
         .host(1)
         .get_patiently((PROXY_IP, SERVICE_PORT).into(), "/", SETTLED);
     assert_says(&response.unwrap().body, &["api-2"]);
+
+    let failing = ends(&one, "API=2 sidecar deploy --recreate db", 2);
+    assert_says(&failing, &["expected a service of this host: api, worker"]);
+    assert_says(
+        &one.types("API=2 sidecar deploy --recreate api --dry-run"),
+        &["replace api"],
+    );
 }

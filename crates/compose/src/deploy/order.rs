@@ -31,7 +31,7 @@ pub(super) fn arrange<'a>(release: &Release<'a>, mut open: Actions<'a>) -> Vec<S
                     steps.extend((!callees.is_empty()).then_some(Step::Check(callees)));
                     steps.push(step);
                 }
-                Step::Job(_) | Step::Remove { .. } => steps.push(step),
+                Step::Job(_) | Step::Stop(_) | Step::Remove { .. } => steps.push(step),
             }
         }
     }

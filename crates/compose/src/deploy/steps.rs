@@ -52,6 +52,8 @@ pub enum Step<'a> {
         services: Vec<&'a str>,
         reason: &'static str,
     },
+    /// Stops the containers of a service that the project no longer has. They stay until the end, to be able to return.
+    Stop(&'a str),
     /// Removes the containers of a service, apart from so many current ones.
     Remove { service: &'a str, kept: usize },
 }
@@ -132,22 +134,19 @@ impl<'a> Release<'a> {
 
     /// Whether an old container of a service listens at a port that nothing declares.
     pub fn had_observed_port(&self, name: &str) -> bool {
-        let containers = self
-            .plan
-            .containers
-            .iter()
-            .filter(|container| container.service == name);
-        let instances = containers.filter_map(|container| self.instance(container));
+        let instances = self
+            .containers(name)
+            .filter_map(|container| self.instance(container));
         instances
             .flat_map(Instance::named_ports)
             .any(|port| port.observed && port.kind == "tcp")
     }
 
     /// The containers of a service at the beginning of the run.
-    pub(super) fn containers(
+    pub(super) fn containers<'name>(
         &self,
-        name: &'a str,
-    ) -> impl Iterator<Item = &'a LocalContainer> + Clone + use<'a> {
+        name: &'name str,
+    ) -> impl Iterator<Item = &'a LocalContainer> + Clone + use<'a, 'name> {
         let all = self.plan.containers.iter();
         all.filter(move |container| container.service == name)
     }
@@ -296,13 +295,12 @@ impl<'a> Release<'a> {
     }
 
     fn has_anonymous_volume(&self, name: &str) -> bool {
-        let mut containers = self.plan.containers.iter();
-        containers
-            .any(|container| container.service == name && container.anonymous_volume.is_some())
+        self.containers(name)
+            .any(|container| container.anonymous_volume.is_some())
     }
 
     /// A worker has the ports that the image of its sibling exposes, and listens at none.
-    fn has_port(&self, name: &'a str) -> bool {
+    pub fn has_port(&self, name: &str) -> bool {
         let project = self.plan.project;
         let exposes_ports = self
             .containers(name)
@@ -327,26 +325,59 @@ impl<'a> Release<'a> {
         services
     }
 
-    /// The removals before the other steps, and those after them. A renamed service needs the port or the data of its orphan.
+    /// The steps before all others, and those after them. A renamed service needs the port or the data of its orphan.
     fn orphan_removals(&self, changes: &Changes) -> (Vec<Step<'a>>, Vec<Step<'a>>) {
         let (mut first, mut last) = (Vec::new(), Vec::new());
         for orphan in self.orphans().filter(|_| changes.removes_orphans) {
-            let step = Step::Remove {
-                service: &orphan.service,
-                kept: 0,
-            };
+            let service = orphan.service.as_str();
+            let removal = Step::Remove { service, kept: 0 };
+            if last.contains(&removal) {
+                continue;
+            }
             let mut names = self
                 .project
                 .services
                 .values()
                 .map(|service| &service.container_name);
-            let is_in_the_way =
-                orphan.is_exclusive || names.any(|name| name.as_ref() == Some(&orphan.name));
-            let steps = if is_in_the_way { &mut first } else { &mut last };
-            if !steps.contains(&step) {
-                steps.push(step);
+            if names.any(|name| name.as_ref() == Some(&orphan.name)) {
+                first.push(removal);
+                continue;
             }
+            if orphan.has_fixed_place || orphan.has_writable_mount {
+                first.push(Step::Stop(service));
+            }
+            last.push(removal);
         }
         (first, last)
+    }
+
+    /// The services that run here and on no other host, and that the new choice leaves out.
+    pub fn abandoned(&self) -> Vec<&'a str> {
+        let (plan, names) = (self.plan, self.plan.project.services.keys());
+        let is_abandoned = |name: &&'a str| {
+            plan.previous.services.contains(*name)
+                && !plan.local.contains(name)
+                && self
+                    .containers(name)
+                    .any(|container| container.is_up() && !container.is_stand_in)
+                && !plan.elsewhere(name).any(|other| other.status == "Alive")
+        };
+        names.map(String::as_str).filter(is_abandoned).collect()
+    }
+
+    /// The services of the project that no host runs, as after a commit that has added one.
+    pub fn unplaced(&self) -> Vec<&'a str> {
+        let (plan, names) = (self.plan, self.plan.project.services.keys());
+        let is_unplaced = |name: &&'a str| {
+            let service = &plan.project.services[*name];
+            let is_visible =
+                !service.is_hidden() && !plan.project.is_job(name) && !plan.cluster.is_guest;
+            is_visible
+                && plan.is_active(name)
+                && service.replicas() > 0
+                && !plan.is_here(name)
+                && plan.elsewhere(name).next().is_none()
+        };
+        names.map(String::as_str).filter(is_unplaced).collect()
     }
 }

@@ -71,6 +71,7 @@ impl Host {
             .map(|step| match step {
                 Step::Start(services) => format!("start {}", services.join(" ")),
                 Step::Check(services) => format!("check {}", services.join(" ")),
+                Step::Stop(service) => format!("stop {service}"),
                 Step::Job(job) => format!("run {job}"),
                 Step::StartFirst(service) => format!("swap {service}"),
                 Step::StopFirst { services, .. } => format!("recreate {}", services.join(" ")),
@@ -260,12 +261,12 @@ fn leftovers_of_a_killed_run_lead_to_the_right_number_of_replicas() {
 #[test]
 fn orphans_go_on_request_and_first_if_they_are_in_the_way() {
     let mut host = Host::new(json!({ "web": {} }), "nginx-1 old-1");
-    host.containers[0].is_exclusive = true;
+    host.containers[0].has_fixed_place = true;
     assert_eq!(host.steps(""), "start web, check web");
     host.changes.removes_orphans = true;
     assert_eq!(
         host.steps(""),
-        "keep 0 of nginx, start web, check web, keep 0 of old"
+        "stop nginx, start web, check web, keep 0 of nginx, keep 0 of old"
     );
 }
 

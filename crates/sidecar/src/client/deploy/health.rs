@@ -56,8 +56,9 @@ impl Rollout<'_, '_> {
             }
             match self.first_fault(&healthy, patience, watch).await? {
                 None => return Ok(()),
-                Some((_, Health::Pending(_))) if Instant::now() < deadline => {
+                Some((container, Health::Pending(reason))) if Instant::now() < deadline => {
                     self.progress.fail();
+                    self.progress.note(&format!("{}: {reason}", container.name));
                     self.progress.begin(&subject, "wait until healthy again");
                 }
                 Some((container, health)) => {

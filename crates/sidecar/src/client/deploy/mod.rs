@@ -1,7 +1,7 @@
 //! `sidecar deploy`: brings this host's part of a Compose project to a new release, without a failed call.
 //!
 //! This file has the flags and the preparation, which changes no container. `compose::deploy` decides the steps. `rollout`
-//! carries them out, with `replacement`, `job`, `health` and `routing`. `progress` and `report` have the output.
+//! carries them out, with `replacement`, `job`, `health`, `trial` and `routing`. `progress` and `report` have the output.
 
 mod health;
 mod job;
@@ -10,6 +10,7 @@ mod replacement;
 mod report;
 mod rollout;
 mod routing;
+mod trial;
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,7 +33,7 @@ use compose::{
     },
     image,
 };
-use host::values::parse_duration;
+use host::{text::some_of, values::parse_duration};
 use problem::Problem;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -65,13 +66,16 @@ pub struct Options {
     /// Print the steps, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Also replace these services, as after a change of a mounted file.
+    #[arg(long, value_name = "SERVICE,…", value_delimiter = ',')]
+    recreate: Vec<String>,
     /// Also pull the images that this host has already.
     #[arg(long)]
     pull: bool,
     /// Build nothing; pull the images of services with a `build` too.
     #[arg(long)]
     no_build: bool,
-    /// Remove the containers of services that the project no longer has.
+    /// Remove services that the project no longer has, or that no host would run.
     #[arg(long)]
     remove_orphans: bool,
     /// Time for a new container to become healthy; default: 60s, or the time of its healthcheck.
@@ -126,7 +130,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             Interruption::Harmless => {
                 break Err(Failure::no("interrupted; no container was changed"));
             }
-            Interruption::Possible => interruption.set(Interruption::Requested),
+            Interruption::Possible => {
+                progress.note("undoing the present step; a second signal ends the command at once");
+                interruption.set(Interruption::Requested);
+            }
             Interruption::Requested | Interruption::Honoured => {
                 break Err(Failure::no(
                     "interrupted in the middle of a step; repeat the command to repair that",
@@ -167,6 +174,20 @@ async fn deploy(
         plan: &plan,
         project: &meant.project,
     };
+    let abandoned = release.abandoned();
+    if !abandoned.is_empty() && !options.remove_orphans {
+        return Err(Failure::of(Exit::No, report::abandonment(&abandoned)));
+    }
+    if let Some(name) = options
+        .recreate
+        .iter()
+        .find(|name| !plan.local.contains(name.as_str()))
+    {
+        let local = some_of(&plan.local, choice_report::NAMED_MAX);
+        return Err(Failure::usage(format!(
+            "--recreate {name:?}: expected a service of this host: {local}"
+        )));
+    }
     let engine = Engine::new(compose, &project.name, &files.with(&draft.path));
     let policy = Policy {
         builds: !options.no_build,
@@ -187,6 +208,13 @@ async fn deploy(
             .collect(),
         removes_orphans: options.remove_orphans,
     };
+    let named = plan
+        .containers
+        .iter()
+        .filter(|container| options.recreate.contains(&container.service));
+    changes
+        .outdated
+        .extend(named.map(|container| container.id.clone()));
     let steps = release.steps(&mut changes);
 
     warn(report::warnings(&release, &changes));

@@ -1,13 +1,12 @@
 //! The two ways to replace the containers of a service, and the way back from each.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use api::selection::short_id;
 use compose::{
     deploy::{engine, snapshots::Snapshot},
     programs::LocalContainer,
 };
-use tokio::time::sleep;
 
 use super::{
     health::Patience,
@@ -15,9 +14,6 @@ use super::{
     rollout::{Rollout, unhealthy},
 };
 use crate::client::Failure;
-
-/// Time for which new containers get calls before the old ones are drained. Some programs crash at their first call.
-const TRIAL: Duration = Duration::from_secs(1);
 
 impl Rollout<'_, '_> {
     pub(super) async fn start_first(&self, name: &str) -> Result<(), Failure> {
@@ -75,11 +71,7 @@ impl Rollout<'_, '_> {
             .await?;
         let takeover = async {
             self.await_routes(&new).await?;
-            let trial = TRIAL.min(self.watch_time(&new));
-            if !trial.is_zero() {
-                self.progress.begin(name, "watch under calls");
-                sleep(trial).await;
-            }
+            self.watch_calls(&new).await?;
             self.drain(old).await
         };
         self.guarded(&new, takeover).await?;
@@ -98,9 +90,15 @@ impl Rollout<'_, '_> {
         self.progress
             .begin(&services.join(", "), "start the new release");
         let proof = async {
-            self.engine.up(flags, services).await.map_err(unhealthy)?;
+            let started = self.engine.up(flags, services).await;
             let mut new = self.engine.containers(services).await?;
             new.retain(|container| !self.is_outdated(container));
+            if let Err(failure) = started {
+                // A container cannot join one that has ended, whose own failure says more.
+                new.retain(|container| container.status != "created");
+                self.require_running(&new).await?;
+                return Err(unhealthy(failure));
+            }
             for container in &mut new {
                 // It may have crashed already.
                 container.restarts =
@@ -159,7 +157,7 @@ impl Rollout<'_, '_> {
     }
 
     /// Removes the containers of a failed release. They may have calls.
-    async fn discard(&self, failed: &[LocalContainer]) -> Result<(), Failure> {
+    pub(super) async fn discard(&self, failed: &[LocalContainer]) -> Result<(), Failure> {
         if let Err(failure) = self.drain(failed).await {
             self.progress.fail();
             self.progress.note(&failure.to_string());
@@ -207,6 +205,9 @@ impl Rollout<'_, '_> {
             let new = self.launch(services, &[flag], &before).await?;
             let routed = self.guarded(&new, self.await_routes(&new)).await;
             self.tolerate_unconfirmed(routed)?;
+            if services.iter().any(|name| self.release.has_port(name)) {
+                self.guarded(&new, self.watch_calls(&new)).await?;
+            }
             self.require_running(&new).await
         };
         let Err(failure) = replacement.await else {
@@ -298,7 +299,7 @@ impl Rollout<'_, '_> {
     }
 
     /// Adds the outcome of the way back to the failure of a release.
-    fn with_outcome(
+    pub(super) fn with_outcome(
         &self,
         mut failure: Failure,
         undone: Result<(), Failure>,

@@ -50,6 +50,23 @@ pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
         );
         warnings.push(Problem::warning("compose", what).fix("add --remove-orphans"));
     }
+    let unplaced = release.unplaced();
+    if !unplaced.is_empty() {
+        let what = format!("no host runs {}", some_of(&unplaced, NAMED_MAX));
+        let all = release
+            .plan
+            .choice
+            .services
+            .iter()
+            .map(String::as_str)
+            .chain(unplaced);
+        let command = format!("sidecar deploy {}", Vec::from_iter(all).join(" "));
+        warnings.push(
+            Problem::warning("compose", what)
+                .fix("unless another host is about to, add it here")
+                .run(command),
+        );
+    }
     let mut uncovered = release.plan.containers.to_vec();
     uncovered.retain(|container| {
         container.is_up() && container.is_uncovered() && changes.outdated.contains(&container.id)
@@ -65,6 +82,17 @@ pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
         );
     }
     warnings
+}
+
+/// `up api` leaves the other services alone, so a user may expect the same of `deploy api`.
+pub(super) fn abandonment(services: &[&str]) -> Problem {
+    let names = some_of(services, NAMED_MAX);
+    Problem::failed(
+        "compose",
+        format!("this would remove {names}, which no other host runs; nothing was changed"),
+    )
+    .because("the arguments name all services of this host")
+    .fix("name none to release the same ones as before, or add --remove-orphans")
 }
 
 pub(super) fn unread_file(target: &OverrideFile) -> String {
@@ -93,6 +121,7 @@ pub(super) fn plan(
     actions.extend(steps.iter().map(|step| match step {
         Step::Start(services) => format!("start {}", subject(release, services)),
         Step::Check(services) => format!("wait for the health of {}", services.join(", ")),
+        Step::Stop(service) => format!("stop {service}"),
         Step::Job(job) => format!("run {job}"),
         Step::StartFirst(service) => format!("replace {service}: start it beside the old one"),
         Step::StopFirst { services, reason } => format!(
@@ -159,7 +188,11 @@ pub(super) fn versions(
         } else {
             format!("({})", container.status)
         };
-        let words = [age, container.version(), &state];
+        let words = [
+            age,
+            short_image(container.image.as_deref().unwrap_or_default()),
+            &state,
+        ];
         Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ")
     };
     for name in release.services().filter(|name| release.is_local(name)) {
@@ -174,11 +207,9 @@ pub(super) fn versions(
         let others = instances
             .iter()
             .filter(|other| other.name == qualified && other.hostname != *host && !other.is_gone());
-        elsewhere.extend(others.map(|other| {
-            format!("{} {}", other.hostname, other.version)
-                .trim_end()
-                .to_owned()
-        }));
+        elsewhere.extend(
+            others.map(|other| format!("{} {}", other.hostname, short_image(&other.image))),
+        );
         table.row([
             qualified,
             some_of(here, NAMED_MAX),
@@ -186,4 +217,9 @@ pub(super) fn versions(
         ]);
     }
     table
+}
+
+/// The name and tag of an image, without its registry.
+fn short_image(image: &str) -> &str {
+    image.rsplit_once('/').map_or(image, |(_, last)| last)
 }

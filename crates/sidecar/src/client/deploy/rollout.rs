@@ -42,7 +42,7 @@ impl Rollout<'_, '_> {
     pub(super) async fn run(&self, steps: &[Step<'_>]) -> Result<Exit, Failure> {
         for step in steps {
             if let Err(failure) = self.execute(step).await {
-                let failure = self.failed(failure);
+                let failure = self.resume_orphans(steps, self.failed(failure)).await;
                 self.show_versions().await;
                 return Err(failure);
             }
@@ -79,6 +79,11 @@ impl Rollout<'_, '_> {
             Step::Job(job) => self.run_job(job).await,
             Step::StartFirst(service) => self.start_first(service).await,
             Step::StopFirst { services, reason } => self.stop_first(services, reason).await,
+            Step::Stop(service) => {
+                let containers = self.engine.containers(&[service]).await?;
+                self.drain(&containers).await?;
+                self.stop(&containers).await
+            }
             Step::Remove { service, kept } => self.remove(service, *kept).await,
         }
     }
@@ -112,6 +117,29 @@ impl Rollout<'_, '_> {
         self.drain(&surplus).await?;
         self.stop(&surplus).await?;
         Ok(engine::remove(&surplus).await?)
+    }
+
+    /// Gives their ports back to the orphans that this run has stopped, unless their successors may have changed their data.
+    async fn resume_orphans(&self, steps: &[Step<'_>], failure: Failure) -> Failure {
+        let is_stopped = |orphan: &&LocalContainer| {
+            orphan.is_up() && steps.contains(&Step::Stop(&orphan.service))
+        };
+        let orphans = Vec::from_iter(self.release.orphans().filter(is_stopped).cloned());
+        if orphans.is_empty() || orphans.iter().any(|orphan| orphan.has_writable_mount) {
+            return failure;
+        }
+        let names = report::services_of(&orphans);
+        let undone = async {
+            let earlier = self.release.plan.containers;
+            let is_added = |name: &&str| earlier.iter().all(|container| container.service != *name);
+            let added = Vec::from_iter(self.release.services().filter(is_added));
+            let mut successors = self.engine.containers(&added).await?;
+            successors.retain(|container| container.has_fixed_place);
+            self.discard(&successors).await?;
+            self.progress.begin(&names, "start again");
+            Ok(engine::start(&orphans).await?)
+        };
+        self.with_outcome(failure, undone.await, &format!("{names} runs again"))
     }
 
     pub(super) async fn stop(&self, containers: &[LocalContainer]) -> Result<(), Failure> {

@@ -31,7 +31,9 @@ const DRAIN_MARGIN: Duration = Duration::from_secs(30);
 /// Pause between two searches for new instances to hold back. One that is healthy at once gets calls for that long.
 const HOLD_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which holds and turns are renewed.
-const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a hold lasts without that. After a kill, `up` may remove all other instances.
+const HOLD_TTL: Duration = Duration::from_secs(5);
 
 impl Rollout<'_, '_> {
     /// Takes containers out of the routes of all hosts, and lets their open calls end.
@@ -150,8 +152,7 @@ impl Rollout<'_, '_> {
                             .get(id)
                             .is_none_or(|since| since.elapsed() > RENEW_INTERVAL)
                     {
-                        let drain =
-                            format!("{path}/drain?timeout={}", print_duration(DRAIN_MARGIN));
+                        let drain = format!("{path}/drain?timeout={}", print_duration(HOLD_TTL));
                         let drained = self.agent.command(&drain, Duration::ZERO).await;
                         held.extend(drained.map(|_| (id.clone(), Instant::now())));
                     }
