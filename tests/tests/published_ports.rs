@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, Exit, Haproxy, IMAGE, Lab, PATIENCE, Responder, eventually,
-    haproxy_target, throughout, under_load,
+    Agent, AgentBuilder, Engine, Exit, Haproxy, IMAGE, Lab, Responder, eventually, haproxy_target,
+    throughout, under_load,
 };
 use rustix::process::Signal;
 
@@ -49,8 +49,8 @@ fn containers_can_always_start(
         engine.cli(&format!(
             "create --name {name} -p {port}:80 -l ServiceName={name} -l ServicePort_80={port} -l HealthCheck=Tcp {IMAGE}"
         ));
-        // HAProxy gives up the port when the container is created.
-        eventually("the container starts", PATIENCE, || {
+        // HAProxy gives up the port when the container is created. In classic mode that takes a hold-down and a reload.
+        eventually("the container starts", SETTLED, || {
             host.try_output(&["docker", "-H", &engine.url(), "start", name])
         });
     }

@@ -24,6 +24,8 @@ pub struct LocalHost {
     pub inner: BTreeSet<IpAddr>,
     /// Ports that containers of this host publish, those of stopped ones included, which need them to start.
     pub published: BTreeSet<(Protocol, u16)>,
+    /// Whether the engine has yet to name these ports. Earlier routes would give them to HAProxy or Envoy.
+    pub awaits_published: bool,
     /// ServicePorts of a container that is about to start and may publish their numbers, until that is known.
     pub expected: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.

@@ -35,6 +35,8 @@ pub(crate) const JOIN: &str = "join";
 pub(crate) const PEERS: &str = "restarting peers";
 /// The pending part until the members were asked for later homes of data.
 const HOMES: &str = "homes of data";
+/// The pending part until the ports are known that stopped containers need to start.
+pub(crate) const PUBLISHED: &str = "published ports";
 
 /// Returns the pending part of a host that could lead callers to an outdated copy, because it has not asked the members yet.
 pub(crate) fn awaited_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {

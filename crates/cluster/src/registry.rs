@@ -414,6 +414,10 @@ impl Registry {
         let mut awaited = replica.awaited();
         if replica.has_joined() && !self.gate.is_open {
             awaited.extend(readiness::awaited_homes(&host, catalog));
+            // While the source itself is awaited, its name says more.
+            if host.awaits_published && awaited.is_empty() {
+                awaited.push(readiness::PUBLISHED);
+            }
         }
         let progress = StartupProgress {
             awaited,

@@ -119,6 +119,8 @@ pub async fn run(
     let published = published::follow(client, config.host_tx.clone(), config.sources_tx.clone());
     let mut watcher = DockerWatcher::new(config, resolver, events);
     tokio::select! {
+        // The wait for the ports has to begin before the watcher ends that for the source.
+        biased;
         () = shutdown.cancelled() => {}
         () = published => {}
         () = watcher.run() => {}

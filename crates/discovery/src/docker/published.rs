@@ -26,7 +26,7 @@ const DESCRIBED_WITHIN: Duration = Duration::from_millis(4);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Publishes the ports of all containers, stopped ones included, for as long as the engine answers and after that. A new
-/// container starts within milliseconds, so this does not wait for the watcher.
+/// container starts within milliseconds, so this does not wait for the watcher. The first routes wait for the first attempt.
 pub(super) async fn follow(
     mut client: DockerClient,
     host_tx: watch::Sender<LocalHost>,
@@ -35,12 +35,15 @@ pub(super) async fn follow(
     let mut ports = PublishedPorts {
         host_tx,
         sources_tx,
-
         containers: BTreeMap::new(),
     };
+    ports
+        .host_tx
+        .send_modify(|host| host.awaits_published = true);
     loop {
         let Err(error) = ports.follow(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
+        ports.end_wait();
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
@@ -48,7 +51,6 @@ pub(super) async fn follow(
 struct PublishedPorts {
     host_tx: watch::Sender<LocalHost>,
     sources_tx: watch::Sender<Sources>,
-
     /// By full ID.
     containers: BTreeMap<String, NetworkSettings>,
 }
@@ -73,6 +75,7 @@ impl PublishedPorts {
             }
         }
         self.publish(client.is_local());
+        self.end_wait();
         loop {
             match events.next().await?.action {
                 EventAction::Created { id, service_ports } => {
@@ -105,6 +108,11 @@ impl PublishedPorts {
             adding.await;
             host_tx.send_modify(|host| host.expected.clear());
         }
+    }
+
+    fn end_wait(&self) {
+        self.host_tx
+            .send_if_modified(|host| std::mem::take(&mut host.awaits_published));
     }
 
     fn publish(&self, is_local: bool) {
