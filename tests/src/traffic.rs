@@ -34,6 +34,8 @@ const KINDS: usize = 20;
 const SLOW: &str = "/after/50";
 /// Kept connections. They are used in turn, so that each is idle for a while before its next use.
 const KEPT: usize = 32;
+/// The same for [`Traffic::busy`].
+const KEPT_BUSY: usize = 2;
 /// Timeout from a request to its complete response.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Maximum size of a response. No response here is larger.
@@ -114,6 +116,16 @@ struct Control {
 impl Traffic {
     /// Starts clients on a host.
     pub fn start(host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
+        Self::keeping(KEPT, host, to, per_second)
+    }
+
+    /// Starts clients whose kept connections are idle only for a few requests. A replaced proxy with outdated routes closes
+    /// those that stay idle for 500 ms, and in HTTP/1.1 a request can cross any such close.
+    pub fn busy(host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
+        Self::keeping(KEPT_BUSY, host, to, per_second)
+    }
+
+    fn keeping(kept: usize, host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
         let control = Arc::new(Control::default());
         let (host, shared) = (Arc::clone(host), Arc::clone(&control));
         let thread = thread::spawn(move || {
@@ -122,7 +134,7 @@ impl Traffic {
                     .enable_all()
                     .build()
                     .expect("the runtime starts");
-                runtime.block_on(send(to, per_second, &shared))
+                runtime.block_on(send(to, kept, per_second, &shared))
             })
         });
         Self {
@@ -153,9 +165,10 @@ impl Drop for Traffic {
     }
 }
 
-async fn send(to: SocketAddr, per_second: u32, control: &Control) -> Report {
+async fn send(to: SocketAddr, kept: usize, per_second: u32, control: &Control) -> Report {
     let clients = Arc::new(Clients {
         to,
+        kept,
         state: Mutex::default(),
     });
     let pause = Duration::from_secs(1) / per_second;
@@ -182,6 +195,8 @@ async fn send(to: SocketAddr, per_second: u32, control: &Control) -> Report {
 
 struct Clients {
     to: SocketAddr,
+    /// Number of kept connections.
+    kept: usize,
     state: Mutex<State>,
 }
 
@@ -251,7 +266,7 @@ impl Clients {
                     report.times.push(now - due);
                 }
                 if let Some(stream) = stream
-                    && state.idle.len() < KEPT
+                    && state.idle.len() < self.kept
                 {
                     state.idle.push_back(stream);
                 }
@@ -276,7 +291,7 @@ impl Clients {
     fn kept(&self) -> Option<TcpStream> {
         let mut state = self.state();
         state.busy += 1;
-        if state.idle.len() + state.busy <= KEPT {
+        if state.idle.len() + state.busy <= self.kept {
             return None;
         }
         while let Some(stream) = state.idle.pop_front() {

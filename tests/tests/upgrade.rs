@@ -159,7 +159,7 @@ fn every_data_plane_follows_changes_during_and_after_upgrades() {
                 });
             }
             upgrade += 1;
-            let traffic = Traffic::start(&hosts[number], proxied(SHOP), PER_SECOND);
+            let traffic = Traffic::busy(&hosts[number], proxied(SHOP), PER_SECOND);
             replace_after(&mut agents[number], &build, || {
                 write_services(&lab, &hosts[0], &targets(upgrade));
             });
