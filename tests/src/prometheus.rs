@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -26,7 +26,8 @@ pub type Alert = (String, BTreeMap<String, String>);
 #[derive(Debug)]
 pub struct Prometheus {
     host: Arc<Host>,
-    _process: Process,
+    address: SocketAddr,
+    _process: Option<Process>,
 }
 
 impl Prometheus {
@@ -50,18 +51,7 @@ impl Prometheus {
             "rule_files": [rules],
             "scrape_configs": [{ "job_name": "any-name", "static_configs": Vec::from_iter(groups) }],
         });
-        lab.write("prometheus.yml", &config.to_string());
-        let listen = format!("--web.listen-address=127.0.0.1:{PORT}");
-        let command = [
-            "prometheus",
-            "--config.file=prometheus.yml",
-            "--storage.tsdb.path=prometheus",
-            &listen,
-        ];
-        let prometheus = Self {
-            host: Arc::clone(lab.host(host)),
-            _process: lab.program(host, "prometheus", &command),
-        };
+        let prometheus = Self::with_config(lab, host, &config.to_string());
         eventually("Prometheus has scraped all agents", START, || {
             let agents = prometheus.query("sidecar:agent")?;
             let is_complete = agents.len() == targets.len();
@@ -70,6 +60,31 @@ impl Prometheus {
                 .ok_or_else(|| format!("{agents:?}"))
         });
         prometheus
+    }
+
+    /// Starts it on a host with this configuration.
+    pub fn with_config(lab: &Lab, host: usize, config: &str) -> Self {
+        lab.write("prometheus.yml", config);
+        let listen = format!("--web.listen-address=127.0.0.1:{PORT}");
+        let command = [
+            "prometheus",
+            "--config.file=prometheus.yml",
+            "--storage.tsdb.path=prometheus",
+            &listen,
+        ];
+        Self {
+            _process: Some(lab.program(host, "prometheus", &command)),
+            ..Self::at(lab.host(host), Ipv4Addr::LOCALHOST.into())
+        }
+    }
+
+    /// One that runs already, such as in a container, and that `host` reaches at this address.
+    pub fn at(host: &Arc<Host>, ip: IpAddr) -> Self {
+        Self {
+            host: Arc::clone(host),
+            address: SocketAddr::new(ip, PORT),
+            _process: None,
+        }
     }
 
     /// Returns the time that a duration of the rules takes here.
@@ -98,9 +113,7 @@ impl Prometheus {
     pub fn query(&self, expression: &str) -> Result<Vec<BTreeMap<String, String>>, String> {
         let encoded = Vec::from_iter(expression.bytes().map(|byte| format!("%{byte:02x}")));
         let path = format!("/api/v1/query?query={}", encoded.concat());
-        let response = self
-            .host
-            .get_patiently((Ipv4Addr::LOCALHOST, PORT).into(), &path, START);
+        let response = self.host.get_patiently(self.address, &path, START);
         let body = response.map_err(|error| error.to_string())?.body;
         let document: Value = serde_json::from_str(&body).map_err(|_| body.clone())?;
         let series = document["data"]["result"].as_array().ok_or(body)?;

@@ -7,6 +7,7 @@ mod guest;
 mod homes;
 mod jobs;
 mod ports;
+mod scrapes;
 mod splits;
 mod spread;
 

@@ -47,6 +47,7 @@ impl Share {
             Self::None => Routes {
                 tunnels: routes.tunnels.clone(),
                 named: routes.named.clone(),
+                scrapes: routes.scrapes.clone(),
                 lasting: routes.lasting.clone(),
                 homes: routes.homes.clone(),
                 number: routes.number,

@@ -33,6 +33,11 @@ impl Wish {
     pub fn means(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port.is_none_or(|own| own == port)
     }
+
+    /// Whether it asks for this port by its number.
+    pub fn names(&self, service: &str, port: u16) -> bool {
+        self.service == service && self.port == Some(port)
+    }
 }
 
 impl FromStr for Wish {
@@ -226,6 +231,7 @@ impl<'a> LocalPorts<'a> {
             ports: Vec::new(),
             routes: Routes {
                 named: offered.named.clone(),
+                scrapes: offered.scrapes.clone(),
                 lasting: offered.lasting.clone(),
                 homes: offered.homes.clone(),
                 tunnels: offered.tunnels.clone(),

@@ -41,6 +41,7 @@ mod preferences;
 mod projects;
 mod report;
 mod router;
+mod scrapes;
 mod tunnels;
 mod view;
 
@@ -56,6 +57,7 @@ pub use port_map::PortMap;
 pub use projects::{is_counterpart, other_project};
 pub use report::only_backups;
 pub use router::Router;
+pub use scrapes::{ScrapeTarget, ScrapeTargets, scrape_port};
 pub use tunnels::{Destination, GuestTarget, Onward, Target, Tunneled, Tunnels};
 pub use view::{RouteDeriver, View, routing_begins};
 
@@ -78,6 +80,8 @@ pub struct Routes {
     pub udp: PortMap<Route>,
     /// Routes of the services of projects.
     pub named: Arc<NamedServices>,
+    /// The ports of their single instances.
+    pub scrapes: Arc<ScrapeTargets>,
     /// Tokens of the instances that may keep their connections, of the services with `OnUnhealthy=close`. It is no part of a
     /// route, since connections outlast routes.
     pub lasting: Arc<BTreeSet<u64>>,
@@ -404,6 +408,7 @@ impl Routes {
             tunnels: self.tunnels.clone(),
             udp: self.udp.clone(),
             named: self.named.clone(),
+            scrapes: self.scrapes.clone(),
             lasting: self.lasting.clone(),
             homes: self.homes.clone(),
             host: self.host,

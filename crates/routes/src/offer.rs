@@ -280,6 +280,12 @@ impl Offer {
         self.addresses.iter().chain(&self.named)
     }
 
+    /// The way from this host to one of its named ports, if there is one.
+    pub(super) fn named_destination(&self, port: PortKey) -> Option<Destination> {
+        let (_, offered) = self.named.iter().find(|(key, _)| *key == port)?;
+        Some(offered.destination)
+    }
+
     /// Collects all claims that can receive traffic. An instance is reported as excluded from a ServicePort
     /// only when it is alive and none of its ports can serve it. `destination` returns the way from this host to
     /// a port.

@@ -19,6 +19,7 @@ use super::{
     ownership,
     placement::{Claimant, Placement, placement},
     preferences::{Preferences, RouteKey},
+    scrapes,
 };
 
 /// Derives routes from consecutive snapshots.
@@ -162,6 +163,15 @@ impl Router {
         for name in &names {
             exclusions_change |= self.update_service(name, &mut ports);
             self.update_named(name, snapshot, now);
+            self.update_scrapes(name, snapshot);
+        }
+        if !older.departed.ptr_eq(&snapshot.departed) {
+            let lost = scrapes::of_dead_hosts(&older).chain(scrapes::of_dead_hosts(snapshot));
+            for instance in lost.filter(|instance| instance.traits.is_in_project()) {
+                if names.insert(instance.name.clone()) {
+                    self.update_scrapes(&instance.name, snapshot);
+                }
+            }
         }
         for &port in &ports {
             exclusions_change |= self.update_port(port, snapshot, now);
@@ -381,6 +391,18 @@ impl Router {
         match new {
             Some(new) => named.insert(name.to_owned(), Arc::new(new)),
             None => named.remove(name),
+        };
+    }
+
+    fn update_scrapes(&mut self, name: &str, snapshot: &Snapshot) {
+        let new = scrapes::targets(name, self.services.get(name), snapshot);
+        if self.routes.scrapes.get(name).map_or(&[][..], |old| old) == new {
+            return;
+        }
+        let scrapes = Arc::make_mut(&mut self.routes.scrapes);
+        match new.is_empty() {
+            true => scrapes.remove(name),
+            false => scrapes.insert(name.to_owned(), Arc::new(new)),
         };
     }
 

@@ -6,6 +6,7 @@ mod near_instances;
 mod problems;
 mod projects;
 mod properties;
+mod scrapes;
 mod silent_hosts;
 mod tenures;
 mod this_host;

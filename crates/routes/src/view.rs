@@ -104,6 +104,7 @@ impl RouteDeriver {
             && current.after_return == newest.after_return
             && current.udp == newest.udp
             && current.named == newest.named
+            && current.scrapes == newest.scrapes
             && current.lasting == newest.lasting
             && current.homes == newest.homes
             && current.vacant == newest.vacant

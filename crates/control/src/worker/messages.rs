@@ -21,7 +21,9 @@ use proxy::{
     builtin::{PlaneStatus, PortStatus},
     calls::Readout,
 };
-use routes::{Listen, NamedServices, Placement, PortKey, PortMap, Route, Routes, Tunnels};
+use routes::{
+    Listen, NamedServices, Placement, PortKey, PortMap, Route, Routes, ScrapeTargets, Tunnels,
+};
 
 /// Maximum length of a frame: all 65,535 ports with a dozen endpoints each.
 pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -94,6 +96,7 @@ pub(super) struct HandoverState {
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) named: Arc<NamedServices>,
+    pub(super) scrapes: Arc<ScrapeTargets>,
     pub(super) lasting: Arc<BTreeSet<u64>>,
     pub(super) homes: Arc<BTreeSet<u64>>,
 }
@@ -116,6 +119,7 @@ impl HandoverState {
             host: routes.host,
             tunnels: routes.tunnels.clone(),
             named: routes.named.clone(),
+            scrapes: routes.scrapes.clone(),
             lasting: routes.lasting.clone(),
             homes: routes.homes.clone(),
             vacant: vacant(routes),
@@ -131,6 +135,7 @@ impl HandoverState {
             host: self.host,
             tunnels: self.tunnels,
             named: self.named,
+            scrapes: self.scrapes,
             lasting: self.lasting,
             homes: self.homes,
             vacant: Arc::new(self.vacant.into_iter().collect()),
@@ -157,6 +162,8 @@ pub(super) struct RoutesChange {
     /// Services of projects that are new or changed, and those that are gone.
     pub(super) named: NamedServices,
     pub(super) unnamed: Vec<String>,
+    /// Targets that have changed; none for a service that has lost all.
+    pub(super) scrapes: ScrapeTargets,
     /// `None` if they are unchanged.
     pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
     /// `None` if they are unchanged.
@@ -188,8 +195,16 @@ impl RoutesChange {
             .named
             .keys()
             .filter(|name| !new.named.contains_key(*name));
+        let mut scrapes = ScrapeTargets::new();
+        for name in before.scrapes.keys().chain(new.scrapes.keys()) {
+            let targets = new.scrapes.get(name);
+            if before.scrapes.get(name) != targets {
+                scrapes.insert(name.clone(), targets.cloned().unwrap_or_default());
+            }
+        }
         Self {
             all: old.is_none(),
+            scrapes,
             lasting: (old.is_none() || before.lasting != new.lasting).then(|| new.lasting.clone()),
             homes: (before.homes != new.homes).then(|| new.homes.clone()),
             named: named
@@ -211,6 +226,7 @@ impl RoutesChange {
             routes.by_port = PortMap::default();
             routes.udp = PortMap::default();
             routes.named = Arc::default();
+            routes.scrapes = Arc::default();
             routes.homes = Arc::default();
         }
         for name in &self.unnamed {
@@ -218,6 +234,13 @@ impl RoutesChange {
         }
         for (name, service) in self.named {
             Arc::make_mut(&mut routes.named).insert(name, service);
+        }
+        for (name, targets) in self.scrapes {
+            let scrapes = Arc::make_mut(&mut routes.scrapes);
+            match targets.is_empty() {
+                true => scrapes.remove(&name),
+                false => scrapes.insert(name, targets),
+            };
         }
         let (set, remove) = (self.set, self.remove);
         Change { set, remove }.apply(&mut routes.by_port);
@@ -417,6 +440,16 @@ mod tests {
                 is_expected: host.is_some(),
                 ..Tunnels::default()
             }),
+            scrapes: Arc::new(
+                host.iter()
+                    .map(|ip| {
+                        (
+                            ip.to_string(),
+                            Arc::new(vec![routes::ScrapeTarget::default()]),
+                        )
+                    })
+                    .collect(),
+            ),
             ..Routes::default()
         })
     }

@@ -4,8 +4,11 @@
 //! The stand-in keeps its sockets. So a hand-over passes none: the old proxy hangs up, the stand-ins connect to the new one,
 //! and clients wait in the sockets meanwhile.
 //!
+//! One more port leads Prometheus to single instances: see [`scrapes`].
+//!
 //! These ports need no admission, since only the containers in the networks of a stand-in and this host reach them.
 
+mod scrapes;
 mod services;
 mod session;
 
@@ -67,6 +70,7 @@ impl StandIns {
 
     /// Applies the routes. No later connection or request uses the previous ones.
     pub(super) fn follow(&mut self, routes: &Routes) {
+        self.sessions.services.follow_scrapes(&routes.scrapes);
         self.sessions.services.follow(&routes.named);
         // Inherited routes have no number.
         let are_known = routes.number > 0 || !routes.named.is_empty();

@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use routes::{NamedServices, PortKey, Route};
+use routes::{NamedServices, PortKey, Route, ScrapeTargets};
 use tokio::sync::{Notify, watch};
 
 use crate::{
@@ -20,6 +20,7 @@ use crate::{
 pub(super) struct StandInServices {
     /// Changes only while `by_name` is locked, so that no new port gets an old route.
     routes_tx: watch::Sender<Arc<NamedServices>>,
+    scrapes_tx: watch::Sender<Arc<ScrapeTargets>>,
     by_name: Mutex<BTreeMap<String, StandInService>>,
 }
 
@@ -40,6 +41,7 @@ pub(super) struct Registration {
     /// Ends the connections through all stand-ins of the service.
     pub(super) interruption: Arc<Notify>,
     pub(super) routes_rx: watch::Receiver<Arc<NamedServices>>,
+    pub(super) scrapes_rx: watch::Receiver<Arc<ScrapeTargets>>,
 }
 
 impl StandInServices {
@@ -57,6 +59,12 @@ impl StandInServices {
             }
         }
         self.routes_tx.send_replace(routes.clone());
+    }
+
+    pub(super) fn follow_scrapes(&self, scrapes: &Arc<ScrapeTargets>) {
+        if *self.scrapes_tx.borrow() != *scrapes {
+            self.scrapes_tx.send_replace(scrapes.clone());
+        }
     }
 
     /// Whether the cluster has a project.
@@ -78,6 +86,7 @@ impl StandInServices {
         Registration {
             interruption,
             routes_rx: self.routes_tx.subscribe(),
+            scrapes_rx: self.scrapes_tx.subscribe(),
             services: self,
             name,
         }
@@ -91,9 +100,10 @@ impl StandInServices {
 
     pub(super) fn descriptors(&self) -> usize {
         let by_name = lock(&self.by_name);
+        // Each stand-in also has its channel and its scrape port.
         by_name
             .values()
-            .map(|service| service.stand_ins * (1 + service.ports.len()))
+            .map(|service| service.stand_ins * (2 + service.ports.len()))
             .sum()
     }
 

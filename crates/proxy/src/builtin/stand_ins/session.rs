@@ -19,11 +19,14 @@ use net::linux::{
     },
     unix_socket::is_trusted,
 };
-use routes::{Availability, NamedService, NamedServices, PortKey};
+use routes::{Availability, NamedService, NamedServices, PortKey, scrape_port};
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use super::services::{Registration, StandInServices};
+use super::{
+    scrapes::ScrapeServer,
+    services::{Registration, StandInServices},
+};
 use crate::builtin::{
     datagrams::{IDLE_TIMEOUT_SINGLE, ServiceSocket},
     listener::{self, Listener, OpenSocket, Tether},
@@ -46,6 +49,9 @@ struct StandInSession {
     /// See [`Message::Hello`].
     can_close: bool,
     ports: Vec<LentPort>,
+    /// The scrape port, which has a server once it is open.
+    scrape_port: PortKey,
+    scrape_server: Option<AbortOnDropHandle<()>>,
     /// Announced ports that the stand-in could not open.
     failed: Vec<PortKey>,
     tether: Tether,
@@ -89,11 +95,14 @@ pub(super) async fn serve(
         shared,
         can_close: greeting.can_close,
         ports: Vec::new(),
+        scrape_port: (Protocol::Tcp, 0),
+        scrape_server: None,
         failed: Vec::new(),
     };
     let outcome = stop
         .run_until_cancelled(session.follow(&greeting.ports))
         .await;
+    session.stop_scrapes().await;
     if let Some(Err(error)) = &outcome {
         tracing::debug!(service = session.service.name, %error, "a stand-in has ended");
         // Its network ends with it. After that, no client would learn that its connection is dead.
@@ -164,6 +173,7 @@ async fn greet(channel: &StandInChannel) -> Option<Greeting> {
 impl StandInSession {
     /// Follows the routes of the service until the connection ends.
     async fn follow(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
+        self.choose_scrape_port().await?;
         for port in open_ports {
             self.request(*port).await?;
         }
@@ -172,11 +182,17 @@ impl StandInSession {
         loop {
             let routes = self.service.routes_rx.borrow_and_update().clone();
             let service = routes.get(&self.service.name).cloned().unwrap_or_default();
-            self.failed.retain(|port| service.route(*port).is_some());
+            let has_targets = self.choose_scrape_port().await?;
+            self.failed
+                .retain(|port| service.route(*port).is_some() || *port == self.scrape_port);
             for (port, _) in &service.ports {
                 if port.0 == Protocol::Udp || service.serves(*port) {
                     self.request(*port).await?;
                 }
+            }
+            // Not earlier, since the service may turn out to use the number. The port stays, to list no targets.
+            if has_targets {
+                self.request(self.scrape_port).await?;
             }
             let now = Instant::now();
             for port in &mut self.ports {
@@ -205,10 +221,54 @@ impl StandInSession {
             let next_end = ends.chain(patience_end).filter(|end| *end > now).min();
             tokio::select! {
                 _ = self.service.routes_rx.changed() => {}
+                _ = self.service.scrapes_rx.changed() => {}
                 () = until(next_end) => {}
                 received = self.channel.receive() => drop(received?),
             }
         }
+    }
+
+    /// Moves the scrape port to the first number that the service does not use. Returns whether the service has targets.
+    async fn choose_scrape_port(&mut self) -> io::Result<bool> {
+        let targets = self
+            .service
+            .scrapes_rx
+            .borrow_and_update()
+            .get(&self.service.name)
+            .cloned();
+        let targets = targets.unwrap_or_default();
+        // Routes that are inherited from a proxy of 0.4.0 have no targets.
+        let service = self
+            .service
+            .routes_rx
+            .borrow()
+            .get(&self.service.name)
+            .cloned();
+        let service = service.unwrap_or_default();
+        let number = scrape_port(&|number| {
+            service.route((Protocol::Tcp, number)).is_some()
+                || targets.iter().any(|target| target.port == number)
+                || self
+                    .ports
+                    .iter()
+                    .any(|lent| lent.key == (Protocol::Tcp, number))
+        });
+        let before = std::mem::replace(&mut self.scrape_port, (Protocol::Tcp, number));
+        if before != self.scrape_port && self.stop_scrapes().await && self.can_close {
+            self.channel.send(&Message::Close(before), None).await?;
+        }
+        Ok(!targets.is_empty())
+    }
+
+    /// Leaves the clients of the scrape port to its next server. Returns whether the port was open.
+    async fn stop_scrapes(&mut self) -> bool {
+        let Some(server) = self.scrape_server.take() else {
+            return false;
+        };
+        server.abort();
+        // It ends only by that abort.
+        let _ = server.await;
+        true
     }
 
     /// Closes the ports whose clients have waited in vain. An announced one stays if it can answer 503, or is one of UDP.
@@ -248,14 +308,25 @@ impl StandInSession {
 
     /// Gets the socket of a port, once.
     async fn request(&mut self, port: PortKey) -> io::Result<()> {
-        let is_known =
-            self.failed.contains(&port) || self.ports.iter().any(|lent| lent.key == port);
+        let is_known = self.failed.contains(&port)
+            || self.ports.iter().any(|lent| lent.key == port)
+            || (port == self.scrape_port && self.scrape_server.is_some());
         // A full stand-in is still asked, so that its refusal is logged.
         if is_known || self.ports.len() > PORTS_MAX {
             return Ok(());
         }
         self.channel.send(&Message::Open(port), None).await?;
         match self.channel.receive().await? {
+            (Message::Socket, Some(socket)) if port == self.scrape_port => {
+                let listener = listener::adopt(socket.into()).ok_or(io::ErrorKind::InvalidData)?;
+                let server = ScrapeServer {
+                    service: self.service.name.clone(),
+                    targets_rx: self.service.scrapes_rx.clone(),
+                    shared: self.shared.clone(),
+                };
+                let task = tokio::spawn(boxed(server.run(listener)));
+                self.scrape_server = Some(AbortOnDropHandle::new(task));
+            }
             (Message::Socket, Some(socket)) => {
                 let socket = adopt(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
                 let served = self.service.port(port);

@@ -103,6 +103,7 @@ impl Member {
         wishes: &[Wish],
     ) -> Result<(), Failure> {
         for MemberService { name, ports } in services {
+            ports.extend(wished_scrape_port(name, ports, wishes));
             for port in ports {
                 let is_wished = wishes.iter().any(|wish| wish.means(name, port.key.1));
                 if port.is_named && is_wished {
@@ -139,6 +140,20 @@ impl Member {
     async fn lend(&self, _service: &str, _port: PortKey) -> Result<SocketAddr, Failure> {
         Err(Failure::no("only members on Linux serve projects"))
     }
+}
+
+/// Returns the scrape port of a project's service if a wish has its number. It is none of the service's own `ports`.
+fn wished_scrape_port(service: &str, ports: &[MemberPort], wishes: &[Wish]) -> Option<MemberPort> {
+    let named = || ports.iter().filter(|port| port.is_named);
+    let number =
+        routes::scrape_port(&|number| named().any(|port| port.key == (Protocol::Tcp, number)));
+    let is_wished = wishes.iter().any(|wish| wish.names(service, number));
+    (is_wished && named().next().is_some()).then_some(MemberPort {
+        key: (Protocol::Tcp, number),
+        is_named: true,
+        is_routed: true,
+        address: None,
+    })
 }
 
 /// Returns the ports of a service, without addresses. One without a route counts as TCP: only routes tell the protocol.
