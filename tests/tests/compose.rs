@@ -8,6 +8,7 @@ mod homes;
 mod jobs;
 mod ports;
 mod releases;
+mod scrapes;
 mod splits;
 mod spread;
 
