@@ -1,5 +1,6 @@
 //! One Compose file on several hosts.
 
+mod commands;
 mod database;
 mod example;
 mod files;

@@ -7,6 +7,7 @@
 mod admissions;
 mod agent;
 mod commands;
+mod condition;
 mod explanation;
 mod homes;
 mod hosts;
@@ -27,6 +28,7 @@ pub use traffic::{
     VersionTraffic,
 };
 
+pub(crate) use self::condition::Expected;
 pub use self::{
     admissions::*, agent::*, commands::*, explanation::*, homes::*, hosts::*, instances::*,
     news::*, routing::*,
