@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, time::SystemTime};
 
 use catalog::Timestamp;
+use routes::PortKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,8 @@ use serde::{Deserialize, Serialize};
 pub struct Traffic {
     /// By ServicePort.
     pub ports: BTreeMap<u16, PortTraffic>,
+    /// The ports of stand-ins, each with the name of its service.
+    pub named: Vec<(String, PortKey, PortTraffic)>,
     /// Reason for missing counters, as text for people; `None` if there are counters.
     pub trouble: Option<String>,
 }
@@ -56,18 +59,23 @@ pub struct EndpointTraffic {
 impl Traffic {
     /// Returns the counters of a ServicePort. New ones are zero and have the current time.
     pub fn port(&mut self, number: u16) -> &mut PortTraffic {
-        self.ports.entry(number).or_insert_with(|| PortTraffic {
+        self.ports.entry(number).or_insert_with(PortTraffic::zero)
+    }
+}
+
+impl PortTraffic {
+    /// Returns counters that are zero now.
+    pub(crate) fn zero() -> Self {
+        Self {
             at: SystemTime::now().into(),
             requests_total: 0,
             connections_open: None,
             connections_total: 0,
             sum_ms: None,
             endpoints: Vec::new(),
-        })
+        }
     }
-}
 
-impl PortTraffic {
     /// Adds the traffic of an endpoint, also to the port's total of requests or, in mode tcp, of connections.
     pub fn add(&mut self, endpoint: EndpointTraffic, is_tcp: bool) {
         if is_tcp {

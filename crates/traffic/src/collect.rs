@@ -46,7 +46,8 @@ impl HostTraffic {
     /// Returns the answer to a question of another agent; `None` if it is not one of this module.
     pub async fn answer(&self, question: &Bytes) -> Option<Bytes> {
         let question: PeerQuestion = serde_json::from_slice(question).ok()?;
-        let report = self.hour().await.report(&question.traffic);
+        let mut report = self.hour().await.report(&question.traffic);
+        report.guests = self.guests();
         serde_json::to_vec(&report).ok().map(Bytes::from)
     }
 }
@@ -58,8 +59,10 @@ impl ClusterTraffic {
         let departed = snapshot.departed.clone();
         let (hour, peers) = tokio::join!(self.own.hour(), self.ask(&host, &question));
         let (question, peers) = self.follow_up(&host, &hour, question, peers).await;
+        let guests = self.own.guests();
         blocking(move || {
-            let own = hour.report(&question);
+            let mut own = hour.report(&question);
+            own.guests = guests;
             let refresh = refresh(peers.len(), transferred_bytes(&own, &peers));
             let mut answers = Vec::with_capacity(peers.len() + 1);
             for (member, answer) in peers {

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use host::lock;
+use host::{compact::set_of, lock};
 use proxy::calls::Unit;
 use serde::{Deserialize, Serialize};
 
@@ -51,8 +51,8 @@ pub(crate) fn report_of(sample: &Sample) -> Vec<GuestCalls> {
 pub(crate) struct Reports {
     /// Calls that no reading has yet.
     calls: Table,
-    /// Open connections, by the number of the [`GuestTraffic`].
-    open: BTreeMap<u64, Table>,
+    /// Name and open connections of each connected guest, by the number of its [`GuestTraffic`].
+    connected: BTreeMap<u64, (String, Table)>,
     next_number: u64,
 }
 
@@ -60,9 +60,15 @@ impl Reports {
     /// Moves the calls to a reading.
     pub(crate) fn add_to(&mut self, sample: &mut Sample) {
         sample.calls.add(std::mem::take(&mut self.calls).rows());
-        for open in self.open.values() {
+        for (_, open) in self.connected.values() {
             sample.open.add(open.rows());
         }
+    }
+
+    /// Returns the names of the connected guests. Several machines may use one invitation.
+    pub(crate) fn names(&self) -> Vec<String> {
+        let names = set_of(self.connected.values().map(|(name, _)| name.as_str()));
+        names.into_iter().map(str::to_owned).collect()
     }
 }
 
@@ -79,6 +85,8 @@ impl GuestTraffic {
         let mut all = lock(&reports);
         let number = all.next_number;
         all.next_number += 1;
+        all.connected
+            .insert(number, (name.clone(), Table::default()));
         drop(all);
         Self {
             reports,
@@ -92,6 +100,7 @@ impl GuestTraffic {
         let caller = |total: u32, open: u32| CallerRow {
             kind: CallerKind::Host,
             name: self.name.clone(),
+            guest: true,
             total: total.into(),
             errors: 0,
             open: open.into(),
@@ -108,13 +117,13 @@ impl GuestTraffic {
                     .add(&caller(0, calls.open));
             }
         }
-        all.open.insert(self.number, open);
+        all.connected.insert(self.number, (self.name.clone(), open));
     }
 }
 
 impl Drop for GuestTraffic {
     fn drop(&mut self) {
-        lock(&self.reports).open.remove(&self.number);
+        lock(&self.reports).connected.remove(&self.number);
     }
 }
 
@@ -137,6 +146,7 @@ mod tests {
             open,
         };
         let guest = GuestTraffic::new(reports.clone(), "guest-a".to_owned());
+        assert_eq!(lock(&reports).names(), ["guest-a"]);
         guest.add(&[calls(3, 1)]);
         guest.add(&[calls(4, 2)]);
         let first = read();
@@ -146,5 +156,6 @@ mod tests {
         assert_eq!(report_of(&read()), [calls(0, 2)]);
         drop(guest);
         assert_eq!(report_of(&read()), []);
+        assert_eq!(lock(&reports).names(), [""; 0]);
     }
 }

@@ -162,6 +162,7 @@ impl Hour {
                 .then(|| (observed - without_instances).as_secs_f64()),
             trouble: self.trouble.clone(),
             services,
+            guests: Vec::new(),
         }
     }
 

@@ -91,6 +91,11 @@ impl HostTraffic {
         GuestTraffic::new(self.guests.clone(), name)
     }
 
+    /// Returns the names of the guests that are connected to this host.
+    pub(crate) fn guests(&self) -> Vec<String> {
+        lock(&self.guests).names()
+    }
+
     /// Whether all data planes answered at the last reading.
     pub fn is_complete(&self) -> bool {
         self.hour_tx.borrow().trouble.is_none()
@@ -215,9 +220,7 @@ fn idle_caller(kind: CallerKind, name: &str) -> CallerRow {
     CallerRow {
         kind,
         name: name.to_owned(),
-        total: 0,
-        errors: 0,
-        open: 0,
+        ..CallerRow::default()
     }
 }
 
@@ -371,8 +374,8 @@ mod tests {
             kind: CallerKind::Host,
             name: "here".to_owned(),
             total: 11,
-            errors: 0,
             open: 1,
+            ..CallerRow::default()
         };
         assert_eq!(report.services[0].callers, [expected]);
     }

@@ -47,6 +47,9 @@ pub(crate) struct HostReport {
     /// Reason why a data plane cannot be read.
     pub(crate) trouble: Option<String>,
     pub(crate) services: Vec<ServiceRow>,
+    /// Names of the guests that are connected to it now.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) guests: Vec<String>,
 }
 
 /// Rounds to a number of significant digits, which keeps documents short.

@@ -53,6 +53,9 @@ pub struct TrafficHost {
     pub lacks_latency: bool,
     /// Whether it has calls whose callers are unknown.
     pub lacks_callers: bool,
+    /// Names of the guests that are connected to it now; missing if there are none, and for agents before 0.5.0.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub guests: Vec<String>,
 }
 
 /// Calls to one service.
@@ -154,6 +157,9 @@ pub struct CallerTraffic {
     pub kind: CallerKind,
     /// Name of its service or host.
     pub name: String,
+    /// True for a host that is a guest; otherwise missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub guest: bool,
     /// Number of calls.
     pub total: u64,
     /// Calls per second.
@@ -230,6 +236,7 @@ impl TrafficHost {
             trouble: report.trouble.clone(),
             lacks_latency: report.services.iter().any(is_untimed),
             lacks_callers: callers.any(|caller| caller.kind == CallerKind::Unknown),
+            guests: report.guests.clone(),
         }
     }
 }
@@ -246,6 +253,7 @@ impl ServiceTraffic {
         let mut callers = Vec::from_iter(row.callers.iter().map(|caller| CallerTraffic {
             kind: caller.kind,
             name: caller.name.clone(),
+            guest: caller.guest,
             total: caller.total,
             per_second: significant(rate(caller), 4),
             errors: caller.errors,

@@ -63,6 +63,9 @@ fn is_zero(count: &u64) -> bool {
 pub(crate) struct CallerRow {
     pub(crate) kind: CallerKind,
     pub(crate) name: String,
+    /// Whether the host is a guest. Older agents would read a new kind as unknown.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) guest: bool,
     pub(crate) total: u64,
     pub(crate) errors: u64,
     pub(crate) open: u64,
@@ -176,6 +179,7 @@ impl ServiceRow {
             name: other.name.clone(),
             ..CallerRow::default()
         });
+        row.guest |= other.guest;
         row.total = row.total.saturating_add(other.total);
         row.errors = row.errors.saturating_add(other.errors);
         row.open = row.open.saturating_add(other.open);

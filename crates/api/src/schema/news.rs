@@ -77,12 +77,21 @@ pub struct Traffic {
     /// Reason why there are no figures; otherwise null.
     pub trouble: Option<String>,
     pub ports: Vec<TrafficPort>,
+    /// Ports of this host's stand-ins, with the container's port as `service_port`; missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub named_ports: Vec<TrafficPort>,
 }
 
 /// Traffic of a ServicePort. Values that a data plane does not provide are null.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TrafficPort {
     pub service_port: u16,
+    /// Name of the service; only for a named port.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub service: String,
+    /// True for a named port of UDP; otherwise missing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub udp: bool,
     #[serde(flatten)]
     pub traffic: PortTraffic,
 }

@@ -33,6 +33,7 @@ fn table(service: &ServiceTraffic) -> Table {
     for caller in &service.callers {
         let kind = match caller.kind {
             CallerKind::Service => "service",
+            CallerKind::Host if caller.guest => "guest",
             CallerKind::Host => "host",
             CallerKind::Unknown => "any client of host",
         };

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use catalog::Protocol;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{event_log::Topic, overview};
@@ -87,12 +88,20 @@ async fn traffic(api: &Api) {
         let took = began.elapsed();
         let port = |(service_port, traffic)| TrafficPort {
             service_port,
+            service: String::new(),
+            udp: false,
             traffic,
+        };
+        let named = |(service, (protocol, number), traffic)| TrafficPort {
+            service,
+            udp: protocol == Protocol::Udp,
+            ..port((number, traffic))
         };
         let data = encode(&Traffic {
             at: SystemTime::now().into(),
             trouble: traffic.trouble,
             ports: traffic.ports.into_iter().map(port).collect(),
+            named_ports: traffic.named.into_iter().map(named).collect(),
         });
         let event = format!("event: traffic\ndata: {data}\n\n");
         api.event_log.publish(Topic::Traffic, event);

@@ -10,7 +10,7 @@ use problem::{Code, Problem};
 use routes::{Destination, PortKey, PortMap, Tunneled};
 use serde::{Deserialize, Serialize};
 
-use crate::traffic::{EndpointTraffic, Traffic};
+use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
 
 /// Upper bounds of the histogram's buckets, in microseconds: from the latency of an in-memory cache to times beyond
 /// any client's patience. The last bucket has no bound.
@@ -139,24 +139,13 @@ impl PlaneStatus {
         for (number, status) in &self.ports {
             // The open connections of another data plane at the same port are unknown.
             let is_alone = !traffic.ports.contains_key(number);
-            let port = traffic.port(*number);
-            port.connections_open = is_alone.then_some(status.connections_open);
-            port.requests_total += status.requests_total;
-            port.connections_total += status.connections_total;
-            for endpoint in &status.endpoints {
-                // In tcp mode connections take the place of requests, and have no latency.
-                let requests = endpoint.requests.as_ref();
-                let total = requests.map(|requests| requests.buckets.iter().sum());
-                let failed = requests.map(|requests| requests.failed);
-                port.merge(EndpointTraffic {
-                    address: endpoint.destination().instance(),
-                    via: endpoint.destination().via(),
-                    requests_total: total.unwrap_or(endpoint.connections_total),
-                    in_flight: Some(endpoint.connections_open),
-                    failed: failed.or(Some(endpoint.connect_failures)),
-                    sum_ms: requests.map(|requests| requests.sum_micros as f64 / 1e3),
-                    avoided: endpoint.avoided,
-                });
+            status.add_to(traffic.port(*number), is_alone);
+        }
+        for stand_in in &self.stand_ins.services {
+            for (key, status) in &stand_in.ports {
+                let mut port = PortTraffic::zero();
+                status.add_to(&mut port, true);
+                traffic.named.push((stand_in.service.clone(), *key, port));
             }
         }
     }
@@ -223,6 +212,27 @@ pub enum Intake {
 }
 
 impl PortStatus {
+    fn add_to(&self, port: &mut PortTraffic, is_alone: bool) {
+        port.connections_open = is_alone.then_some(self.connections_open);
+        port.requests_total += self.requests_total;
+        port.connections_total += self.connections_total;
+        for endpoint in &self.endpoints {
+            // In tcp mode connections take the place of requests, and have no latency.
+            let requests = endpoint.requests.as_ref();
+            let total = requests.map(|requests| requests.buckets.iter().sum());
+            let failed = requests.map(|requests| requests.failed);
+            port.merge(EndpointTraffic {
+                address: endpoint.destination().instance(),
+                via: endpoint.destination().via(),
+                requests_total: total.unwrap_or(endpoint.connections_total),
+                in_flight: Some(endpoint.connections_open),
+                failed: failed.or(Some(endpoint.connect_failures)),
+                sum_ms: requests.map(|requests| requests.sum_micros as f64 / 1e3),
+                avoided: endpoint.avoided,
+            });
+        }
+    }
+
     /// Returns the way in which clients reach the socket.
     pub fn intake(&self) -> Intake {
         match (self.steered, self.redirected) {
