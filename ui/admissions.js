@@ -1,9 +1,7 @@
-// The guests, invitations and expulsions of the cluster, below the hosts. They are loaded while that section is open.
+// The guests, invitations and expulsions of the cluster, below the hosts.
 
-import { make, moment, place, when } from "./dom.js";
-import { ask } from "./feed.js";
+import { icon, make, moment, place, when } from "./dom.js";
 
-const REFRESH_MS = 5000;
 const ROWS = 100;
 
 // The beginning of a fingerprint, as commands print it.
@@ -30,13 +28,15 @@ class Listing {
 }
 
 export class AdmissionsView {
-  shown = "";
+  // The hosts at which each guest is connected, by its name.
+  entrances = new Map();
 
-  constructor() {
+  constructor(app) {
+    this.app = app;
     const named = host => `${host.name} (${shortFingerprint(host.fingerprint)})`;
     this.lists = {
-      guests: new Listing("Guests", ["Guest", "Services", "Until", "State", "By", "Fingerprint"], guest => [
-        guest.name, guest.only.join(", ") || "all", when(guest.until), guest.state, guest.by, shortFingerprint(guest.fingerprint)]),
+      guests: new Listing("Guests", ["Guest", "State", "Services", "Until", "By", "Fingerprint"], guest => [
+        guest.name, this.stateOf(guest), guest.only.join(", ") || "all", when(guest.until), guest.by, shortFingerprint(guest.fingerprint)]),
       invitations: new Listing("Invitations", ["By", "Made", "Until", "State", "Used", "Admitted"], invitation => [
         invitation.by, moment(invitation.at), when(invitation.until), invitation.state,
         `${invitation.admitted.length} of ${invitation.uses}`, invitation.admitted.map(named).join(", ") || "–"]),
@@ -44,21 +44,23 @@ export class AdmissionsView {
         expulsion.name, expulsion.fingerprints.map(shortFingerprint).join(", ") || "–", expulsion.by, moment(expulsion.at)]),
     };
     this.element = make("div", { class: "admissions" }, ...Object.values(this.lists).map(list => list.element));
-    // Loads as soon as the section becomes visible, and then periodically.
-    new ResizeObserver(() => this.load()).observe(this.element);
-    setInterval(() => this.load(), REFRESH_MS);
   }
 
-  async load() {
-    if (document.hidden || !this.element.offsetParent) return;
-    try {
-      const admissions = await ask("/api/v2/admissions");
-      const text = JSON.stringify(admissions);
-      if (text === this.shown) return;
-      this.shown = text;
-      for (const [key, list] of Object.entries(this.lists)) list.draw(admissions[key]);
-    } catch {
-      // The page reports a lost agent elsewhere, and the lists stay as they are.
+  draw() {
+    const { store, calls } = this.app;
+    this.entrances = new Map();
+    for (const { name, guests = [] } of calls.report?.hosts || []) {
+      for (const guest of guests) this.entrances.set(guest, [...this.entrances.get(guest) || [], name]);
     }
+    const stamp = JSON.stringify([store.revision.admissions, ...this.entrances]);
+    if (this.stamp === stamp) return;
+    this.stamp = stamp;
+    for (const [key, list] of Object.entries(this.lists)) list.draw(store.admissions[key]);
+  }
+
+  stateOf({ name, state }) {
+    const hosts = state === "valid" && this.entrances.get(name);
+    return hosts ? make("span", { class: "status alive" }, icon("alive"), `connected to ${hosts.join(", ")}`)
+      : make("span", { class: "faint" }, icon(state === "valid" ? "unknown" : "gone"), state === "valid" ? "invited" : state);
   }
 }

@@ -28,7 +28,7 @@ export class Breakdown {
     this.table.hidden = !lines.length;
     this.rows.draw(this.body, lines, line => line.key, line => this.row(line), ({ parts }, line) => {
       write(parts.rate, rate(line.per_second, figures.unit));
-      writeErrors(parts.errors, line);
+      writeErrors(parts.errors, { ...line, unseen_errors: figures.unseen_errors });
       write(parts.p50, lasting(line.p50_ms));
       write(parts.p99, lasting(line.p99_ms));
     });
@@ -59,8 +59,9 @@ function noteOn(figures, calls) {
   const notes = [];
   if (instances.length > INSTANCES_MAX) notes.push(`The list omits ${plural(instances.length - INSTANCES_MAX, "more instance")}.`);
   if (figures?.waiting) notes.push(`${plural(figures.waiting, "request")} without a response for over 1 s.`);
-  // Requests in flight have no instance yet.
-  const others = (figures?.total || 0) - (figures?.open || 0) - instances.reduce((sum, instance) => sum + instance.total, 0);
+  // Requests in flight have no instance yet, and guests report none.
+  const known = [...instances, ...figures?.callers.filter(caller => caller.guest) || []];
+  const others = (figures?.total || 0) - (figures?.open || 0) - known.reduce((sum, it) => sum + it.total, 0);
   if (others > 0) notes.push(`${whole(others)} of the calls reached no instance, or their data plane does not name it.`);
   if (figures?.unseen_errors?.length) notes.push(`Errors do not include ${figures.unseen_errors.join("; ")}.`);
   return notes.join(" ");

@@ -121,7 +121,8 @@ export class Calls {
 function linesTo({ name, unit, callers, failing, error_share, unseen_errors }) {
   const to = { key: nodeKey("service", name), kind: "service", name };
   return callers.filter(caller => caller.total || caller.open).map(caller => {
-    const from = { key: nodeKey(caller.kind, caller.name), kind: caller.kind, name: caller.name };
+    const kind = caller.guest ? "guest" : caller.kind;
+    const from = { key: nodeKey(kind, caller.name), kind, name: caller.name };
     return {
       key: JSON.stringify([to.key, from.key]), from, to, unit, rate: caller.per_second, open: caller.open,
       isIdle: !caller.total, failing: Boolean(failing) && caller.errors > 0, unseen_errors,

@@ -25,7 +25,7 @@ export function changeRow(change, app) {
   const before = change.previous && change.previous !== instance.status
     ? [make("span", { class: "faint", text: change.previous }), make("span", { class: "arrow", "aria-hidden": "true", text: "→" }), make("span", { class: "unseen", text: " became " })]
     : change.previous ? [] : [make("span", { class: "faint", text: "new" }), " "];
-  const href = app.link({ tab: "services", q: `id:${instance.id}`, gone: instance.status === "Tombstone", at: instance.key });
+  const href = app.link({ tab: "services", q: `id:${instance.id}`, gone: instance.status === "Gone", at: instance.key });
   return make("li", {},
     make("time", { datetime: change.at, title: change.at, text: clock(change.time) }),
     make("span", { class: "of-change" }, ...before, statusWord(instance.status)),

@@ -3,6 +3,7 @@
 import { $, icon, make, place, write } from "./dom.js";
 import { copyable } from "./explanation.js";
 import { ask, credentials } from "./feed.js";
+import { shownStatus } from "./store.js";
 import { REFUSAL, SOURCE, tokenField } from "./token.js";
 
 // Time that the agent waits for other hosts to confirm the change.
@@ -53,7 +54,7 @@ function hostNames(list, total) {
 }
 
 function outcome(app, instance, { status, until, applied, host_drained }) {
-  const words = [`${instance.name} ${instance.id} is ${status || "Draining"}${until ? ` until ${new Date(until).toLocaleTimeString()}` : ""}`];
+  const words = [`${instance.name} ${instance.id} is ${shownStatus(status) || "Draining"}${until ? ` until ${new Date(until).toLocaleTimeString()}` : ""}`];
   if (host_drained) words.push("the whole host is drained until “sidecar undrain --host”");
   if (applied) {
     const total = [...app.store.hosts.values()].filter(host => host.state === "alive").length;

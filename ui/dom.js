@@ -6,7 +6,7 @@ export const $ = id => document.getElementById(id);
 
 // Statuses of instances that are not gone, in the order of all lists.
 export const PRESENT = ["Alive", "Unhealthy", "Unknown", "Draining", "Down"];
-export const STATUSES = [...PRESENT, "Tombstone"];
+export const STATUSES = [...PRESENT, "Gone"];
 
 // Creates an element. Properties are attributes, except `class`, `text`, and functions, which are event listeners.
 export function make(tag, properties, ...children) {
@@ -92,7 +92,7 @@ export function statusWord(status) {
 
 // Counts by status, as icon and number. Statuses without instances are left out.
 export function counts(by, gone) {
-  const shown = STATUSES.filter(status => by[status] && (gone || status !== "Tombstone"));
+  const shown = STATUSES.filter(status => by[status] && (gone || status !== "Gone"));
   return shown.map(status => make("span", {
     class: `count ${status.toLowerCase()}`, title: `${by[status]} ${status}`,
   }, icon(status.toLowerCase()), String(by[status]), make("span", { class: "unseen", text: ` ${status}` })));

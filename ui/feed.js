@@ -120,6 +120,10 @@ export class Feed {
     });
     this.routes = refetch("/api/v2/routes", it => store.setRoutes(it));
     this.local = refetch("/api/v2/local", it => store.setLocal(it));
+    this.services = refetch("/api/v2/services", it => store.setConditions(it));
+    // These two change without an event.
+    this.homes = refetch("/api/v2/homes", it => store.setHomes(it));
+    this.admissions = refetch("/api/v2/admissions", it => store.setAdmissions(it));
     // Errors are ignored: an agent may have no proxy.
     this.proxy = refetch("/api/v2/proxy", it => store.setProxy(it), () => {});
   }
@@ -200,7 +204,7 @@ export class Feed {
   takeHosts(hosts) {
     this.store.setHosts(hosts.hosts || hosts);
     if (!this.early && this.store.lacksInstances()) this.load();
-    this.routes.soon();
+    for (const part of [this.routes, this.services, this.admissions]) part.soon();
   }
 
   hello(hello) {
@@ -219,7 +223,7 @@ export class Feed {
   }
 
   refreshSmall() {
-    for (const part of [this.local, this.routes, this.proxy]) part.soon();
+    for (const part of [this.local, this.routes, this.services, this.proxy]) part.soon();
   }
 
   live() {
@@ -243,6 +247,9 @@ export class Feed {
         take("/api/v2/hosts", it => this.store.setHosts(it.hosts)),
         take("/api/v2/instances", it => this.store.setInstances(it)),
         take("/api/v2/routes", it => this.store.setRoutes(it)),
+        take("/api/v2/services", it => this.store.setConditions(it)),
+        take("/api/v2/homes", it => this.store.setHomes(it)),
+        take("/api/v2/admissions", it => this.store.setAdmissions(it)),
         take("/api/v2/local", it => this.store.setLocal(it)),
         take("/api/v2/changes", it => this.store.setChanges(it)),
       ]);
@@ -254,6 +261,8 @@ export class Feed {
       for (const change of early) this.store.apply(change);
       this.live();
       this.proxy.soon();
+      // Changes during the load may have outdated these documents.
+      for (const part of [this.routes, this.services]) part.soon();
     } catch (error) {
       if (turn === this.loading) this.failed(error);
     }
@@ -264,6 +273,7 @@ export class Feed {
     const before = this.store.overview;
     if (!before) return;
     this.store.setOverview({ ...before, ...agent });
+    for (const part of [this.homes, this.admissions]) part.soon();
     // Another document has the details of sources and listeners.
     const words = it => JSON.stringify([it.trouble, it.problems, it.sources]);
     if (words(before) !== words(agent)) for (const part of [this.local, this.proxy]) part.soon();
@@ -275,7 +285,7 @@ export class Feed {
       return;
     }
     this.store.apply(change);
-    this.routes.soon();
+    for (const part of [this.routes, this.services]) part.soon();
     if (this.store.owns(change.instance)) this.local.soon();
   }
 

@@ -11,7 +11,7 @@ const NAMES_IN_SUMMARY = 3;
 // More rows are added on demand.
 const ROWS = 200;
 
-export const KINDS = { host: "host", unknown: "unknown clients" };
+export const KINDS = { host: "host", guest: "guest", unknown: "unknown clients" };
 
 export function rate(perSecond, unit) {
   const number = perSecond > 0 && perSecond < 0.01 ? "<0.01" : figure(perSecond);
@@ -30,8 +30,10 @@ export function errorLevel({ failing, error_share }) {
 }
 
 // The share of errors, as a lower bound if a data plane cannot see all of them.
-export function errorText({ error_share, unseen_errors }) {
-  return `${unseen_errors?.length && Number.isFinite(error_share) ? "≥" : ""}${percent(error_share)}`;
+export function errorText({ error_share: share, unseen_errors }) {
+  const text = percent(share);
+  if (!unseen_errors?.length || !Number.isFinite(share) || text === "100%") return text;
+  return share === 0 ? "none seen" : share < SHARE_WARNING ? "a few" : `≥${text}`;
 }
 
 export function writeErrors(cell, figures) {
@@ -66,12 +68,13 @@ export class Coverage {
   }
 
   draw() {
-    const { calls, state } = this.app;
+    const { calls, state, store } = this.app;
     for (const button of this.buttons) attribute(button, "aria-pressed", String(button.value === state.window));
-    if (this.revision === calls.revision) return;
-    this.revision = calls.revision;
+    const stamp = `${calls.revision}|${store.revision.routes}`;
+    if (this.stamp === stamp) return;
+    this.stamp = stamp;
     const hosts = calls.report?.hosts || [];
-    const gaps = calls.report ? gapsOf(calls.report) : [];
+    const gaps = calls.report ? gapsOf(calls.report, store) : [];
     const words = calls.report ? `Traffic of ${calls.period()} from ${hosts.filter(host => !host.missing).length} of ${plural(hosts.length, "host")}`
       : calls.trouble ? `No traffic figures: ${calls.trouble}` : "Waiting for traffic figures …";
     this.plain.hidden = gaps.length > 0;
@@ -84,7 +87,7 @@ export class Coverage {
 }
 
 // For each kind of gap in the figures: a short summary, and sentences with all hosts and reasons.
-function gapsOf({ hosts, services, window_seconds }) {
+function gapsOf({ hosts, services, window_seconds }, store) {
   const gaps = [];
   const add = (title, list, reason, isReasonShort) => {
     if (!list.length) return;
@@ -103,6 +106,13 @@ function gapsOf({ hosts, services, window_seconds }) {
   add("Latency unknown", present.filter(host => host.lacks_latency), () => "a data plane there does not report the times of requests");
   add("Callers unknown", present.filter(host => host.lacks_callers), () => "a data plane there does not report its clients");
   add("Some errors unseen", services.filter(service => service.unseen_errors?.length), service => service.unseen_errors.join("; "));
+  const unread = services.filter(service => service.unit === "connections" && store.httpCommand(service.name));
+  if (unread.length) {
+    gaps.push({
+      summary: "for HTTP: sidecar compose --http SERVICE",
+      notes: unread.map(({ name }) => `If ${name} speaks HTTP, run on its hosts: ${store.httpCommand(name)}`),
+    });
+  }
   return gaps;
 }
 
@@ -132,8 +142,8 @@ export class CallTable {
     this.rows.draw(this.body, lines.slice(0, this.limit), line => line.key, line => this.row(line), (row, line) => {
       if (row.links !== links) for (const anchor of row.querySelectorAll("a")) anchor.href = this.app.mapLink(anchor.dataset.node);
       row.links = links;
-      write(row.parts.rate, line.isIdle ? "idle" : rate(line.rate, line.unit));
-      writeErrors(row.parts.errors, line);
+      write(row.parts.rate, line.isFormer ? "earlier" : line.isIdle ? "idle" : rate(line.rate, line.unit));
+      writeErrors(row.parts.errors, line.isFormer ? {} : line);
       write(row.parts.open, whole(line.open));
     });
     this.more.hidden = lines.length <= this.limit;

@@ -3,8 +3,8 @@
 // A row must match all words. `field:word` searches in one field, `field=word` compares the whole field, and `-word`
 // excludes matches.
 
-import { DOWN, TOMBSTONE, compare, instanceKey } from "./store.js";
-import { destination } from "./traffic.js";
+import { DOWN, GONE, compare, instanceKey } from "./store.js";
+import { destination, namedPort, portKey } from "./traffic.js";
 
 const FIELD = /^(name|host|id|status|version|port)([:=])(.*)$/;
 // The URL keeps 200 characters of the filter.
@@ -95,20 +95,18 @@ export function lineFilter(store, text) {
 // The instances of a service, or its name if the catalog has none; or a host.
 function nodeSearch(store, kind, name) {
   if (kind !== "service") return [hostSearch(store.hosts.get(name) || { name, state: "" })];
-  const present = store.services.get(name)?.list().filter(instance => instance.status !== TOMBSTONE);
+  const present = store.services.get(name)?.list().filter(instance => instance.status !== GONE);
   const text = name.toLowerCase();
   return present?.length ? present : [{ text, fields: { name: text, host: "", id: "", version: "", port: new Set(), status: [] } }];
 }
 
 const REASONS = {
   Alive: "its route is being updated", Unhealthy: "its health check fails", Unknown: "not checked yet", Draining: "draining", [DOWN]: "its host is down",
+  [GONE]: "it was stopped or removed",
 };
 
 // Lists of a route with instances that get no new clients, each with their status and the reason.
 const RESTING = [["standby", "Standby", "it is a backup, and another instance is healthy"], ["draining", "Draining", "draining; it keeps its sessions"]];
-
-// A port of a project's service, to which stand-ins lead. It is text, since a service port may have the same number.
-const namedPort = (number, mode) => mode === "udp" ? `${number}/udp` : String(number);
 
 // The matching rows. Views draw them and tabs show their number, so both agree.
 export class Selection {
@@ -139,14 +137,15 @@ export class Selection {
       const wanted = terms.filter(selectsStatus);
       const others = terms.filter(term => !selectsStatus(term));
       const words = JSON.stringify(others);
-      const withGone = gone || wanted.some(term => TOMBSTONE.toLowerCase().startsWith(term.word));
+      const withGone = gone || wanted.some(term => ["gone", "tombstone"].some(word => word.startsWith(term.word)));
       const rows = [], by = {};
       let instances = 0, all = 0;
       for (const service of store.sortedServices()) {
         const { list, statuses } = this.instancesOf(service, others, words);
         for (const status of statuses) by[status] = (by[status] || 0) + 1;
-        if (statuses.size > (statuses.has(TOMBSTONE) && !gone ? 1 : 0)) all++;
-        const shown = list.filter(it => (withGone || it.status !== TOMBSTONE) && matches(it, wanted));
+        const isMissed = service.isMissed();
+        if (statuses.size > (statuses.has(GONE) && !gone && !isMissed ? 1 : 0)) all++;
+        const shown = list.filter(it => (withGone || isMissed || it.status !== GONE) && matches(it, wanted));
         if (!shown.length) continue;
         instances += shown.length;
         rows.push({ service, list: shown });
@@ -235,7 +234,7 @@ export class Selection {
         }
       };
       for (const it of store.routes) add(it.service_port, it);
-      for (const it of store.namedRoutes) add(namedPort(it.service_port, it.mode), it);
+      for (const it of store.namedRoutes) add(namedPort(it.service_port, it.mode === "udp"), it);
       for (const it of store.excluded) {
         const mode = store.instances.get(instanceKey(it.hostname, it.id))?.mode || "–";
         row(it.service_port, it.service, mode).excluded.push({ ...it, status: "Alive" });
@@ -243,20 +242,21 @@ export class Selection {
       }
       for (const service of store.services.values()) {
         const { alive, present, ports } = service.summary();
-        if (alive === present && ports.every(port => rows.has(JSON.stringify([port, service.name])))) continue;
-        for (const it of service.list()) this.addUnrouted(it, row, routed);
+        if (present && alive === present && ports.every(port => rows.has(JSON.stringify([port, service.name])))) continue;
+        for (const it of service.list()) if (it.status !== GONE || service.isMissed()) this.addUnrouted(it, row, routed);
       }
       const owned = new Set(store.routes.map(it => it.service_port));
       const items = [...rows.values()].sort((a, b) =>
-        severity(a) - severity(b) || compare(a.service.toLowerCase(), b.service.toLowerCase()) || parseInt(a.port) - parseInt(b.port));
+        severity(a) - severity(b) || a.isNamed - b.isNamed || compare(a.service.toLowerCase(), b.service.toLowerCase()) || parseInt(a.port) - parseInt(b.port));
       for (const item of items) {
         // Traffic figures are per port: only one row of a port shows them.
         if (!item.isNamed && !owned.has(item.port)) item.isOwner = true;
         owned.add(item.port);
-        const key = item.isOwner ? String(item.port) : `${item.port} ${item.service}`;
+        const key = portKey(item.port, item.isOwner ? "" : item.service);
+        const project = item.isNamed ? store.services.get(item.service)?.summary().project ?? item.service.split("/")[0] : "";
         const head = JSON.stringify([item.service, item.mode, item.endpoints.length, item.excluded.map(it => it.status),
           item.isOwner && store.planePorts.get(item.port)?.trouble]);
-        Object.assign(item, routeSearch(item), { key, label: item.service, head });
+        Object.assign(item, routeSearch(item), { key, label: item.service, head, project });
       }
       return items;
     });
@@ -269,7 +269,7 @@ export class Selection {
     const ports = (it.ports || []).filter(port => port.service_port && port.type === "tcp").map(port => [port.service_port, it.mode]);
     // An alive instance that a named route leaves out is in reserve, or has an exclusion for all its named ports.
     const named = (it.ports || []).filter(port => !port.service_port && port.private && it.status !== "Alive");
-    ports.push(...named.map(port => [namedPort(port.port, port.type), port.type === "udp" ? "udp" : it.mode]));
+    ports.push(...named.map(port => [namedPort(port.port, port.type === "udp"), port.type === "udp" ? "udp" : it.mode]));
     for (const [port, mode] of new Map(ports)) {
       if (routed.has(`${port} ${it.key}`)) continue;
       row(port, it.name, mode).excluded.push({

@@ -3,8 +3,11 @@
 import { Keyed, attribute, lasting, plural, svg, whole, write } from "./dom.js";
 import { KINDS, errorLevel, errorText, rate } from "./figures.js";
 import { layOut } from "./layout.js";
+import { shortName } from "./store.js";
 
-const MARGIN = 14;
+const MARGIN = 22;
+// Room between the box of a project and its outer nodes.
+const PADDING = 8;
 const NODE_WIDTH_MIN = 104;
 const NAME_WIDTH_MAX = 160;
 // Between two columns, a line has a curve and then a straight part with its label.
@@ -17,10 +20,14 @@ const SCALE_MIN = 0.78;
 // A line without calls keeps its place for this time, so that rare calls do not move the nodes again and again.
 const RESERVED_MS = 120_000;
 const RESERVED_MAX = 40;
+const DESCRIPTIONS = {
+  host: "programs of this host outside containers of services", guest: "a guest of the cluster", unknown: "unknown clients on this host",
+};
 
 export class Graph {
   nodes = new Keyed();
   paths = new Keyed();
+  projects = new Keyed();
   // The lines of the layout by key, each with the time at which it was last shown.
   placed = new Map();
   layout = null;
@@ -28,9 +35,10 @@ export class Graph {
 
   constructor(app) {
     this.app = app;
+    this.projectGroup = svg("g");
     this.lineGroup = svg("g", { "aria-hidden": "true" });
     this.nodeGroup = svg("g");
-    this.element = svg("svg", { role: "group", "aria-label": "Callers and services. The table below lists the calls." }, this.lineGroup, this.nodeGroup);
+    this.element = svg("svg", { role: "group", "aria-label": "Callers and services. The table below lists the calls." }, this.projectGroup, this.lineGroup, this.nodeGroup);
     this.ruler.font = `600 12.5px ${getComputedStyle(document.body).fontFamily}`;
     for (const name of ["pointerover", "focusin"]) document.addEventListener(name, event => this.highlight(event.target.closest?.(".node")?.dataset.node));
   }
@@ -44,6 +52,8 @@ export class Graph {
     this.nodes.draw(this.nodeGroup, [...nodes.values()].sort((a, b) => a.key < b.key ? -1 : 1), node => node.key,
       node => this.createNode(node), (element, node) => this.updateNode(element, node));
     this.paths.draw(this.lineGroup, lines, line => line.key, createLine, (element, line) => this.updateLine(element, line));
+    const projects = [...this.layout.projects].filter(([name]) => [...nodes.values()].some(node => node.project === name));
+    this.projects.draw(this.projectGroup, projects, ([name]) => name, createProject, (element, [, box]) => this.updateProject(element, box));
     this.highlight(this.lit, true);
   }
 
@@ -54,7 +64,9 @@ export class Graph {
       this.layout = null;
     }
     const now = performance.now();
-    const hasNew = !this.layout || lines.some(line => !this.placed.has(line.key));
+    // The catalog may name the project of a node later than the traffic names the node.
+    const isPlaced = ({ key, from, to }) => this.placed.has(key) && [from, to].every(node => this.layout.boxes.get(node.key).project === node.project);
+    const hasNew = !this.layout || !lines.every(isPlaced);
     for (const line of lines) this.placed.set(line.key, { line, shown: now });
     if (!hasNew) return;
     const recent = [...this.placed].filter(([, { shown }]) => now - shown < RESERVED_MS).sort(([, a], [, b]) => b.shown - a.shown);
@@ -69,9 +81,9 @@ export class Graph {
     this.room = room;
     const widths = Array(layout.columns).fill(NODE_WIDTH_MIN);
     for (const { line } of this.placed.values()) {
-      for (const { key, kind, name } of [line.from, line.to]) {
+      for (const { key, kind, name, project } of [line.from, line.to]) {
         const { column } = layout.boxes.get(key);
-        const text = Math.max(Math.min(NAME_WIDTH_MAX, this.ruler.measureText(name).width), kind === "unknown" ? 92 : 0);
+        const text = Math.max(Math.min(NAME_WIDTH_MAX, this.ruler.measureText(shortName(name, project)).width), kind === "unknown" ? 92 : 0);
         widths[column] = Math.max(widths[column], Math.ceil(text) + 22);
       }
     }
@@ -101,15 +113,15 @@ export class Graph {
     return text;
   }
 
-  createNode({ key, kind, name }) {
+  createNode({ key, kind }) {
     const parts = {
-      title: svg("title"), box: svg("rect", { rx: kind === "service" ? 5 : 18 }), name: svg("text", { class: "name", x: 11 }, this.shorten(name)),
+      title: svg("title"), box: svg("rect", { rx: kind === "service" ? 5 : 18 }), name: svg("text", { class: "name", x: 11 }),
       facts: svg("text", { class: "facts", x: 11 }), sign: svg("use", { width: 12, height: 12 }),
     };
     return Object.assign(svg("a", { class: "node", "data-node": key, "data-kind": kind }, ...Object.values(parts)), { parts });
   }
 
-  updateNode(element, { key, kind, name }) {
+  updateNode(element, { key, kind, name, project }) {
     const { calls, state, store } = this.app;
     const { parts } = element;
     const { column, top, height } = this.layout.boxes.get(key);
@@ -117,15 +129,16 @@ export class Graph {
     const isService = kind === "service";
     const figures = isService ? calls.services.get(name) : null;
     const health = isService ? store.services.get(name)?.summary() : null;
-    const isDown = isService && store.services.get(name)?.isDown();
+    const isDown = isService && this.app.isDown(name);
     const sign = isDown || figures?.failing ? "unhealthy" : health?.alive < health?.present ? "suspect" : "";
     const facts = !isService ? KINDS[kind] || kind : isDown ? "down" : figures?.failing ? "calls fail"
       : figures?.total ? rate(figures.per_second, figures.unit) : figures?.open ? `${whole(figures.open)} open` : "service";
-    const words = [isService ? facts : kind === "host" ? "programs of this host outside containers of services" : "unknown clients on this host"];
-    if (figures?.total) words.push(figures.error_share === null ? "errors unknown" : `${errorText(figures)} errors`);
+    const words = [isService ? facts : DESCRIPTIONS[kind]];
+    if (figures?.total) words.push(figures.error_share === null ? "errors unknown" : `errors: ${errorText(figures)}`);
     if (Number.isFinite(figures?.p50_ms)) words.push(`median ${lasting(figures.p50_ms)}`, `99th percentile ${lasting(figures.p99_ms)}`);
-    if (isService) words.push(health?.present ? `${health.alive} of ${plural(health.present, "instance")} alive` : "not in the catalog");
+    if (isService) words.push(health?.present ? `${health.alive} of ${plural(health.present, "instance")} alive` : health ? "all instances are gone" : "not in the catalog");
     write(parts.title, `${name}: ${words.join(", ")}`);
+    write(parts.name, this.shorten(shortName(name, project)));
     write(parts.facts, facts);
     element.classList.toggle("failing", sign === "unhealthy");
     set(element, { transform: `translate(${left} ${top})`, href: this.app.mapLink(state.node === key ? "" : key), "aria-current": state.node === key });
@@ -133,6 +146,13 @@ export class Graph {
     set(parts.name, { y: height / 2 - 2 });
     set(parts.facts, { y: height / 2 + 12 });
     set(parts.sign, { x: width - 18, y: height / 2 + 2, class: sign, href: sign && `#i-${sign}` });
+  }
+
+  updateProject(element, { first, last, top, height }) {
+    const left = this.columns[first].left - PADDING, width = this.columns[last].right + PADDING - left;
+    set(element, { transform: `translate(${left} ${top})` });
+    set(element.firstChild, { width, height });
+    write(element.lastChild, this.shorten(element.dataset.project));
   }
 
   updateLine(element, line) {
@@ -145,14 +165,15 @@ export class Graph {
       set(label, { x: shape.x, y: shape.y });
     }
     const level = errorLevel(line);
-    const errors = line.error_share > 0 ? errorText(line) : "";
-    const amount = line.isIdle ? `${whole(line.open)} open` : rate(line.rate);
+    const errors = level && !line.isFormer ? errorText(line) : "";
+    const amount = line.isFormer ? "earlier" : line.isIdle ? `${whole(line.open)} open` : rate(line.rate);
     for (const name of ["suspect", "unhealthy"]) element.classList.toggle(name, name === level);
     element.classList.toggle("idle", line.isIdle);
     // One step of width for each factor of ten.
     set(stroke, { "stroke-width": Math.min(5, 1 + 0.9 * Math.log10(1 + line.rate)).toFixed(1) });
     write(label, `${this.layout.routes.get(line.key)?.isReversed ? "← " : ""}${amount}${errors && `, ${errors} err`}`);
-    write(title, `${line.from.name} → ${line.to.name}: ${rate(line.rate, line.unit)}, errors: ${errorText(line)}, ${plural(line.open, "open connection")}`);
+    const figures = `${rate(line.rate, line.unit)}, errors: ${errorText(line)}, ${plural(line.open, "open connection")}`;
+    write(title, `${line.from.name} → ${line.to.name}: ${line.isFormer ? "calls in the last hour, and none counted now" : figures}`);
   }
 
   route(line) {
@@ -182,6 +203,10 @@ export class Graph {
     this.element.classList.toggle("tracing", this.nodes.nodes.has(key));
     for (const element of this.paths.nodes.values()) element.classList.toggle("lit", element.dataset.from === key || element.dataset.to === key);
   }
+}
+
+function createProject([name]) {
+  return svg("g", { class: "project", "data-project": name }, svg("rect", { rx: 8 }), svg("text", { x: PADDING, y: 16 }));
 }
 
 function createLine({ from, to }) {

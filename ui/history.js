@@ -2,6 +2,7 @@
 
 import { clock, lasting, make, place, plural, statusWord } from "./dom.js";
 import { ask } from "./feed.js";
+import { shownStatus } from "./store.js";
 
 const ROWS = 100;
 const HOST_STATES = { alive: "host joined", dead: "host died", left: "host left" };
@@ -50,7 +51,7 @@ function row(event) {
   const known = reached?.hosts > 1 ? `known to ${reached.hosts} hosts after ${lasting(reached.delay_us / 1000)}` : "";
   const change = event.kind !== "instance"
     ? [make("span", { text: HOST_STATES[event.state] || ROSTER_ACTIONS[event.action] || event.state || event.kind })]
-    : [make("span", { class: "faint", text: event.previous }), make("span", { class: "arrow", "aria-hidden": "true", text: "→" }), statusWord(event.status)];
+    : [make("span", { class: "faint", text: shownStatus(event.previous) }), make("span", { class: "arrow", "aria-hidden": "true", text: "→" }), statusWord(shownStatus(event.status))];
   return make("li", {},
     make("time", { datetime: event.at, title: event.at, text: clock(Date.parse(event.at)) }),
     make("span", { class: "of-change" }, ...change),

@@ -9,9 +9,9 @@ const ROWS = 500;
 const CELLS = 3000;
 const COLUMNS = ["State", "Host", "Address", "Kind", "Version", "Last contact", "Last change", "Instances"];
 const STATES = {
-  alive: ["alive", "Alive"], suspect: ["suspect", "Suspect"], dead: ["down", "Down"], left: ["tombstone", "Left"],
+  alive: ["alive", "Alive"], suspect: ["suspect", "Suspect"], dead: ["down", "Down"], left: ["gone", "Left"],
 };
-const WORST = ["Down", "Unhealthy", "Unknown", "Draining", "Alive", "Tombstone"];
+const WORST = ["Down", "Unhealthy", "Unknown", "Draining", "Alive", "Gone"];
 
 export function hostState(state, number = null) {
   const [sign, word] = STATES[state] || ["unknown", state];
@@ -30,11 +30,12 @@ export class HostsView {
       make("tr", { role: "row" }, ...COLUMNS.map(text => make("th", { scope: "col", role: "columnheader", text })))), this.body);
     this.map = make("div", { class: "map", tabindex: "0", role: "region", "aria-label": "Instances by host" });
     this.mapNote = make("p", { class: "faint" });
+    this.admissions = new AdmissionsView(app);
     this.mapHead = make("tr");
     this.mapBody = make("tbody");
     this.map.append(make("table", {}, make("thead", {}, this.mapHead), this.mapBody));
     root.append(make("div", { class: "view-head" }, make("h2", { text: "Hosts" })), make("div", { class: "table card" }, table), this.note,
-      new AdmissionsView().element,
+      this.admissions.element,
       make("div", { class: "view-head" }, make("h2", { text: "Instances by host" }), this.mapNote), this.map);
   }
 
@@ -47,6 +48,7 @@ export class HostsView {
     const more = hosts.length - ROWS;
     write(this.note, !hosts.length ? (isFiltered ? "No host matches." : "No hosts.") : more > 0 ? `${more} more: narrow the filter to see them.` : "");
     this.note.hidden = !this.note.textContent;
+    this.admissions.draw();
     this.drawMap(hosts, isFiltered);
     this.app.tell(isFiltered ? `${plural(hosts.length, "host")} found` : "");
   }
@@ -59,7 +61,7 @@ export class HostsView {
     this.counted = stamp;
     this.byHost = new Map();
     for (const it of store.instances.values()) {
-      if (it.status === "Tombstone" && !state.gone) continue;
+      if (it.status === "Gone" && !state.gone) continue;
       let by = this.byHost.get(it.hostname);
       if (!by) this.byHost.set(it.hostname, by = {});
       by[it.status] = (by[it.status] || 0) + 1;

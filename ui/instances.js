@@ -76,7 +76,7 @@ export class InstanceTable {
     const { parts } = row;
     if (row.status !== it.status) parts.status.replaceChildren(statusWord(it.status));
     row.status = it.status;
-    row.classList.toggle("gone", it.status === "Tombstone");
+    row.classList.toggle("gone", it.status === "Gone");
     write(parts.host, it.hostname);
     write(parts.version, it.version || "–");
     parts.version.title = it.image;
@@ -86,7 +86,7 @@ export class InstanceTable {
     setMoment(parts.updated.firstChild, it.updated);
     parts.check.replaceChildren(...this.evidence(it, own, check));
     // Keep an unchanged button: the user may be about to press it.
-    const verbs = `${own}|${it.status === "Tombstone"}|${it.status === "Draining"}|${app.busy.has(it.key)}`;
+    const verbs = `${own}|${it.status === "Gone"}|${it.status === "Draining"}|${app.busy.has(it.key)}`;
     if (row.verbs !== verbs) parts.commands.replaceChildren(...this.commands(it, own));
     row.verbs = verbs;
   }
@@ -107,7 +107,7 @@ export class InstanceTable {
   }
 
   commands(it, own) {
-    if (!own || it.status === "Tombstone") return [];
+    if (!own || it.status === "Gone") return [];
     const busy = this.app.busy.has(it.key);
     const draining = it.status === "Draining";
     return [make("button", {
@@ -177,7 +177,7 @@ class Detail {
     }
     const routes = (document?.routes || []).map(route => make("li", { class: route.routed ? "" : "why" },
       route.routed ? icon("alive", "alive") : icon("suspect"), ` ${route.service_port || "no port"}: `,
-      route.routed ? "routed" : route.explanation || route.reason || "not routed"));
+      route.routed ? "routed" : route.reason === "not-alive" ? `not routed: it is ${it.status.toLowerCase()}` : route.explanation || route.reason || "not routed"));
     if (document) parts.push(make("div", {}, make("h4", { text: "Routes" }), routes.length ? make("ul", {}, ...routes) : make("p", { text: it.project ? "Its project reaches it by name, through stand-ins." : "The instance has no service port." })));
     if (trouble) parts.push(make("p", { class: "why" }, icon("suspect"), trouble));
     place(this.box, [...parts, this.steps]);

@@ -1,5 +1,7 @@
 // Layout of a directed graph in columns, after Sugiyama, Tagawa and Toda (1981): break cycles, assign columns, reduce
 // crossings, assign heights. It depends on the lines alone, not on their figures.
+//
+// Each project has a horizontal band, so its box contains no other node.
 
 const NODE_HEIGHT = 38;
 const NODE_GAP = 14;
@@ -9,16 +11,20 @@ const EXIT_HEIGHT = 5;
 // Room for a line that passes a column, and above a node that calls itself.
 const PASSAGE_HEIGHT = 6;
 const LOOP_HEIGHT = 18;
+// Room for the name of a project, and between two bands.
+const TITLE_HEIGHT = 20;
+const BAND_GAP = 14;
 const SWEEPS = 12;
 // After a change of the lines, another order must have at most this share of the previous order's crossings.
 const REORDER_BELOW = 0.7;
 
-// `lines` are `{key, from: {key}, to: {key}}`; `previous` is an earlier result, whose order is preferred. Returns
-// `boxes` by node key as `{column, top, height}`, and `routes` by line key as `{column, heights, isReversed}`: the
-// heights of a line in consecutive columns from left to right. A self-call has no route.
+// `lines` are `{key, from, to}` with ends `{key, project}`; `previous` is an earlier result, whose order is preferred.
+// Returns `boxes` by node key as `{column, top, height, project}`, `projects` by name as `{first, last, top, height}` with
+// their outer columns, and `routes` by line key as `{column, heights, isReversed}`: the heights of a line in consecutive
+// columns from left to right. A self-call has no route.
 export function layOut(lines, previous) {
   const nodes = new Map();
-  const node = ({ key }) => nodes.get(key) || nodes.set(key, { ...cell(key, 0), ins: [], outs: [], isNode: true }).get(key);
+  const node = ({ key, project }) => nodes.get(key) || nodes.set(key, { ...cell(key, 0, project), project, ins: [], outs: [], isNode: true }).get(key);
   const edges = [];
   for (const line of lines.toSorted((a, b) => a.key < b.key ? -1 : 1)) {
     const edge = { key: line.key, from: node(line.from), to: node(line.to), isReversed: false };
@@ -34,19 +40,19 @@ export function layOut(lines, previous) {
   assignColumns(sorted);
   const columns = fillColumns(sorted, edges);
   reduceCrossings(columns, previous?.centres);
-  const height = assignHeights(columns);
+  const { height, projects } = stackBands(columns);
   for (const box of nodes.values()) {
     box.top = box.y - box.height / 2;
     assignPorts(box);
   }
   const routes = new Map(edges.map(({ key, from, links, isReversed }) =>
     [key, { column: from.column, heights: [links[0].start, ...links.map(link => link.end ?? link.right.y)], isReversed }]));
-  return { boxes: nodes, routes, height, columns: columns.length, centres: new Map(columns.flat().map(({ key, y }) => [key, y])) };
+  return { boxes: nodes, projects, routes, height, columns: columns.length, centres: new Map(columns.flat().map(({ key, y }) => [key, y])) };
 }
 
 // A node, or the passage of a line through a column. `lefts` and `rights` are its links to the adjacent columns.
-function cell(key, column) {
-  return { key, column, lefts: [], rights: [], height: PASSAGE_HEIGHT, above: 0, index: 0, y: 0, isNode: false };
+function cell(key, column, band) {
+  return { key, column, band, lefts: [], rights: [], height: PASSAGE_HEIGHT, above: 0, index: 0, y: 0, isNode: false };
 }
 
 // Reverses the edges that close a cycle in a depth-first search, and returns the nodes in topological order.
@@ -72,10 +78,13 @@ function breakCycles(nodes, edges) {
 }
 
 // Puts each node behind its callers, then moves it towards its callees if that shortens more lines than it lengthens.
+// A caller of a project that nothing calls, such as a host, stands in the project's band, to the left of its box.
 function assignColumns(sorted) {
-  for (const node of sorted) node.column = Math.max(0, ...node.ins.map(edge => edge.from.column + 1));
+  const visitors = sorted.filter(node => !node.project && !node.ins.length && node.outs.some(edge => edge.to.project));
+  for (const node of visitors) node.band = node.outs.find(edge => edge.to.project).to.project;
+  for (const node of sorted) node.column = Math.max(node.project && visitors.length ? 1 : 0, ...node.ins.map(edge => edge.from.column + 1));
   for (const node of sorted.toReversed()) {
-    if (node.outs.length > node.ins.length) node.column = Math.min(...node.outs.map(edge => edge.to.column)) - 1;
+    if (node.outs.length > node.ins.length && !visitors.includes(node)) node.column = Math.min(...node.outs.map(edge => edge.to.column)) - 1;
   }
 }
 
@@ -85,7 +94,7 @@ function fillColumns(sorted, edges) {
     edge.links = [];
     for (let left = edge.from; left !== edge.to;) {
       const column = left.column + 1;
-      const link = { left, right: column === edge.to.column ? edge.to : cell(`${column} ${edge.key}`, column) };
+      const link = { left, right: column === edge.to.column ? edge.to : cell(`${column} ${edge.key}`, column, edge.to.band) };
       left.rights.push(link);
       link.right.lefts.push(link);
       edge.links.push(link);
@@ -110,9 +119,12 @@ const leftOf = item => item.lefts.map(link => link.left);
 const rightOf = item => item.rights.map(link => link.right);
 const around = item => [...leftOf(item), ...rightOf(item)];
 
+// Projects by name, and then all other nodes.
+const compareBands = (a, b) => a === b ? 0 : !a || b && a > b ? 1 : -1;
+
 function sortColumn(column, weight) {
   for (const item of column) item.weight = weight(item);
-  column.sort((a, b) => a.weight - b.weight).forEach((item, index) => item.index = index);
+  column.sort((a, b) => compareBands(a.band, b.band) || a.weight - b.weight).forEach((item, index) => item.index = index);
 }
 
 // Sorts each column by the mean position of its neighbours, in alternating directions, and keeps the best order.
@@ -143,8 +155,9 @@ function crossingsOf(upper, lower) {
 }
 
 function swapNeighbours(column) {
+  const isBetterAbove = (lower, upper) => lower.band === upper.band && crossingsOf(lower, upper) < crossingsOf(upper, lower);
   for (let index = 1; index < column.length; index++) {
-    for (let at = index; at > 0 && crossingsOf(column[at], column[at - 1]) < crossingsOf(column[at - 1], column[at]); at--) {
+    for (let at = index; at > 0 && isBetterAbove(column[at], column[at - 1]); at--) {
       [column[at - 1], column[at]] = [column[at], column[at - 1]];
     }
   }
@@ -160,7 +173,25 @@ function crossings(columns) {
   return count;
 }
 
-// Moves cells towards the height of their neighbours, in their order and without overlap. Returns the total height.
+// Puts the bands below each other. Returns the total height, and the box of each project.
+function stackBands(columns) {
+  const projects = new Map();
+  let top = 0;
+  for (const band of [...new Set(columns.flat().map(item => item.band))].sort(compareBands)) {
+    const part = columns.map(column => column.filter(item => item.band === band));
+    assignHeights(part);
+    const items = part.flat(), reach = item => item.height / 2 + NODE_GAP / 2;
+    const shift = top + (band ? TITLE_HEIGHT : 0) - Math.min(...items.map(item => item.y - item.above - reach(item)));
+    for (const item of items) item.y += Math.round(shift);
+    const height = Math.ceil(Math.max(...items.map(item => item.y + reach(item)))) - top;
+    const used = items.filter(item => item.project).map(item => item.column);
+    if (band) projects.set(band, { first: Math.min(...used), last: Math.max(...used), top, height });
+    top += height + BAND_GAP;
+  }
+  return { height: top - BAND_GAP, projects };
+}
+
+// Moves the cells of a band towards the height of their neighbours, in their order and without overlap.
 function assignHeights(columns) {
   const sizes = columns.map(column => {
     let size = 0;
@@ -179,7 +210,7 @@ function assignHeights(columns) {
       // Cells that would overlap become a block, which moves by the mean of their shifts (pool adjacent violators).
       const blocks = [];
       for (const item of column) {
-        const block = { items: [item], sum: mean(around(item).map(other => other.y), item.y) - item.packed };
+        const block = { items: [item], sum: mean(around(item).filter(other => other.band === item.band).map(other => other.y), item.y) - item.packed };
         while (blocks.length && blocks.at(-1).sum / blocks.at(-1).items.length > block.sum / block.items.length) {
           const upper = blocks.pop();
           block.items = upper.items.concat(block.items);
@@ -193,7 +224,6 @@ function assignHeights(columns) {
       }
     }
   }
-  return height;
 }
 
 function assignPorts({ lefts, rights, y, height }) {

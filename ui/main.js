@@ -3,6 +3,7 @@
 import { $, age, attribute, icon, lasting, make, place, tick, whole, write } from "./dom.js";
 import * as address from "./address.js";
 import { Calls } from "./calls.js";
+import { Causes } from "./causes.js";
 import { ChangesView } from "./changes.js";
 import { drain, undrain } from "./commands.js";
 import { Feed } from "./feed.js";
@@ -21,6 +22,7 @@ const TITLES = { overview: "Overview", services: "Services", hosts: "Hosts", rou
 const VIEWS = { overview: OverviewView, services: ServicesView, hosts: HostsView, routes: RoutesView, changes: ChangesView, map: MapView };
 // Sections with the traffic of the cluster.
 const WITH_CALLS = ["overview", "services", "map"];
+const LAST_HOUR_PAUSES = 5;
 const THEMES = ["auto", "light", "dark"];
 // Delay from typing to the update of the URL: browsers limit the number of updates.
 const ADDRESS_AFTER_MS = 250;
@@ -30,8 +32,11 @@ class App {
   traffic = new Traffic();
   feed = new Feed(this.store, this.traffic, () => this.dirty(), () => demandToken(this.feed));
   calls = new Calls(() => this.dirty());
+  // For the former callers of services that are down, which seldom change.
+  lastHour = new Calls(() => this.dirty(), "", () => LAST_HOUR_PAUSES);
   // The figures of each open service, by name.
   callsTo = new Map();
+  causes = new Causes(() => this.dirty());
   state = address.read();
   selection = new Selection(this.store, () => this.state);
   views = {};
@@ -75,8 +80,11 @@ class App {
   draw() {
     const { tab } = this.state;
     for (const name of address.TABS) $(name).hidden = name !== tab;
-    this.calls.want(WITH_CALLS.includes(tab) && this.feed.phase !== "locked" ? this.state.window : "");
+    // The figures also name the guests that are connected.
+    const hasGuests = tab === "hosts" && this.store.admissions.guests.some(guest => guest.state === "valid");
+    this.calls.want((WITH_CALLS.includes(tab) || hasGuests) && this.feed.phase !== "locked" ? this.state.window : "");
     if (tab !== "services") this.wantCallsTo([]);
+    if (tab !== "map") this.lastHour.want("");
     this.views[tab] ||= new VIEWS[tab]($(tab), this);
     this.views[tab].draw();
     if (this.shown && this.shown !== tab) scrollTo(0, 0);
@@ -94,8 +102,14 @@ class App {
     for (const calls of wanted.values()) calls.want(this.state.window);
   }
 
+  // Whether a service is down. Only the traffic tells that of a stopped service whose callers fail.
+  isDown(name) {
+    const service = this.store.services.get(name);
+    return Boolean(service?.isDown() || !service?.summary().present && this.calls.services.get(name)?.down);
+  }
+
   allCalls() {
-    return [this.calls, ...this.callsTo.values()];
+    return [this.calls, this.lastHour, ...this.callsTo.values()];
   }
 
   // Changes the state of the page. `step` adds an entry to the browser's history.

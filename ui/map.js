@@ -31,20 +31,35 @@ export class MapView {
   }
 
   draw() {
-    const { calls, state, store } = this.app;
+    const { calls, lastHour, state, store, feed } = this.app;
+    // Clients of a service that is down may wait or give up, and are not counted then.
+    lastHour.want([...store.services.values()].some(service => service.isDown()) && feed.phase !== "locked" ? "1h" : "");
     this.coverage.draw();
     this.drawSelected();
     const scope = JSON.stringify([state.q, state.node, calls.report?.window_seconds]);
-    const stamp = `${scope}|${calls.revision}|${store.revision.instances}|${this.app.mapLink("")}|${innerWidth}`;
+    const stamp = `${scope}|${calls.revision}|${lastHour.revision}|${store.revision.instances}|${this.app.mapLink("")}|${innerWidth}`;
     const isFiltered = Boolean(state.q.trim());
     if (this.stamp !== stamp) this.drawLines(scope, isFiltered);
     this.stamp = stamp;
     this.app.tell(isFiltered && calls.report ? `${plural(this.found, "dependency", "dependencies")} found` : "");
   }
 
+  // The lines of the window, and those of the last hour to the services that are down. Their ends have a project, or "".
+  allLines() {
+    const { calls, lastHour, store } = this.app;
+    const lines = new Map(calls.lines.map(line => [line.key, line]));
+    for (const line of calls.report ? lastHour.lines : []) {
+      if (lines.has(line.key) || !store.services.get(line.to.name)?.isDown()) continue;
+      lines.set(line.key, { ...line, rate: 0, open: 0, error_share: null, isIdle: true, isFormer: true, failing: true });
+    }
+    const placed = node => ({ ...node, project: node.kind === "service" && store.services.get(node.name)?.summary().project || "" });
+    return [...lines.values()].map(line => ({ ...line, from: placed(line.from), to: placed(line.to) }));
+  }
+
   drawLines(scope, isFiltered) {
     const { calls, state, store } = this.app;
-    const near = state.node ? calls.lines.filter(line => line.from.key === state.node || line.to.key === state.node) : calls.lines;
+    const all = this.allLines();
+    const near = state.node ? all.filter(line => line.from.key === state.node || line.to.key === state.node) : all;
     const lines = isFiltered ? near.filter(lineFilter(store, state.q)) : near;
     this.found = lines.length;
     this.content.hidden = !lines.length;
@@ -73,12 +88,12 @@ export class MapView {
     this.selected.hidden = !node;
     const [, kind, name] = /^(?:(\w+):)?(.*)$/s.exec(node);
     const isService = kind === "service";
-    const href = this.app.link(isService ? { tab: "services", q: exactly("name", name), open: new Set([name]) } : { tab: "hosts", q: exactly("host", name) });
+    const href = this.app.link(isService ? { tab: "services", q: exactly("name", name), open: new Set([name]) } : { tab: "hosts", q: kind === "guest" ? "" : exactly("host", name) });
     const showAll = () => {
       this.app.go({ node: "" });
       $("main").focus({ preventScroll: true });
     };
-    place(this.selected, [make("span", {}, isService ? "Callers and callees of " : `Calls of ${kind === "unknown" ? `${KINDS.unknown} on` : "host"} `,
+    place(this.selected, [make("span", {}, isService ? "Callers and callees of " : `Calls of ${kind === "unknown" ? `${KINDS.unknown} on` : kind === "guest" ? "guest" : "host"} `,
       make("a", { href, text: name })), make("button", { type: "button", class: "chip", text: "Show all", click: showAll })]);
   }
 }
@@ -101,6 +116,6 @@ function legend() {
   const entry = (sample, text) => make("li", {}, svg("svg", { width: 26, height: 14, "aria-hidden": "true" }, sample), text);
   const node = (kind, text) => entry(svg("g", { "data-kind": kind }, svg("rect", { x: 1, y: 1, width: 24, height: 12, rx: kind === "service" ? 2 : 6 })), text);
   const line = (kind, text) => entry(svg("g", { class: `call ${kind}` }, svg("path", { class: "stroke", d: "M0 7H26", "stroke-width": 2 })), text);
-  return make("ul", { class: "legend" }, node("service", "service"), node("host", "other programs of a host"), node("unknown", "unknown clients of a host"),
-    line("", "calls per second"), line("unhealthy", "with errors"), line("idle", "idle open connections"));
+  return make("ul", { class: "legend" }, node("service", "service"), node("host", "other programs of a host"), node("guest", "guest"),
+    node("unknown", "unknown clients of a host"), line("", "calls per second"), line("unhealthy", "with errors"), line("idle", "idle connections, or earlier calls"));
 }

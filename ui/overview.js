@@ -8,6 +8,7 @@ import { hostState } from "./hosts.js";
 import { exactly, hostSearch, matches, parse, routeSearch } from "./filter.js";
 
 const SOURCE_STATES = { listing: "loading", following: "up to date" };
+const KINDS = { up: "healthy", degraded: "degraded" };
 const LINES = 12;
 const CHANGES = 8;
 const PLOT_MS = 600_000;
@@ -88,11 +89,9 @@ export class OverviewView {
     const kinds = { healthy: 0, degraded: 0, failing: 0, down: 0 };
     let present = 0;
     for (const service of store.services.values()) {
-      const facts = service.summary();
-      if (!facts.present && !calls.isFailing(service.name)) continue;
-      present++;
-      if (facts.isUnlabelled && facts.alive < facts.present) continue;
-      kinds[service.isDown() ? "down" : calls.isFailing(service.name) ? "failing" : facts.alive < facts.present ? "degraded" : "healthy"]++;
+      const kind = this.app.isDown(service.name) ? "down" : calls.isFailing(service.name) ? "failing" : KINDS[service.condition];
+      if (kind || service.summary().present) present++;
+      if (kind) kinds[kind]++;
     }
     const sign = (name, number, words, q) => number ? make(q ? "a" : "span", { class: `count ${name}`, href: q && `#services?q=${encodeURIComponent(q)}` }, icon(name), `${whole(number)} ${words}`) : null;
     write(parts.services, whole(present));
@@ -123,8 +122,8 @@ export class OverviewView {
   }
 
   attention(terms) {
-    const { store, calls } = this.app;
-    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${calls.revision}|${this.app.state.q}`;
+    const { store, calls, causes } = this.app;
+    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${calls.revision}|${causes.revision}|${this.app.state.q}`;
     if (this.attentionStamp === stamp) return this.attentionLines;
     this.attentionStamp = stamp;
     const lines = [];
@@ -136,16 +135,14 @@ export class OverviewView {
     for (const service of store.services.values()) {
       const facts = service.summary();
       const isFailing = calls.isFailing(service.name);
-      const lacksInstances = !facts.isUnlabelled && facts.alive < facts.present;
-      if (!isFailing && !lacksInstances) continue;
+      const isDown = this.app.isDown(service.name);
+      const lacksInstances = service.condition === "degraded" || facts.alive < facts.present && facts.ports.length > 0;
+      if (!isFailing && !isDown && !lacksInstances) continue;
       if (terms.length && !service.list().some(it => matches(it, terms))) continue;
-      const href = this.app.link({ tab: "services", q: exactly("name", service.name), open: new Set([service.name]) });
-      const parts = PRESENT.slice(1).filter(status => facts.by[status]).map(status => `${facts.by[status]} ${status.toLowerCase()}`);
-      const words = [];
-      if (lacksInstances) words.push(facts.alive ? `${facts.alive} of ${facts.present} alive: ${parts.join(", ")}` : `service is down: ${parts.join(", ")}`);
-      if (isFailing) words.push(failedCalls(calls.services.get(service.name), calls.period()));
-      const isUrgent = isFailing || service.isDown();
-      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : "suspect", text: service.name, href, words: words.join("; "), weight: isUrgent ? 2 : 3 });
+      const href = this.app.link({ tab: "services", q: exactly("name", service.name), gone: !facts.present, open: new Set([service.name]) });
+      const state = isDown ? "service is down" : lacksInstances ? `${facts.alive} of ${facts.present} alive` : "";
+      const isUrgent = isFailing || isDown;
+      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : "suspect", text: service.name, href, state, isFailing, weight: isUrgent ? 2 : 3 });
     }
     // Hosts that are down have their lines already.
     const uncounted = calls.report?.hosts.filter(host => (host.missing || host.trouble) && store.hosts.get(host.name)?.state === "alive") || [];
@@ -161,6 +158,11 @@ export class OverviewView {
       lines.push({ key: `left ${key}`, sign: "suspect", text: it.service_port ? `${it.service} :${it.service_port}` : it.service, href: this.app.link({ tab: "routes", q: exactly("name", it.service), open: new Set([String(it.service_port), `${it.service_port} ${it.service}`]) }), words: `${plural(it.number, "instance")} not routed: ${it.explanation}`, weight: 4 });
     }
     lines.sort((a, b) => a.weight - b.weight || (a.text < b.text ? -1 : 1));
+    // A cause may cost a request, so only the visible lines get theirs.
+    for (const line of lines.slice(0, LINES).filter(line => !line.words)) {
+      const state = line.state && [line.state, causes.of(store.services.get(line.text))].filter(Boolean).join(": ");
+      line.words = [state, line.isFailing && failedCalls(calls.services.get(line.text), calls.period())].filter(Boolean).join("; ");
+    }
     return this.attentionLines = lines;
   }
 
@@ -229,5 +231,6 @@ function failedCalls(figures, period) {
   const instances = figures.instances || [];
   const hosts = [...new Set(instances.filter(instance => instance.failing).map(instance => instance.host))];
   const isLocal = hosts.length > 0 && hosts.length <= 3 && instances.some(instance => !instance.failing);
-  return `${errorText(figures)} of its calls failed in ${period}${isLocal ? `, at ${hosts.join(", ")}` : ""}`;
+  const waiting = figures.waiting ? `; ${plural(figures.waiting, "request")} without a response for over 1 s` : "";
+  return `${errorText(figures)} of its calls failed in ${period}${isLocal ? `, at ${hosts.join(", ")}` : ""}${waiting}`;
 }

@@ -1,9 +1,10 @@
 // The section Routes: the endpoints of each service port, the instances that are left out, and the traffic of this
 // host's data plane.
 
-import { Keyed, figure, icon, lasting, make, place, plural, write } from "./dom.js";
+import { Keyed, attribute, figure, icon, lasting, make, place, plural, write } from "./dom.js";
 import { sparkline } from "./charts.js";
 import { FoldList } from "./foldlist.js";
+import { shortName } from "./store.js";
 import { destination } from "./traffic.js";
 
 const COLUMNS = ["Address", "Host", "ID", "Weight", "Rate", "Latency", "In flight", "Failed", "Last 2 minutes"];
@@ -30,11 +31,18 @@ export class RoutesView {
   draw() {
     const { store, state, traffic, selection } = this.app;
     const isFiltered = Boolean(state.q.trim());
-    const items = selection.routes();
-    for (const item of items) item.inside = selection.routesStamp();
-    this.folds.draw(items, item => state.open.has(item.key));
     const plane = store.overview?.proxy || {};
-    const words = [plane.plane === "none" ? "This host runs no proxy." : `${PLANES[plane.plane] || plane.plane || "…"} at ${plane.bind_ip || store.bindIp || "–"}`];
+    const address = plane.bind_ip || store.bindIp || "–";
+    // The bind address refuses the ports of projects, so with these it belongs to the heading of the others.
+    const hasNamed = selection.allRoutes().some(item => item.isNamed);
+    const items = [...Map.groupBy(selection.routes(), item => item.project).values()].flat();
+    for (const item of items) {
+      item.inside = selection.routesStamp();
+      item.group = item.isNamed ? `Project ${item.project}: by name, from its containers` : hasNamed && (plane.plane === "none" ? "Service ports" : `Service ports at ${address}`);
+    }
+    this.folds.draw(items, item => state.open.has(item.key));
+    const words = [plane.plane !== "none" ? `${PLANES[plane.plane] || plane.plane || "…"} ${hasNamed ? "of this host" : `at ${address}`}`
+      : hasNamed ? "This host serves no service ports" : "This host runs no proxy."];
     if (traffic.all.length) words.push(`${figure(traffic.all.rate)} per second`, `${traffic.all.inFlight} in flight`);
     if (traffic.trouble) words.push(`no traffic figures: ${traffic.trouble}`);
     if (Number.isFinite(traffic.all.latency)) words.push(`${lasting(traffic.all.latency)} on average`);
@@ -56,7 +64,8 @@ export class RoutesView {
     }
     const { parts } = fold;
     const plane = item.isOwner ? this.app.store.planePorts.get(item.port) : null;
-    write(parts.port, item.port ? `:${parseInt(item.port)}` : "no port");
+    write(parts.port, item.port ? `${item.isNamed ? shortName(item.service, item.project) : ""}:${parseInt(item.port)}` : "no port");
+    attribute(parts.port, "title", parts.port.textContent);
     write(parts.mode, item.mode);
     const number = item.endpoints.length;
     const isDown = !number && !item.excluded.some(it => it.status === "Alive");
@@ -68,7 +77,7 @@ export class RoutesView {
 
   live(fold, item) {
     const { parts } = fold;
-    const port = item.isOwner ? this.app.traffic.port(item.port) : null;
+    const port = item.isOwner || item.isNamed ? this.app.traffic.port(item.key) : null;
     if (fold.beat === this.app.traffic.revision) return;
     fold.beat = this.app.traffic.revision;
     const unit = port && !port.requests && item.mode === "tcp" ? " conn/s" : "/s";
@@ -77,7 +86,7 @@ export class RoutesView {
     write(parts.flight, Number.isFinite(port?.series.inFlight) ? String(port.series.inFlight) : "–");
     fold.spark.draw(port ? port.series.values() : []);
     if (!fold.open || !fold.inner?.rows) return;
-    for (const row of fold.inner.rows.nodes.values()) this.figures(row, item.port);
+    for (const row of fold.inner.rows.nodes.values()) this.figures(row, item.key);
   }
 
   inside(fold, item) {
@@ -88,7 +97,7 @@ export class RoutesView {
     const { endpoints } = item;
     fold.inner.rows.draw(fold.inner.body, endpoints, it => `${destination(it)} ${it.hostname}/${it.id}`, it => this.row(it), (row, it) => {
       write(row.parts.weight, String(it.weight));
-      this.figures(row, item.port);
+      this.figures(row, item.key);
     });
     const parts = endpoints.length ? [fold.inner.table] : [make("p", { class: "why" }, icon("unhealthy"), item.isOwner || item.isNamed ? "No endpoint: requests to this port fail." : "No endpoint: another service owns this port.")];
     const plane = item.isOwner ? this.app.store.planePorts.get(item.port) : null;
@@ -121,8 +130,8 @@ export class RoutesView {
     return row;
   }
 
-  figures(row, port) {
-    const series = this.app.traffic.endpoint(port, row.address);
+  figures(row, key) {
+    const series = this.app.traffic.endpoint(key, row.address);
     const { parts } = row;
     write(parts.rate, Number.isFinite(series?.rate) ? `${figure(series.rate)}/s` : "–");
     write(parts.latency, lasting(series?.latency));

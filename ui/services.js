@@ -1,10 +1,10 @@
 // The section Services: all services with their instances, traffic and callers.
 
-import { STATUSES, attribute, bar, counts, icon, lasting, make, moment, place, plural, setMoment, whole, write } from "./dom.js";
+import { STATUSES, attribute, bar, counts, icon, lasting, make, moment, place, plural, setMoment, when, whole, write } from "./dom.js";
 import { Breakdown } from "./breakdown.js";
 import { nodeKey } from "./calls.js";
 import { sparkline } from "./charts.js";
-import { Explanation } from "./explanation.js";
+import { Explanation, copyable } from "./explanation.js";
 import { CallTable, Coverage, latencyLimits, rate, writeErrors } from "./figures.js";
 import { parse, selectsStatus, withStatus } from "./filter.js";
 import { FoldList } from "./foldlist.js";
@@ -24,7 +24,7 @@ const COLUMNS = [
   ["curve", "Last 10 min", true, ({ figures }) => figures?.curve.reduce((sum, value) => sum + value, 0)],
   ["versions", "Version", false, ({ facts }) => [...facts.versions.keys()].sort(TEXTS.compare)[0] || null],
   ["ports", "Port", false, ({ facts }) => facts.ports[0]],
-  ["mode", "Mode", false, ({ facts }) => facts.modes.join() || null],
+  ["mode", "Mode", false, ({ mode }) => mode || null],
   ["hosts-of", "Hosts", true, ({ facts }) => facts.hosts.size],
   ["changed", "Changed", true, ({ facts }) => Date.parse(facts.newest) || null],
 ];
@@ -70,7 +70,7 @@ export class ServicesView {
     const few = terms.length > 0 && found.instances <= OPENED_UP_TO;
     const items = found.rows.map(({ service, list }) => {
       const own = list.some(it => store.owns(it));
-      const key = `${service.revision}|${list.length}|${found.withGone}`;
+      const key = `${service.revision}|${list.length}|${found.withGone}|${store.modeOf(service)}|${store.homes.get(service.name)?.host}`;
       const inside = `${key}|${state.q}|${state.at}|${store.revision.routes}|${store.revision.hosts}|${own ? `${store.revision.local}|${this.app.busy.size}` : ""}`;
       return { key: service.name, label: service.name, service, list, head: key, inside };
     });
@@ -97,10 +97,10 @@ export class ServicesView {
   }
 
   sorted(items) {
-    const { state, calls } = this.app;
+    const { state, calls, store } = this.app;
     const isDescending = state.sort.startsWith("-");
     const [column, , , valueOf] = COLUMNS.find(([name]) => name === state.sort.slice(Number(isDescending))) || [];
-    const value = ({ service }) => valueOf({ name: service.name, facts: service.summary(), figures: this.figuresOf(service) });
+    const value = ({ service }) => valueOf({ name: service.name, facts: service.summary(), mode: store.modeOf(service), figures: this.figuresOf(service) });
     // By default, services with failing calls follow those that are down.
     const urgency = ({ service }) => service.isDown() ? 0 : calls.isFailing(service.name) ? 1 : 2;
     const wanted = column ? sortedBy(items, value, isDescending) : byProject(sortedBy(items, urgency, isDescending));
@@ -143,7 +143,7 @@ export class ServicesView {
       attribute(button, "aria-pressed", String(on));
       attribute(button, "title", `${plural(number, "service")}${status ? ` with ${status.toLowerCase()} instances` : ""}`);
       write(button.lastChild, whole(number));
-      button.hidden = (status === "Tombstone" || status === "Down") && !number && !on;
+      button.hidden = (status === "Gone" || status === "Down") && !number && !on;
     }
   }
 
@@ -163,6 +163,7 @@ export class ServicesView {
   }
 
   head(fold, { service, list }) {
+    const { store } = this.app;
     const facts = service.summary();
     if (!fold.parts) {
       fold.parts = Object.fromEntries(COLUMNS.slice(1).map(([name]) => [name, make("span", { class: name })]));
@@ -174,26 +175,28 @@ export class ServicesView {
       fold.parts.changed.append(fold.parts.time, " ago");
     }
     const { parts } = fold;
-    const all = facts.alive === facts.present;
+    const all = facts.alive === facts.present && !service.isDown();
+    const home = store.homes.get(service.name)?.host;
     const part = list.length < facts.present ? make("span", { class: "part", text: `${list.length} shown` }) : null;
     parts.health.replaceChildren(
       bar(facts.by), make("b", { class: all ? "" : facts.alive ? "some" : "none", text: `${facts.alive}/${facts.present}` }),
-      " alive", ...counts({ ...facts.by, Alive: 0 }, this.app.selection.services().withGone), parts.failing, part || "");
+      " alive", ...counts({ ...facts.by, Alive: 0 }, this.app.selection.services().withGone), parts.failing, part || "",
+      home ? make("span", { class: "tag home", title: `Its data is on ${home}`, text: `home: ${home}` }) : "");
     const versions = [...facts.versions.keys()];
     write(parts.versions, versions.length > 1 ? plural(versions.length, "version") : versions[0] || "–");
     attribute(parts.versions, "title", [...facts.versions].slice(0, 20).map(([it, number]) => `${it || "no version"}: ${number}`).join("\n"));
     write(parts.ports, facts.ports.length ? `:${facts.ports.slice(0, 4).join(" :")}${facts.ports.length > 4 ? " …" : ""}` : "no port");
-    write(parts.mode, facts.modes.join(", ") || "–");
+    write(parts.mode, store.modeOf(service) || "–");
     write(parts["hosts-of"], plural(facts.hosts.size, "host"));
     setMoment(parts.time, facts.newest);
   }
 
   live(fold, { service }) {
-    const { calls } = this.app;
+    const { calls, causes } = this.app;
     const { parts } = fold;
     const figures = this.figuresOf(service);
     const own = this.app.callsTo.get(service.name);
-    const stamp = `${calls.revision}|${own?.revision}|${service.revision}|${fold.open && this.app.mapLink("")}`;
+    const stamp = `${calls.revision}|${own?.revision}|${service.revision}|${fold.open && `${causes.revision}|${this.app.mapLink("")}`}`;
     if (fold.beat === stamp) return;
     fold.beat = stamp;
     const limits = figures ? latencyLimits(figures) : "";
@@ -211,18 +214,24 @@ export class ServicesView {
     attribute(parts.curve, "title", curve.length ? `At most ${rate(Math.max(...curve), figures.unit)} in the last 10 min` : "");
     fold.element.classList.toggle("called", figures?.total > 0);
     if (!fold.open) return;
+    const isDown = this.app.isDown(service.name);
+    const cause = isDown || service.summary().present ? causes.of(service) : "";
+    write(fold.inner.cause, cause && `${isDown ? "The service is down" : "Not all instances are alive"}: ${cause}`);
     fold.inner.breakdown.element.hidden = !own;
     if (own) fold.inner.breakdown.draw(service.name, own);
     const { note, link, table } = fold.inner.callers;
     const lines = figures?.lines || [];
     const none = figures ? calls.noCalls() : calls.isCounting() ? "Calls are counted at service ports, and this service has none." : "No traffic figures.";
-    write(note, lines.length ? limits : none);
+    write(note, lines.length ? limits : service.isDown() ? "No calls are counted. Clients may be waiting for it." : none);
     link.hidden = !calls.lines.some(line => line.to.name === service.name || line.from.key === nodeKey("service", service.name));
     attribute(link, "href", this.app.mapLink(nodeKey("service", service.name)));
     table.draw(lines);
   }
 
   inside(fold, { service, list }) {
+    fold.inner.cause ||= make("p", { class: "why cause" });
+    fold.inner.notes ||= make("div", { class: "notes" });
+    drawNotes(fold.inner.notes, this.app.store.homes.get(service.name), this.app.store.httpCommand(service.name));
     fold.inner.callers ||= callers(this.app);
     fold.inner.breakdown ||= new Breakdown(this.app);
     fold.inner.table ||= new InstanceTable(this.app);
@@ -233,11 +242,23 @@ export class ServicesView {
       make("summary", { text: "Why it is routed or not" }), explanation.element);
     fold.inner.revision = `${service.revision}|${this.app.store.revision.routes}`;
     // The figures come last: the number of their rows changes without a user action.
-    place(fold.body, [fold.inner.table.element, fold.inner.steps, fold.inner.history.element, fold.inner.breakdown.element, fold.inner.callers.element]);
+    place(fold.body, [fold.inner.table.element, fold.inner.cause, fold.inner.notes, fold.inner.steps, fold.inner.history.element, fold.inner.breakdown.element, fold.inner.callers.element]);
     explain();
     fold.inner.table.draw(list);
     fold.inner.history.draw(service.revision);
   }
+}
+
+// The home of a service with data, and the command that gives a service in mode tcp errors and latency.
+function drawNotes(root, home, command) {
+  const stamp = JSON.stringify([home, command]);
+  // Unchanged nodes stay: the user may be about to copy the command.
+  if (root.stamp === stamp) return;
+  root.stamp = stamp;
+  place(root, [
+    home && make("p", { text: `Its home is ${home.host}, since ${when(home.since)}. That host has its data, and gets all callers.` }),
+    command && make("p", {}, "Mode tcp shows no failed requests and no latency. If it speaks HTTP, run on its hosts: ", ...copyable(command)),
+  ].filter(Boolean));
 }
 
 // Groups the services of each Compose project under a heading, at the place of the first one.

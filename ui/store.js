@@ -1,10 +1,16 @@
 // State of the cluster: the documents of the API and all changes since, indexed for the views.
 
-export const TOMBSTONE = "Tombstone";
-// Status of the instances of a dead host. The API reports them as tombstones.
+// Statuses of the instances that were stopped or removed, and of those of a dead host. The API has one word for both.
+export const GONE = "Gone";
 export const DOWN = "Down";
 // The agent keeps the same number.
 const CHANGES_MAX = 4096;
+
+// The page's word for a status of the API.
+export const shownStatus = status => status === "Tombstone" ? GONE : status;
+
+// The name of a service within its project.
+export const shortName = (name, project) => project && name.startsWith(`${project}/`) ? name.slice(project.length + 1) : name;
 
 export function instanceKey(host, id) {
   return `${host}/${id}`;
@@ -22,6 +28,8 @@ function searchable(instance) {
     status: [instance.status.toLowerCase()], version: `${instance.version}\n${instance.image}`.toLowerCase(), port: ports,
   };
   const words = [fields.name, fields.host, fields.id, ...fields.status, fields.version, ...ports];
+  // Links of earlier versions have the API's word.
+  if (instance.status === GONE) fields.status.push("tombstone");
   return { fields, text: words.join("\n") };
 }
 
@@ -38,8 +46,10 @@ class Service {
   // Grows with each change; views compare it to redraw only changed services.
   revision = 0;
 
-  constructor(name) {
+  constructor(name, condition) {
     this.name = name;
+    // The agent's verdict: "up", "degraded", "down" or "idle".
+    this.condition = condition;
   }
 
   touch() {
@@ -54,46 +64,41 @@ class Service {
     return this.sorted;
   }
 
-  // Whether it should run, and has no instance that is alive.
   isDown() {
-    const { present, alive, isUnlabelled } = this.summary();
-    return present > 0 && !alive && !isUnlabelled;
+    return this.condition === "down";
+  }
+
+  // Whether it is down, and all its instances are gone. Lists show it with these instances.
+  isMissed() {
+    return this.isDown() && !this.summary().present;
   }
 
   // Counts by status, and the versions, ports, modes and hosts of the instances that are not gone.
   summary() {
     if (this.facts) return this.facts;
     const by = {}, versions = new Map(), ports = new Set(), hosts = new Set(), modes = new Set();
-    let newest = "", labelled = false, project = "";
+    let newest = "", project = "";
     for (const it of this.instances.values()) {
       by[it.status] = (by[it.status] || 0) + 1;
       if (it.updated > newest) newest = it.updated;
       project ||= it.project?.name ?? "";
-      if (it.status === TOMBSTONE) continue;
+      if (it.status === GONE) continue;
       versions.set(it.version, (versions.get(it.version) || 0) + 1);
       hosts.add(it.hostname);
       modes.add(it.mode);
       for (const port of it.ports || []) if (port.service_port || port.private) ports.add(port.service_port || port.port);
-      labelled ||= it.name !== it.image || it.status === "Unhealthy";
     }
-    const present = this.instances.size - (by[TOMBSTONE] || 0);
+    const present = this.instances.size - (by[GONE] || 0);
     this.facts = {
       by, present, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest, project,
-      // Containers without labels have the name of their image and no service port, and are never unhealthy.
-      isUnlabelled: !labelled && !ports.size,
       ports: [...ports].sort((a, b) => a - b),
     };
     return this.facts;
   }
 }
 
-// Order of services: without an alive instance first, then with an unhealthy one. Draining an instance does not move
-// its service.
-function severity(service) {
-  if (service.isDown()) return 0;
-  const { by, isUnlabelled } = service.summary();
-  return !isUnlabelled && (by.Unhealthy || by[DOWN]) ? 1 : 2;
-}
+// Order of services. Draining an instance does not move its service.
+const SEVERITIES = { down: 0, degraded: 1 };
 
 export function compare(a, b) {
   return a < b ? -1 : a > b ? 1 : 0;
@@ -102,11 +107,18 @@ export function compare(a, b) {
 export class Store {
   overview = null;
   local = { problems: [], sources: {}, remarks: [], checks: {}, listeners: {} };
+  // All hosts that the agent lists, and by name those that were not expelled.
+  listedHosts = [];
   hosts = new Map();
+  admissions = { guests: [], invitations: [], expulsions: [] };
   // Keys of the instances that dead hosts had.
   down = new Set();
   services = new Map();
   instances = new Map();
+  // By the name of a service: its condition, its home, and the mode of its routes.
+  conditions = new Map();
+  homes = new Map();
+  modes = new Map();
   routes = [];
   namedRoutes = [];
   excluded = [];
@@ -119,7 +131,7 @@ export class Store {
   latest = new Map();
   changesComplete = true;
   // One number for each part; views compare it to redraw only changed parts.
-  revision = { overview: 0, local: 0, hosts: 0, instances: 0, routes: 0, changes: 0 };
+  revision = { overview: 0, local: 0, hosts: 0, instances: 0, routes: 0, changes: 0, admissions: 0 };
   names = null;
 
   setOverview(document) {
@@ -132,8 +144,18 @@ export class Store {
     this.revision.local++;
   }
 
+  setAdmissions(document) {
+    if (JSON.stringify(document) === JSON.stringify(this.admissions)) return;
+    this.admissions = document;
+    this.revision.admissions++;
+    this.setHosts(this.listedHosts);
+  }
+
   setHosts(list) {
-    this.hosts = new Map(list.map(host => [host.name, host]));
+    // Another machine may have joined under the name of an expelled one.
+    const isExpelled = host => host.state === "left" && this.admissions.expulsions.some(it => it.name === host.name);
+    this.listedHosts = list;
+    this.hosts = new Map(list.filter(host => !isExpelled(host)).map(host => [host.name, host]));
     this.revision.hosts++;
     const down = new Set(list.flatMap(host => (host.down_instances || []).map(id => instanceKey(host.name, id))));
     const isSame = down.size === this.down.size && [...down].every(key => this.down.has(key));
@@ -147,7 +169,7 @@ export class Store {
   }
 
   statusOf({ hostname, id, recorded }) {
-    return recorded === TOMBSTONE && this.down.has(instanceKey(hostname, id)) ? DOWN : recorded;
+    return recorded === GONE && this.down.has(instanceKey(hostname, id)) ? DOWN : recorded;
   }
 
   reviseStatuses() {
@@ -161,15 +183,30 @@ export class Store {
     this.services = new Map();
     this.instances = new Map();
     this.names = null;
-    for (const instance of document.instances) this.put({ ...instance, recorded: instance.status });
+    for (const instance of document.instances) this.put({ ...instance, recorded: shownStatus(instance.status) });
     // Continue the revisions, so that views redraw the new services.
     for (const service of this.services.values()) service.revision += (old.get(service.name)?.revision || 0) + 1;
     this.revision.instances++;
   }
 
+  setConditions(document) {
+    this.conditions = new Map(document.services.map(({ name, condition }) => [name, condition]));
+    for (const service of this.services.values()) {
+      if (service.condition === this.conditions.get(service.name)) continue;
+      service.condition = this.conditions.get(service.name);
+      service.touch();
+      this.revision.instances++;
+    }
+  }
+
+  setHomes(document) {
+    this.homes = new Map(document.homes.map(home => [home.service, home]));
+  }
+
   setRoutes(document) {
     this.routes = document.routes;
     this.namedRoutes = document.named_routes || [];
+    this.modes = new Map([...this.routes, ...this.namedRoutes].filter(it => it.mode !== "udp").map(it => [it.service, it.mode]));
     this.excluded = document.excluded;
     this.bindIp = document.bind_ip || "";
     this.excludedOf = new Map();
@@ -199,9 +236,11 @@ export class Store {
     if (this.changeIds.has(change.id)) return;
     this.changeIds.add(change.id);
     const key = instanceKey(change.instance.hostname, change.instance.id);
-    // The agent infers tombstones of hosts that are dead.
-    const status = change.derived && change.instance.status === TOMBSTONE ? DOWN : change.instance.status;
-    if (change.previous === TOMBSTONE && this.latest.get(key) === DOWN) change.previous = DOWN;
+    const recorded = shownStatus(change.instance.status);
+    // The agent infers the end of the instances of a dead host.
+    const status = change.derived && recorded === GONE ? DOWN : recorded;
+    change.previous = shownStatus(change.previous);
+    if (change.previous === GONE && this.latest.get(key) === DOWN) change.previous = DOWN;
     this.latest.set(key, status);
     change.instance = indexed(change.instance, status);
     change.time = Date.parse(change.at);
@@ -217,7 +256,7 @@ export class Store {
   apply(change) {
     const { instance } = change;
     this.remember(change);
-    this.put({ ...instance, recorded: instance.status });
+    this.put({ ...instance, recorded: shownStatus(instance.status) });
     this.revision.instances++;
   }
 
@@ -227,7 +266,7 @@ export class Store {
     if (before && before.name !== instance.name) this.take(before);
     let service = this.services.get(instance.name);
     if (!service) {
-      service = new Service(instance.name);
+      service = new Service(instance.name, this.conditions.get(instance.name));
       this.services.set(instance.name, service);
       this.names = null;
     }
@@ -249,7 +288,7 @@ export class Store {
   sortedServices() {
     this.names ||= [...this.services.values()].sort((a, b) => compare(a.name.toLowerCase(), b.name.toLowerCase()) || compare(a.name, b.name));
     const groups = [[], [], []];
-    for (const service of this.names) groups[severity(service)].push(service);
+    for (const service of this.names) groups[SEVERITIES[service.condition] ?? 2].push(service);
     return groups.flat();
   }
 
@@ -260,6 +299,17 @@ export class Store {
       for (const [status, number] of Object.entries(service.summary().by)) by[status] = (by[status] || 0) + number;
     }
     return by;
+  }
+
+  // The mode of its routes. Without a route, the modes of its instances.
+  modeOf(service) {
+    return this.modes.get(service.name) ?? service.summary().modes.join(", ");
+  }
+
+  // The command with which a service of a project gets figures of requests, or "" if it needs none.
+  httpCommand(name) {
+    const project = this.services.get(name)?.summary().project;
+    return project && this.modes.get(name) === "tcp" ? `sidecar compose --http ${shortName(name, project)}` : "";
   }
 
   ownHost() {

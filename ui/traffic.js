@@ -44,6 +44,12 @@ class Series {
 // Name of an endpoint. Containers of different hosts may have the same address, so it includes the tunnel.
 export const destination = ({ address, via }) => via ? `${address} via ${via}` : address;
 
+// A port of a project's service, to which stand-ins lead. It is text, since a service port may have the same number.
+export const namedPort = (number, isUdp) => isUdp ? `${number}/udp` : String(number);
+
+// Key of a port: a service port is unique on a host, a named port within its service.
+export const portKey = (port, service) => service ? `${port} ${service}` : String(port);
+
 export class Traffic {
   ports = new Map();
   all = new Series();
@@ -62,8 +68,9 @@ export class Traffic {
     this.revision++;
     if (this.trouble) return;
     const ports = new Map();
-    for (const it of event.ports) {
-      const port = this.ports.get(it.service_port) || { series: new Series(), endpoints: new Map(), requests: false };
+    for (const it of [...event.ports, ...event.named_ports || []]) {
+      const key = portKey(namedPort(it.service_port, it.udp), it.service);
+      const port = this.ports.get(key) || { series: new Series(), endpoints: new Map(), requests: false };
       const time = Date.parse(it.at);
       // A service in mode tcp has connections and no requests.
       port.requests ||= it.requests_total > 0;
@@ -82,7 +89,7 @@ export class Traffic {
       }
       port.endpoints = endpoints;
       if (endpoints.size) port.series.inFlight = sum([...endpoints.values()].map(at => at.inFlight));
-      ports.set(it.service_port, port);
+      ports.set(key, port);
     }
     this.ports = ports;
     this.total();
@@ -99,12 +106,12 @@ export class Traffic {
     this.all.put(sum(all.map(series => series.rate)));
   }
 
-  port(number) {
-    return this.ports.get(number) || null;
+  port(key) {
+    return this.ports.get(key) || null;
   }
 
-  endpoint(number, address) {
-    return this.port(number)?.endpoints.get(address) || null;
+  endpoint(key, address) {
+    return this.port(key)?.endpoints.get(address) || null;
   }
 }
 

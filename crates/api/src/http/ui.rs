@@ -135,6 +135,7 @@ files! {
     "admissions.js" SCRIPT,
     "breakdown.js" SCRIPT,
     "calls.js" SCRIPT,
+    "causes.js" SCRIPT,
     "changes.js" SCRIPT,
     "charts.js" SCRIPT,
     "commands.js" SCRIPT,
