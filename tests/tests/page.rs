@@ -1,6 +1,7 @@
 //! The web UI in a real browser, on a host of a real cluster. A browser is expensive, so related scenarios share one.
 
 mod appearance;
+mod conditions;
 mod explanation;
 mod interaction;
 mod outages;
@@ -131,6 +132,7 @@ fn page_is_themed_readable_and_navigable() {
         appearance::sections_are_readable,
         interaction::url_keeps_section_and_filter,
         interaction::keyboard_reaches_filter_service_and_instance,
+        conditions::services_are_down_as_the_table_says,
     ] {
         site.browser.resize(1280, 900);
         site.browser.prefer_colours("light");

@@ -272,7 +272,7 @@ pub(super) fn keyboard_reaches_filter_service_and_instance(site: &Site) {
     );
     browser.press(&[Key::Escape]);
     site.until("one('#filter').value === '' && all('#services .fold').length === 4");
-    // Tab order after the filter: the checkbox for tombstones, statuses, windows, headings, the first service.
+    // Tab order after the filter: the checkbox for gone instances, statuses, windows, headings, the first service.
     for _ in 0..30 {
         browser.press(&[Key::Tab]);
         if site.eval("document.activeElement.className") == "opener" {

@@ -1,6 +1,8 @@
 //! Six outages, each of which every view has to show: `top`, `services`, `members`, `explain`, the page, and an alert of
 //! a real Prometheus. They happen one after the other, each to a host and a service of its own, and none is repaired.
 
+mod project;
+
 use std::{
     net::SocketAddr,
     sync::{
@@ -12,7 +14,8 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Answer, Browser, Engine, Host, Lab, PROXY_IP, Prometheus, Responder, eventually,
+    Agent, AgentBuilder, Answer, Browser, Engine, Host, Lab, PROXY_IP, Prometheus, Responder,
+    eventually,
 };
 
 use super::{RENDERED, Site};
@@ -57,7 +60,13 @@ type Sign<'a> = (&'a str, Vec<&'a str>);
 impl Outage {
     fn signs<'a>(self, host: &'a str, service: &'a str) -> Vec<Sign<'a>> {
         match self {
-            Self::Hang | Self::FailingCalls => vec![
+            Self::Hang => {
+                let mut signs = Self::FailingCalls.signs(host, service);
+                signs.push(("top", vec!["wait for over 1 s", service]));
+                signs.push(("page", vec![service, "without a response"]));
+                signs
+            }
+            Self::FailingCalls => vec![
                 ("top", vec!["failing calls:", service]),
                 ("services", vec![service, "of calls fail"]),
                 ("members", vec![host, service]),
@@ -70,7 +79,11 @@ impl Outage {
                 ("services", vec![service, "exited with code 3"]),
                 ("members", vec![host, "UNHEALTHY=1"]),
                 ("explain", vec![service, "not routed"]),
-                ("page", vec![service, "service is down"]),
+                ("explain", vec!["exited with code 3"]),
+                (
+                    "page",
+                    vec![service, "service is down", "exited with code 3"],
+                ),
                 ("alerts", vec!["SidecarServiceDown", service]),
             ],
             Self::DeadHost | Self::Partition | Self::DeadAgent => vec![
@@ -80,7 +93,7 @@ impl Outage {
                 ("members", vec![host, "STATE=dead"]),
                 ("explain", vec![host, "dead"]),
                 ("page", vec![host, "host is down"]),
-                ("page", vec![service, "service is down"]),
+                ("page", vec![service, "service is down", host]),
                 ("alerts", vec!["SidecarHostDead", host]),
                 ("alerts", vec!["SidecarServiceDown", service]),
             ],
@@ -91,7 +104,7 @@ impl Outage {
 /// The operator's views, from the first host.
 struct Desk {
     prometheus: Prometheus,
-    engine: Engine,
+    engines: Vec<Engine>,
     site: Site,
 }
 
@@ -124,7 +137,18 @@ impl Desk {
                 serves(lab.host(0), address_of(outage).port(), body)
             });
         }
-        let prometheus = Prometheus::start(&lab, 0, &Vec::from_iter(0..names.len()));
+        Self::watch(lab, agents, responders, vec![engine])
+    }
+
+    /// Starts Prometheus and the page.
+    fn watch(
+        lab: Lab,
+        agents: Vec<Agent>,
+        responders: Vec<Responder>,
+        engines: Vec<Engine>,
+    ) -> Self {
+        let hosts = agents.len();
+        let prometheus = Prometheus::start(&lab, 0, &Vec::from_iter(0..hosts));
         let site = Site {
             browser: Browser::start(&lab, 0),
             agents,
@@ -132,10 +156,12 @@ impl Desk {
             lab,
         };
         site.open("");
-        site.until("text('#overview .coverage').includes('from 7 of 7 hosts')");
+        site.until(&format!(
+            "text('#overview .coverage').includes('from {hosts} of {hosts} hosts')"
+        ));
         Self {
             prometheus,
-            engine,
+            engines,
             site,
         }
     }
@@ -151,11 +177,49 @@ impl Desk {
             Outage::FailingCalls => site.responders[host].set(CHECKOUT, Answer::status(500)),
             Outage::Crash => {
                 let exit = format!("exec -d {service} /bin/sh -c 'echo 3 > /exit'");
-                self.engine.cli(&exit);
+                self.engines[0].cli(&exit);
             }
-            Outage::DeadHost => site.lab.cut_power(host),
-            Outage::Partition => site.lab.partition(&[host]),
-            Outage::DeadAgent => site.agents[host].kill(),
+            _ => self.lose_host(outage, host),
+        }
+    }
+
+    fn lose_host(&mut self, outage: Outage, host: usize) {
+        match outage {
+            Outage::DeadHost => self.site.lab.cut_power(host),
+            Outage::Partition => self.site.lab.partition(&[host]),
+            _ => self.site.agents[host].kill(),
+        }
+    }
+
+    /// Stages each outage, with its host and its service, and waits for all its signs.
+    fn expect_outages(
+        &mut self,
+        outages: &[(Outage, &str, String)],
+        mut stage: impl FnMut(&mut Self, Outage, &str),
+    ) {
+        let mut alerts = Vec::new();
+        for (outage, host, service) in outages {
+            let signs = outage.signs(host, service);
+            for sign in &signs {
+                eventually(&format!("no sign of {outage:?} yet"), RENDERED, || {
+                    self.expect(sign, service, false)
+                });
+            }
+            stage(self, *outage, service);
+            for sign in signs {
+                // Alerts fire after a delay, which passes during the next outages.
+                if sign.0 == "alerts" {
+                    alerts.push(sign);
+                    continue;
+                }
+                eventually(&format!("{outage:?} is visible"), RENDERED, || {
+                    self.expect(&sign, service, true)
+                });
+            }
+        }
+        alerts.push(("alerts", vec!["SidecarAgentDown", "h-silent"]));
+        for alert in &alerts {
+            eventually("the alert fires", RENDERED, || self.expect(alert, "", true));
         }
     }
 
@@ -232,31 +296,12 @@ fn client(host: &Arc<Host>, to: SocketAddr) -> Sender<()> {
 #[test]
 fn every_view_shows_each_of_six_outages() {
     let mut desk = Desk::start();
-    let (mut clients, mut alerts) = (Vec::new(), Vec::new());
-    for (outage, host, service) in OUTAGES {
-        let signs = outage.signs(host, service);
-        for sign in &signs {
-            eventually(&format!("no sign of {outage:?} yet"), RENDERED, || {
-                desk.expect(sign, service, false)
-            });
-        }
+    let mut clients = Vec::new();
+    let outages = OUTAGES.map(|(outage, host, service)| (outage, host, service.to_owned()));
+    desk.expect_outages(&outages, |desk, outage, service| {
         clients.push(client(desk.site.lab.host(0), address_of(outage)));
         desk.stage(outage, service);
-        for sign in signs {
-            // Alerts fire after a delay, which passes during the next outages.
-            if sign.0 == "alerts" {
-                alerts.push(sign);
-                continue;
-            }
-            eventually(&format!("{outage:?} is visible"), RENDERED, || {
-                desk.expect(&sign, service, true)
-            });
-        }
-    }
-    alerts.push(("alerts", vec!["SidecarAgentDown", "h-silent"]));
-    for alert in &alerts {
-        eventually("the alert fires", RENDERED, || desk.expect(alert, "", true));
-    }
+    });
 
     // The other side of the partition does not take itself for the whole cluster. A host that hears no one doubts itself, so
     // its last verdicts take minutes.
