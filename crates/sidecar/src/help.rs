@@ -8,7 +8,10 @@ use clap::{Command, builder::StyledStr};
 const GROUPS: [(&str, &str); 4] = [
     ("Observe", "status services members top watch history"),
     ("Diagnose", "explain doctor"),
-    ("Run services", "compose home wait drain undrain connect"),
+    (
+        "Run services",
+        "compose deploy home wait drain undrain connect",
+    ),
     ("Add and remove hosts", "invite join join-token expel"),
 ];
 /// Commands of which only the names are listed.

@@ -116,7 +116,8 @@ fn prometheus_scrapes_each_instance_alone() {
 
     back.types("docker compose up -d --force-recreate --scale api=2 api");
     let second = replicas(&back, "back");
-    let current = [&local[..], &second].concat();
+    front.types("sidecar deploy --recreate api --watch 0s");
+    let current = [&replicas(&front, "front")[..], &second].concat();
     await_all(scraped, &current);
     await_all("up", &current);
 
@@ -134,7 +135,7 @@ fn prometheus_scrapes_each_instance_alone() {
 
     for prometheus in [&in_project, &on_host] {
         let series = prometheus.query("last_over_time(replica[1h])").unwrap();
-        assert_eq!(series.len(), 5, "{series:#?}");
+        assert_eq!(series.len(), 6, "{series:#?}");
         for labels in series {
             assert_eq!(
                 labels["instance"],

@@ -8,11 +8,11 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use host::lock;
 use problem::{Problem, Reporter};
 use proxy::{
     builtin::BuiltinPlane,
     calls::{Histogram, Reading, Readout},
-    lock,
     plane::{Counters, Plane as _},
 };
 use tokio::{sync::mpsc, time::timeout};
