@@ -34,6 +34,8 @@ const KINDS: usize = 20;
 const SLOW: &str = "/after/50";
 /// Kept connections. They are used in turn, so that each is idle for a while before its next use.
 const KEPT: usize = 32;
+/// The same for [`Traffic::busy`].
+const KEPT_BUSY: usize = 2;
 /// Timeout from a request to its complete response.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Maximum size of a response. No response here is larger.
@@ -109,12 +111,37 @@ pub struct Traffic {
 struct Control {
     stop: AtomicBool,
     sent: AtomicUsize,
+    only_posts: bool,
 }
 
 impl Traffic {
     /// Starts clients on a host.
     pub fn start(host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
-        let control = Arc::new(Control::default());
+        Self::with(KEPT, false, host, to, per_second)
+    }
+
+    /// The same with only POSTs, which no proxy may repeat.
+    pub fn posts(host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
+        Self::with(KEPT, true, host, to, per_second)
+    }
+
+    /// Starts clients whose kept connections are idle only for a few requests. A replaced proxy with outdated routes closes
+    /// those that stay idle for 500 ms, and in HTTP/1.1 a request can cross any such close.
+    pub fn busy(host: &Arc<Host>, to: SocketAddr, per_second: u32) -> Self {
+        Self::with(KEPT_BUSY, false, host, to, per_second)
+    }
+
+    fn with(
+        kept: usize,
+        only_posts: bool,
+        host: &Arc<Host>,
+        to: SocketAddr,
+        per_second: u32,
+    ) -> Self {
+        let control = Arc::new(Control {
+            only_posts,
+            ..Control::default()
+        });
         let (host, shared) = (Arc::clone(host), Arc::clone(&control));
         let thread = thread::spawn(move || {
             host.within(|| {
@@ -122,7 +149,7 @@ impl Traffic {
                     .enable_all()
                     .build()
                     .expect("the runtime starts");
-                runtime.block_on(send(to, per_second, &shared))
+                runtime.block_on(send(to, kept, per_second, &shared))
             })
         });
         Self {
@@ -153,9 +180,10 @@ impl Drop for Traffic {
     }
 }
 
-async fn send(to: SocketAddr, per_second: u32, control: &Control) -> Report {
+async fn send(to: SocketAddr, kept: usize, per_second: u32, control: &Control) -> Report {
     let clients = Arc::new(Clients {
         to,
+        kept,
         state: Mutex::default(),
     });
     let pause = Duration::from_secs(1) / per_second;
@@ -166,7 +194,7 @@ async fn send(to: SocketAddr, per_second: u32, control: &Control) -> Report {
         sleep_until(due.into()).await;
         let now = Instant::now();
         while due <= now {
-            requests.spawn(Arc::clone(&clients).request(number, due));
+            requests.spawn(Arc::clone(&clients).request(Kind::of(number, control.only_posts), due));
             number += 1;
             due += pause;
         }
@@ -182,6 +210,8 @@ async fn send(to: SocketAddr, per_second: u32, control: &Control) -> Report {
 
 struct Clients {
     to: SocketAddr,
+    /// Number of kept connections.
+    kept: usize,
     state: Mutex<State>,
 }
 
@@ -201,8 +231,9 @@ struct Kind {
 }
 
 impl Kind {
-    fn of(number: usize) -> Self {
+    fn of(number: usize, only_posts: bool) -> Self {
         let (request, idempotent) = match number / NEW_CONNECTION_EVERY % KINDS {
+            _ if only_posts => ("POST /", false),
             3 => (SLOW, true),
             7 | 14 => ("POST /", false),
             _ => ("/", true),
@@ -229,8 +260,7 @@ impl Clients {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn request(self: Arc<Self>, number: usize, due: Instant) {
-        let kind = Kind::of(number);
+    async fn request(self: Arc<Self>, kind: Kind, due: Instant) {
         let sent = Instant::now();
         let old = if kind.kept { self.kept() } else { None };
         let was_kept = old.is_some();
@@ -251,7 +281,7 @@ impl Clients {
                     report.times.push(now - due);
                 }
                 if let Some(stream) = stream
-                    && state.idle.len() < KEPT
+                    && state.idle.len() < self.kept
                 {
                     state.idle.push_back(stream);
                 }
@@ -276,7 +306,7 @@ impl Clients {
     fn kept(&self) -> Option<TcpStream> {
         let mut state = self.state();
         state.busy += 1;
-        if state.idle.len() + state.busy <= KEPT {
+        if state.idle.len() + state.busy <= self.kept {
             return None;
         }
         while let Some(stream) = state.idle.pop_front() {

@@ -2,12 +2,14 @@
 
 mod commands;
 mod database;
-pub(crate) mod example;
+mod example;
 mod files;
 mod guest;
 mod homes;
 mod jobs;
 mod ports;
+mod releases;
+mod scrapes;
 mod splits;
 mod spread;
 

@@ -47,6 +47,7 @@ impl Share {
             Self::None => Routes {
                 tunnels: routes.tunnels.clone(),
                 named: routes.named.clone(),
+                scrapes: routes.scrapes.clone(),
                 lasting: routes.lasting.clone(),
                 homes: routes.homes.clone(),
                 number: routes.number,
@@ -142,7 +143,7 @@ impl Setup<'_> {
 
 #[cfg(target_os = "linux")]
 fn start_kernel(setup: Setup<'_>) {
-    setup.drive(proxy::kernel::KernelPlane::new(proxy::kernel::Settings {
+    setup.drive(crate::kernel::KernelPlane::new(crate::kernel::Settings {
         bind: setup.bind,
         gossip_port: setup.gossip_port,
         reserved_ports: setup.reserved_ports.clone(),

@@ -1,0 +1,222 @@
+//! The kernel as a data plane: keeps the programs attached, passes the routes to them, and closes the connections to dead
+//! endpoints.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use aya::maps::MapData;
+use catalog::Protocol;
+use problem::Problem;
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
+use tracing::{info, warn};
+
+use super::{
+    KernelState, KernelStatus, Mechanism, Settings, attachment::detach, balancer::Balancer,
+    closing, host_test::lost_hosts,
+};
+use proxy::{
+    bpf::KernelError,
+    plane::{Counters, Detail, NextCheck, Plane, Report, Schedule, Served},
+};
+use routes::View;
+
+/// Interval between counter reads.
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause after the kernel has refused the programs. Other requirements are cheap to test, and each check does so.
+const LOAD_PAUSE: Duration = Duration::from_secs(30);
+
+/// The kernel data plane.
+#[derive(Debug)]
+pub struct KernelPlane {
+    settings: Settings,
+    view: Option<Arc<View>>,
+    /// `None` while no programs are attached.
+    balancer: Option<Balancer>,
+    /// Sockets that the programs of a lost attachment have redirected.
+    sockets: Option<Arc<MapData>>,
+    /// Test of hosts without an agent, one at a time.
+    host_test: JoinSet<BTreeSet<IpAddr>>,
+    closing: Option<JoinHandle<()>>,
+    attach_due: Instant,
+    count_due: Instant,
+    status: KernelStatus,
+    problem: Option<Problem>,
+}
+
+impl KernelPlane {
+    /// Creates the data plane. The kernel stays unchanged until the first view.
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            view: None,
+            balancer: None,
+            sockets: None,
+            host_test: JoinSet::new(),
+            closing: None,
+            attach_due: Instant::now(),
+            count_due: Instant::now(),
+            status: KernelStatus::default(),
+            problem: None,
+        }
+    }
+
+    async fn attach(&mut self, view: &Arc<View>) {
+        let (settings, sockets) = (self.settings.clone(), self.sockets.clone());
+        let first = View::clone(view);
+        let attached = spawn_blocking(move || Balancer::new(settings, sockets.as_deref(), &first));
+        match attached.await {
+            Ok(Ok(balancer)) => self.balancer = Some(balancer),
+            Ok(Err(error)) => return self.fall_back(&error),
+            Err(error) => return self.fall_back(&KernelError::Rejected(error.to_string())),
+        }
+        info!("the kernel connects the programs of this host directly to instances");
+        self.status.mechanism = Mechanism::Sockets;
+        self.status.cannot_close = !closing::is_supported();
+        self.update(view);
+        if let Some(balancer) = &self.balancer {
+            balancer.attachment.remove_others();
+        }
+    }
+
+    /// Leaves all services to the built-in proxy.
+    fn fall_back(&mut self, error: &KernelError) {
+        if error.is_of_loader() {
+            self.attach_due = Instant::now() + LOAD_PAUSE;
+        }
+        if self.status.state != KernelState::Unusable {
+            // Earlier programs would keep their last endpoints.
+            detach(self.settings.gossip_port);
+        }
+        self.problem = Some(error.problem());
+        self.status = KernelStatus {
+            mechanism: Mechanism::None,
+            state: KernelState::Unusable,
+            last_error: Some(error.to_string()),
+            services: 0,
+            dead_endpoints: 0,
+            left_to_builtin: Arc::default(),
+            ports: Arc::default(),
+            udp_ports: Arc::default(),
+            ..self.status.clone()
+        };
+    }
+
+    /// Brings the maps to the view, if programs are attached.
+    fn update(&mut self, view: &View) {
+        let (Some(balancer), status) = (&mut self.balancer, &mut self.status) else {
+            return;
+        };
+        let began = Instant::now();
+        let (changes, outcome) = balancer.update(&view.routes, &view.catalog);
+        if changes > 0 {
+            status.transactions += changes;
+            status.last_apply = began.elapsed();
+            status.apply_total += status.last_apply;
+        }
+        self.problem = outcome
+            .err()
+            .map(|error| KernelError::Full(error).problem());
+        status.state = KernelState::Applied;
+        if let Some(problem) = &self.problem {
+            status.failures += 1;
+            (status.state, status.last_error) = (KernelState::Failed, Some(problem.cause.clone()));
+        }
+        status.services = balancer.tables.len();
+        status.left_to_builtin = Arc::new(balancer.ineligible());
+
+        let lost = self.host_test.try_join_next().and_then(Result::ok);
+        let departures = &mut balancer.departures;
+        departures.follow_host(&view.host);
+        departures.recheck(&view.catalog, &lost.unwrap_or_default(), began);
+        status.dead_endpoints = departures.dead_count();
+        if self.closing.as_ref().is_none_or(JoinHandle::is_finished) {
+            let dead = departures.next_closing();
+            if !dead.is_empty() && !status.cannot_close {
+                let sockets = balancer.attachment.sockets.clone();
+                self.closing = Some(spawn_blocking(move || closing::close(&dead, &sockets)));
+            }
+        }
+    }
+}
+
+impl Plane for KernelPlane {
+    const NAME: &'static str = "kernel";
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        match self.view.replace(view.clone()) {
+            None => self.attach(view).await,
+            Some(_) => self.update(view),
+        }
+        None
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        let (view, now) = (self.view.clone()?, Instant::now());
+        let is_lost = |balancer: &mut Balancer| !balancer.attachment.is_intact();
+        if let Some(lost) = self.balancer.take_if(is_lost) {
+            warn!(
+                "the kernel's BPF programs or their control group were removed, attaching them again"
+            );
+            self.sockets = Some(lost.attachment.sockets);
+            self.status.repairs += 1;
+        }
+        if self.balancer.is_none() && self.attach_due <= now {
+            self.attach(&view).await;
+        }
+        let balancer = self.balancer.as_mut()?;
+        balancer.check();
+        if self.count_due <= now {
+            self.count_due = now + COUNT_INTERVAL;
+            self.status.ports = Arc::new(balancer.ports(Protocol::Tcp));
+            self.status.udp_ports = Arc::new(balancer.ports(Protocol::Udp));
+        }
+        let hosts = balancer.departures.hosts_without_agent(&view.catalog);
+        if self.host_test.is_empty() && !hosts.is_empty() {
+            let test = lost_hosts(hosts, self.settings.gossip_port);
+            self.host_test.spawn(test);
+        }
+        self.update(&view);
+        None
+    }
+
+    async fn end(self, leaving: bool) {
+        if leaving {
+            detach(self.settings.gossip_port);
+        }
+    }
+
+    /// Every view counts as served: a service that the kernel rejects leaves its maps, and reaches the built-in proxy.
+    fn report(&self) -> Report {
+        let served = Served {
+            routes: self.view.as_ref().map_or(0, |view| view.routes.number),
+            ..Served::default()
+        };
+        let problem = self.problem.as_ref();
+        let status = KernelStatus {
+            trouble: problem.map(|problem| problem.cause.clone()),
+            remedy: problem.map(Problem::advice),
+            ..self.status.clone()
+        };
+        Report {
+            served: Some(served),
+            trouble: problem.cloned(),
+            detail: Detail::Kernel(Arc::new(status)),
+        }
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        Some(self.balancer.as_ref()?.calls.clone())
+    }
+
+    /// The departure of this host is no reason to close connections.
+    fn schedule(&self) -> Schedule {
+        Schedule {
+            follows_departure: false,
+            ..Schedule::default()
+        }
+    }
+}

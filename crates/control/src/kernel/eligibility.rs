@@ -1,0 +1,170 @@
+//! Selection of the routes that the kernel can serve. The built-in proxy serves the others, each with a
+//! reason.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use routes::Route;
+
+/// Reason why the kernel does not serve a route in tcp mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(super) enum IneligibleReason {
+    /// A socket has one address family.
+    #[error("an endpoint has another address family than the bind address")]
+    Family,
+    /// Packets to such an address do not cross the host's boundary.
+    #[error("an endpoint has a loopback or link-local address")]
+    Scope,
+    /// A connection is translated only once.
+    #[error("an endpoint is another service of this proxy")]
+    Chained,
+    /// The kernel has no tunnels, and Docker separates containers of different networks.
+    #[error("an instance has no published port, or is reached through a tunnel")]
+    Private,
+    /// The kernel knows neither clients nor their open connections.
+    #[error("the service has the label Sticky, SidecarBackup or OnUnhealthy")]
+    Balancing,
+    /// The kernel cannot let clients wait.
+    #[error("the host of its instances is silent")]
+    Silent,
+    /// The agent's own ports must stay reachable.
+    #[error("the ServicePort is one of the agent's own")]
+    Reserved,
+    /// Usually a port that Docker publishes without its userland proxy. Other containers cannot reach it.
+    #[error(
+        "no process accepts connections at an endpoint on this host, so another program may \
+         translate its address"
+    )]
+    Unlistened,
+}
+
+/// Returns the reason why the kernel can serve nothing at this bind address; `None` if it can.
+pub(super) fn unusable(bind: IpAddr) -> Option<&'static str> {
+    if bind.is_unspecified() {
+        return Some(
+            "services are reachable at all addresses, and would hide other ports of this host",
+        );
+    }
+    bind.is_loopback().then_some(
+        "services are reachable at a loopback address, from which no packet leaves the host",
+    )
+}
+
+/// Returns the endpoints of a route with their weights. Instances that share an address become one
+/// endpoint with their largest weight. An endpoint that is the ServicePort itself is left out.
+///
+/// # Errors
+/// The reason why the kernel cannot serve the route.
+pub(super) fn endpoints(
+    bind: IpAddr,
+    port: u16,
+    reserved: &[u16],
+    unlistened: &BTreeSet<SocketAddr>,
+    route: &Route,
+) -> Result<BTreeMap<SocketAddr, u8>, IneligibleReason> {
+    if reserved.contains(&port) {
+        return Err(IneligibleReason::Reserved);
+    }
+    if route.is_private {
+        return Err(IneligibleReason::Private);
+    }
+    if route.balancing.is_some() {
+        return Err(IneligibleReason::Balancing);
+    }
+    if !route.silent.is_empty() {
+        return Err(IneligibleReason::Silent);
+    }
+    let mut weights = BTreeMap::<_, u8>::new();
+    for endpoint in &route.endpoints {
+        let address = endpoint.address;
+        if address == SocketAddr::new(bind, port) {
+            continue;
+        }
+        if address.ip() == bind {
+            return Err(IneligibleReason::Chained);
+        }
+        if address.is_ipv4() != bind.is_ipv4() {
+            return Err(IneligibleReason::Family);
+        }
+        if is_scoped(address.ip()) {
+            return Err(IneligibleReason::Scope);
+        }
+        if unlistened.contains(&address) {
+            return Err(IneligibleReason::Unlistened);
+        }
+        let weight = weights.entry(address).or_default();
+        *weight = endpoint.weight.max(*weight);
+    }
+    if weights.is_empty() {
+        return Err(IneligibleReason::Chained);
+    }
+    Ok(weights)
+}
+
+fn is_scoped(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_unspecified(),
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_unspecified(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use catalog::ProxyMode;
+    use proxy::test_data;
+
+    fn route(addresses: &[(&str, u8)]) -> Route {
+        let endpoint = |&(address, weight): &(&str, u8)| {
+            test_data::endpoint("1", address.parse().unwrap(), weight)
+        };
+        let mut route = test_data::route("db", ProxyMode::Tcp, &[]);
+        route.endpoints.extend(addresses.iter().map(endpoint));
+        route
+    }
+
+    fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, IneligibleReason> {
+        let unlistened = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
+        let bind = bind.parse().unwrap();
+        Ok(endpoints(bind, 10_000, &[7777], &unlistened, &route(addresses))?.len())
+    }
+
+    #[test]
+    fn routes_reachable_by_one_translation_are_eligible() {
+        let v4 = "192.168.168.168";
+        assert_eq!(decide(v4, &[("10.0.0.1:80", 1), ("10.0.0.2:80", 3)]), Ok(2));
+        assert_eq!(decide("fd00::168", &[("[fd00::1]:80", 1)]), Ok(1));
+        // Two instances share an address, and one announces the proxy itself.
+        let twice = [
+            ("10.0.0.1:80", 1),
+            ("10.0.0.1:80", 3),
+            ("192.168.168.168:10000", 1),
+        ];
+        assert_eq!(decide(v4, &twice), Ok(1));
+        for (address, left) in [
+            ("[fd00::1]:80", IneligibleReason::Family),
+            ("127.0.0.1:80", IneligibleReason::Scope),
+            ("169.254.1.1:80", IneligibleReason::Scope),
+            ("192.168.168.168:10001", IneligibleReason::Chained),
+            ("192.168.168.168:10000", IneligibleReason::Chained),
+            ("10.0.0.9:80", IneligibleReason::Unlistened),
+        ] {
+            assert_eq!(decide(v4, &[(address, 1)]), Err(left), "{address}");
+        }
+        let none = BTreeSet::new();
+        let fine = route(&[("10.0.0.1:80", 1)]);
+        let own = endpoints(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
+        assert_eq!(own, Err(IneligibleReason::Reserved));
+    }
+
+    #[test]
+    fn shared_bind_addresses_are_unusable() {
+        let is_usable = |bind: &str| unusable(bind.parse().unwrap()).is_none();
+        assert!(is_usable("192.168.168.168") && is_usable("fd00::168"));
+        for bind in ["0.0.0.0", "::", "127.0.0.1", "::1"] {
+            assert!(!is_usable(bind), "{bind}");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Source address of redirected connections from containers and other networks behind this host.
+//!
+//! Their packets cross the host, and other hosts may have no route back to such a network. Docker translates the source
+//! of packets that leave its networks; this small table does so for the endpoints on other hosts where nothing else
+//! does. It has no effect on the connections of the host itself and on those that it forwards for other hosts, and is not
+//! made where the host forwards no packets.
+
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+};
+
+use tracing::debug;
+
+use net::linux::nft::{
+    batch::Batch,
+    expressions::{META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
+    kept_table::KeptTable,
+    table::{Elements, Ruleset, location, remove_table},
+};
+use proxy::nft::names::table_name;
+
+const CHAIN: &str = "postrouting";
+const SET: &str = "endpoints";
+const COMMENT: &str = "sidecar: connections from networks behind this host";
+/// Kinds of the interfaces that lead to other network namespaces of this machine, as the kernel names them in 16 bytes.
+const KINDS: [&[u8; 16]; 2] = [
+    b"bridge\0\0\0\0\0\0\0\0\0\0",
+    b"veth\0\0\0\0\0\0\0\0\0\0\0\0",
+];
+
+/// The table, with the endpoints that it has.
+#[derive(Debug)]
+pub(super) struct Masquerade {
+    table: KeptTable,
+    bind: IpAddr,
+}
+
+impl Masquerade {
+    pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
+        let table = name(gossip_port);
+        Self {
+            table: KeptTable::new(Ruleset { table, bind }, SET, fill),
+            bind,
+        }
+    }
+
+    /// Brings the table to these endpoints on other hosts, after a change by another program as well. Errors are only
+    /// logged: most networks do not need this.
+    pub(super) fn update(&mut self, endpoints: impl Iterator<Item = SocketAddr>) {
+        if !forwards(self.bind) {
+            return;
+        }
+        let elements = endpoints.map(|endpoint| (location(endpoint), Vec::new()));
+        let elements: Elements = elements.collect();
+        let updated = self
+            .table
+            .update((!elements.is_empty()).then_some(elements));
+        if let Err(error) = updated.and_then(|()| self.table.restore()) {
+            debug!(%error, "cannot translate the source of connections from other networks");
+        }
+    }
+}
+
+/// Writes the rules of the table.
+fn fill(ruleset: &Ruleset, batch: &mut Batch) {
+    ruleset.add_chain(batch, CHAIN, "nat", 4, 90);
+    ruleset.add_set(batch, SET, ruleset.location_type(), None);
+    let (offset, length) = ruleset.destination_field();
+    for kind in KINDS {
+        ruleset.add_rule(batch, CHAIN, COMMENT, &|rule| {
+            // Packets of this host have no input interface, and do not match.
+            rule.meta(META_INPUT_KIND).equals(kind);
+            rule.meta(META_FAMILY).equals(&[ruleset.family()]);
+            rule.payload(NETWORK_HEADER, offset, length)
+                .payload_into(ruleset.behind_address(), TRANSPORT_HEADER, 2, 2)
+                .is_in(SET)
+                .masquerade();
+        });
+    }
+}
+
+fn name(gossip_port: u16) -> String {
+    format!("{}_sources", table_name(gossip_port))
+}
+
+/// Removes the table.
+pub(super) fn remove(gossip_port: u16) {
+    if let Err(error) = remove_table(&name(gossip_port)) {
+        // Usually there is none.
+        debug!(%error, "no source translation removed");
+    }
+}
+
+/// Whether this host forwards packets.
+fn forwards(bind: IpAddr) -> bool {
+    let setting = match bind {
+        IpAddr::V4(_) => "/proc/sys/net/ipv4/ip_forward",
+        IpAddr::V6(_) => "/proc/sys/net/ipv6/conf/all/forwarding",
+    };
+    fs::read_to_string(setting).is_ok_and(|value| value.trim() != "0")
+}

@@ -1,0 +1,64 @@
+//! Kernel data plane: the kernel leads connections to services in tcp mode, and datagrams, to their endpoints, so that
+//! no process copies a byte of them.
+//!
+//! When a program on this host connects to a service, the BPF programs of `program.c` replace the address by that of an
+//! instance. From then on the connection is a direct one, without any cost per packet.
+//!
+//! - `driver`: the data plane; `attachment`: loads the programs, and pins them so that they outlive the agent;
+//! - `balancer`: from routes to `tables`, the maps; with `eligibility` and `round_robin`, which are pure;
+//! - `calls`: reads the numbers of connections by client and service;
+//! - `departures`, `host_test` and `closing`: find dead endpoints and close their connections;
+//! - `masquerade`: source address of connections from networks behind this host.
+//!
+//! The built-in proxy has every route as well. It answers clients that the programs do not see or leave alone, and all
+//! clients where the programs cannot be attached. The next agent reads the maps and changes only the differences.
+//!
+//! Sources: `linux/bpf.h`, `linux/inet_diag.h`; Cilium's `bpf_sock.c`.
+
+#[cfg(target_os = "linux")]
+mod attachment;
+#[cfg(target_os = "linux")]
+mod balancer;
+#[cfg(target_os = "linux")]
+mod calls;
+#[cfg(target_os = "linux")]
+mod closing;
+#[cfg(target_os = "linux")]
+pub mod departures;
+#[cfg(target_os = "linux")]
+mod driver;
+#[cfg(target_os = "linux")]
+mod eligibility;
+#[cfg(target_os = "linux")]
+pub mod host_test;
+#[cfg(target_os = "linux")]
+mod masquerade;
+#[cfg(target_os = "linux")]
+mod round_robin;
+#[cfg(target_os = "linux")]
+mod tables;
+
+use std::{net::IpAddr, path::PathBuf};
+
+#[cfg(target_os = "linux")]
+pub use self::{
+    attachment::{can_detach, check_requirements, detach},
+    balancer::Balancer,
+    driver::KernelPlane,
+};
+pub use proxy::plane::status::kernel::{
+    KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism,
+};
+
+/// Static settings.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Address of the services.
+    pub bind: IpAddr,
+    /// Gossip port of the agent. It distinguishes agents in one network namespace.
+    pub gossip_port: u16,
+    /// Ports that are never translated.
+    pub reserved_ports: Vec<u16>,
+    /// Control group of the clients; by default all programs of this machine.
+    pub control_group: Option<PathBuf>,
+}

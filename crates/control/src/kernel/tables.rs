@@ -1,0 +1,478 @@
+//! Maps of the BPF programs. Their layout is that of `program.c`.
+//!
+//! A service refers to its turns by a generation number. A change writes the turns of a new generation first, and then
+//! the number, so that every connection sees one of both states. Former turns are removed a second later, when no
+//! program reads them any more.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    io,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use aya::{
+    Pod,
+    maps::{HashMap, Map, MapData, MapError},
+};
+use catalog::Protocol;
+use host::compact::set_of;
+use proxy::bpf::ip_bytes;
+use routes::PortKey;
+
+/// Names of the maps in `program.c`.
+const SERVICES: &str = "services";
+const TURNS: &str = "turns";
+pub(super) const ENDPOINTS: &str = "endpoints";
+pub(super) const SOCKETS: &str = "sockets";
+pub(super) const CALLS: &str = "calls";
+pub(super) const OVERFLOW_CALLS: &str = "overflow_calls";
+const OPEN_CALLS: &str = "open_calls";
+
+/// Maximum numbers of entries. The kernel takes 16 bytes for each of them at once, and the rest when it is used.
+const SERVICES_MAX: u32 = 16_384;
+const TURNS_MAX: u32 = 131_072;
+const ENDPOINTS_MAX: u32 = 65_536;
+const CALLS_MAX: u32 = 8192;
+/// Maps with their sizes. Those of socket storage grow with the sockets.
+pub(super) const MAPS: [(&str, Option<u32>); 7] = [
+    (SERVICES, Some(SERVICES_MAX)),
+    (TURNS, Some(TURNS_MAX)),
+    (ENDPOINTS, Some(ENDPOINTS_MAX)),
+    (SOCKETS, None),
+    (CALLS, Some(CALLS_MAX)),
+    (OVERFLOW_CALLS, Some(SERVICES_MAX)),
+    (OPEN_CALLS, None),
+];
+
+/// Time for which former turns stay.
+const FORMER_TTL: Duration = Duration::from_secs(1);
+/// `BPF_ANY` and `BPF_NOEXIST`.
+const ANY: u64 = 0;
+const NO_EXIST: u64 = 1;
+
+/// `struct service_key`.
+type ServiceKey = [u8; 4];
+/// `struct service`.
+type ServiceValue = [u8; 24];
+/// Offset of its member `is_host_only`.
+const HOST_ONLY: usize = 16;
+/// `struct turn`.
+type TurnKey = [u8; 16];
+/// `struct endpoint`.
+pub(super) type EndpointKey = [u8; 24];
+
+/// A hash map of the kernel.
+pub(super) trait Table<K, V>: std::fmt::Debug + Send + Sync {
+    fn keys(&self) -> Result<Vec<K>, MapError>;
+    fn get(&self, key: &K) -> Result<V, MapError>;
+    /// Fails if the table is full.
+    fn insert(&mut self, key: K, value: V, flags: u64) -> Result<(), MapError>;
+    fn remove(&mut self, key: &K) -> Result<(), MapError>;
+}
+
+impl<K, V> Table<K, V> for HashMap<MapData, K, V>
+where
+    K: Pod + std::fmt::Debug + Send + Sync,
+    V: Pod + std::fmt::Debug + Send + Sync,
+{
+    fn keys(&self) -> Result<Vec<K>, MapError> {
+        self.keys().collect()
+    }
+
+    fn get(&self, key: &K) -> Result<V, MapError> {
+        self.get(key, 0)
+    }
+
+    fn insert(&mut self, key: K, value: V, flags: u64) -> Result<(), MapError> {
+        self.insert(key, value, flags)
+    }
+
+    fn remove(&mut self, key: &K) -> Result<(), MapError> {
+        self.remove(key)
+    }
+}
+
+pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, V>, MapError> {
+    Map::from_map_data(MapData::from_pin(path)?)?.try_into()
+}
+
+/// Tables of one attachment.
+#[derive(Debug)]
+pub(super) struct Tables {
+    services: Box<dyn Table<ServiceKey, ServiceValue>>,
+    turns: Box<dyn Table<TurnKey, EndpointKey>>,
+    endpoints: Box<dyn Table<EndpointKey, u64>>,
+    written: BTreeMap<PortKey, WrittenService>,
+    /// Newest generation.
+    generation: u64,
+    /// Former turns, with the time of their replacement.
+    former: VecDeque<(Instant, u64, usize)>,
+}
+
+#[derive(Debug)]
+struct WrittenService {
+    generation: u64,
+    order: Vec<SocketAddr>,
+    is_host_only: bool,
+}
+
+impl Tables {
+    /// Opens the maps that are pinned in `directory`, with the content that an earlier agent has left.
+    pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
+        let mut tables = Self {
+            services: Box::new(open(directory.join(SERVICES))?),
+            turns: Box::new(open(directory.join(TURNS))?),
+            endpoints: Box::new(open(directory.join(ENDPOINTS))?),
+            written: BTreeMap::new(),
+            generation: 0,
+            former: VecDeque::new(),
+        };
+        tables.read()?;
+        Ok(tables)
+    }
+
+    fn read(&mut self) -> Result<(), MapError> {
+        let mut current = BTreeSet::new();
+        for key in self.services.keys()? {
+            let (generation, count, is_host_only) = decode_service(&self.services.get(&key)?);
+            let turns = (0..count).map_while(|number| {
+                let endpoint = self.turns.get(&turn_key(generation, number)).ok()?;
+                Some(decode_endpoint(&endpoint).1)
+            });
+            let order = turns.collect();
+            let service = WrittenService {
+                generation,
+                order,
+                is_host_only,
+            };
+            self.written.insert(decode_service_key(key), service);
+            self.generation = self.generation.max(generation);
+            current.insert(generation);
+        }
+        let keys = self.turns.keys()?;
+        let is_orphan = |key: &&TurnKey| !current.contains(&turn_generation(key));
+        for key in keys.iter().filter(is_orphan) {
+            self.turns.remove(key)?;
+        }
+        Ok(())
+    }
+
+    /// Endpoints that receive new connections.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = (PortKey, SocketAddr)> {
+        self.written.iter().flat_map(|(port, service)| {
+            let distinct: BTreeSet<&SocketAddr> = set_of(service.order.iter());
+            distinct.into_iter().map(|address| (*port, *address))
+        })
+    }
+
+    /// Number of services.
+    pub(super) fn len(&self) -> usize {
+        self.written.len()
+    }
+
+    /// Sets the endpoints of a service in the order of their turns; none removes it. Returns whether that is a change.
+    ///
+    /// # Errors
+    /// If the kernel refuses, for example because a map is full. The service is then not in the tables.
+    pub(super) fn set(
+        &mut self,
+        port: PortKey,
+        order: &[SocketAddr],
+        is_host_only: bool,
+    ) -> Result<bool, MapError> {
+        let written = self.written.get(&port);
+        let is_same = |written: &WrittenService| {
+            written.order == order && written.is_host_only == is_host_only
+        };
+        if written.map_or(order.is_empty(), is_same) {
+            return Ok(false);
+        }
+        if order.is_empty() {
+            return self.remove(port).map(|()| true);
+        }
+        self.generation += 1;
+        let generation = self.generation;
+        if let Err(error) = self.write(port, generation, order, is_host_only) {
+            // The previous endpoints are out of date.
+            self.remove(port)?;
+            // No program has seen these turns.
+            self.remove_turns(generation, order.len())?;
+            self.remove_endpoints(port, order)?;
+            return Err(error);
+        }
+        let order = order.to_vec();
+        let service = WrittenService {
+            generation,
+            order,
+            is_host_only,
+        };
+        if let Some(before) = self.written.insert(port, service) {
+            self.retire(port, before)?;
+        }
+        Ok(true)
+    }
+
+    /// Writes a service. After an error, the previous turns are still in force.
+    fn write(
+        &mut self,
+        port: PortKey,
+        generation: u64,
+        order: &[SocketAddr],
+        is_host_only: bool,
+    ) -> Result<(), MapError> {
+        let written = self.written.get(&port);
+        let written = written.map_or(&[][..], |service| &service.order);
+        for address in order.iter().filter(|address| !written.contains(address)) {
+            // An existing endpoint keeps its count.
+            let endpoint = endpoint_key(port, *address);
+            match self.endpoints.insert(endpoint, 0, NO_EXIST) {
+                Err(error) if is_known(&error) => {}
+                outcome => outcome?,
+            }
+        }
+        for (number, address) in order.iter().enumerate() {
+            let endpoint = endpoint_key(port, *address);
+            self.turns
+                .insert(turn_key(generation, number), endpoint, ANY)?;
+        }
+        let service = encode_service(generation, order.len(), is_host_only);
+        self.services.insert(service_key(port), service, ANY)
+    }
+
+    /// Removes a service, if it is there.
+    fn remove(&mut self, port: PortKey) -> Result<(), MapError> {
+        if self.written.contains_key(&port) {
+            ignore_missing(self.services.remove(&service_key(port)))?;
+        }
+        match self.written.remove(&port) {
+            Some(before) => self.retire(port, before),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the endpoints that a service no longer has. Programs may still read the turns.
+    fn retire(&mut self, port: PortKey, before: WrittenService) -> Result<(), MapError> {
+        self.former
+            .push_back((Instant::now(), before.generation, before.order.len()));
+        let current = self.written.get(&port);
+        let current = current.map_or(&[][..], |service| &service.order);
+        let mut left = set_of(before.order);
+        left.retain(|address| !current.contains(address));
+        self.remove_endpoints(port, &left)
+    }
+
+    fn remove_endpoints<'a>(
+        &mut self,
+        port: PortKey,
+        addresses: impl IntoIterator<Item = &'a SocketAddr>,
+    ) -> Result<(), MapError> {
+        for address in addresses {
+            ignore_missing(self.endpoints.remove(&endpoint_key(port, *address)))?;
+        }
+        Ok(())
+    }
+
+    fn remove_turns(&mut self, generation: u64, count: usize) -> Result<(), MapError> {
+        for number in 0..count {
+            ignore_missing(self.turns.remove(&turn_key(generation, number)))?;
+        }
+        Ok(())
+    }
+
+    /// Removes former turns.
+    pub(super) fn expire(&mut self, now: Instant) -> Result<(), MapError> {
+        while let Some(&(since, generation, count)) = self.former.front()
+            && now.saturating_duration_since(since) >= FORMER_TTL
+        {
+            self.former.pop_front();
+            self.remove_turns(generation, count)?;
+        }
+        Ok(())
+    }
+
+    /// Number of connections to an endpoint.
+    pub(super) fn connections(&self, port: PortKey, address: SocketAddr) -> u64 {
+        let count = self.endpoints.get(&endpoint_key(port, address));
+        count.unwrap_or_default()
+    }
+}
+
+/// A missing entry is no error when it is removed: another program may have done that.
+fn ignore_missing(outcome: Result<(), MapError>) -> Result<(), MapError> {
+    match outcome {
+        Err(MapError::KeyNotFound) => Ok(()),
+        Err(error) if system_error(&error) == Some(io::ErrorKind::NotFound) => Ok(()),
+        outcome => outcome,
+    }
+}
+
+fn is_known(error: &MapError) -> bool {
+    system_error(error) == Some(io::ErrorKind::AlreadyExists)
+}
+
+fn system_error(error: &MapError) -> Option<io::ErrorKind> {
+    match error {
+        MapError::SyscallError(error) => Some(error.io_error.kind()),
+        _ => None,
+    }
+}
+
+fn service_key((protocol, port): PortKey) -> ServiceKey {
+    let protocol: u16 = match protocol {
+        Protocol::Tcp => 6,
+        Protocol::Udp => 17,
+    };
+    let [port, protocol] = [port, protocol].map(u16::to_ne_bytes);
+    [port[0], port[1], protocol[0], protocol[1]]
+}
+
+pub(super) fn decode_service_key(key: ServiceKey) -> PortKey {
+    let protocol = match u16::from_ne_bytes([key[2], key[3]]) {
+        17 => Protocol::Udp,
+        _ => Protocol::Tcp,
+    };
+    (protocol, u16::from_ne_bytes([key[0], key[1]]))
+}
+
+fn encode_service(generation: u64, turns: usize, is_host_only: bool) -> ServiceValue {
+    let turns = u32::try_from(turns).unwrap_or(u32::MAX);
+    // Otherwise a service that changes often would always begin with the same endpoint.
+    let next = generation as u32 % turns.max(1);
+    let mut value = [0; 24];
+    value[..8].copy_from_slice(&generation.to_ne_bytes());
+    value[8..12].copy_from_slice(&turns.to_ne_bytes());
+    value[12..16].copy_from_slice(&next.to_ne_bytes());
+    value[HOST_ONLY] = is_host_only.into();
+    value
+}
+
+/// Inverse of [`encode_service`].
+fn decode_service(value: &ServiceValue) -> (u64, usize, bool) {
+    let (mut generation, mut turns) = ([0; 8], [0; 4]);
+    generation.copy_from_slice(&value[..8]);
+    turns.copy_from_slice(&value[8..12]);
+    let turns = usize::try_from(u32::from_ne_bytes(turns)).unwrap_or_default();
+    (u64::from_ne_bytes(generation), turns, value[HOST_ONLY] != 0)
+}
+
+fn turn_key(generation: u64, number: usize) -> TurnKey {
+    let number = u32::try_from(number).unwrap_or(u32::MAX);
+    let mut key = [0; 16];
+    key[..8].copy_from_slice(&generation.to_ne_bytes());
+    key[8..12].copy_from_slice(&number.to_ne_bytes());
+    key
+}
+
+fn turn_generation(key: &TurnKey) -> u64 {
+    key.first_chunk().copied().map_or(0, u64::from_ne_bytes)
+}
+
+fn endpoint_key(port: PortKey, address: SocketAddr) -> EndpointKey {
+    let mut key = [0; 24];
+    key[..4].copy_from_slice(&service_key(port));
+    key[4..20].copy_from_slice(&ip_bytes(address.ip()));
+    key[20..22].copy_from_slice(&address.port().to_be_bytes());
+    key
+}
+
+/// Service and address of an endpoint.
+pub(super) fn decode_endpoint(key: &EndpointKey) -> (PortKey, SocketAddr) {
+    let (mut service, mut ip) = ([0; 4], [0; 16]);
+    service.copy_from_slice(&key[..4]);
+    ip.copy_from_slice(&key[4..20]);
+    let port = u16::from_be_bytes([key[20], key[21]]);
+    let address = SocketAddr::new(IpAddr::from(ip).to_canonical(), port);
+    (decode_service_key(service), address)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use aya::sys::SyscallError;
+
+    use super::*;
+
+    /// A table of a limited size.
+    #[derive(Debug)]
+    pub(in super::super) struct Limited<K, V>(
+        pub(in super::super) BTreeMap<K, V>,
+        pub(in super::super) usize,
+    );
+
+    impl<K, V> Table<K, V> for Limited<K, V>
+    where
+        K: Ord + Copy + std::fmt::Debug + Send + Sync,
+        V: Copy + std::fmt::Debug + Send + Sync,
+    {
+        fn keys(&self) -> Result<Vec<K>, MapError> {
+            Ok(self.0.keys().copied().collect())
+        }
+
+        fn get(&self, key: &K) -> Result<V, MapError> {
+            self.0.get(key).copied().ok_or(MapError::KeyNotFound)
+        }
+
+        fn insert(&mut self, key: K, value: V, _: u64) -> Result<(), MapError> {
+            if self.0.len() == self.1 && !self.0.contains_key(&key) {
+                return Err(MapError::SyscallError(SyscallError {
+                    call: "bpf_map_update_elem",
+                    io_error: io::ErrorKind::ArgumentListTooLong.into(),
+                }));
+            }
+            self.0.insert(key, value);
+            Ok(())
+        }
+
+        fn remove(&mut self, key: &K) -> Result<(), MapError> {
+            let removed = self.0.remove(key);
+            removed.map(drop).ok_or(MapError::KeyNotFound)
+        }
+    }
+
+    #[test]
+    fn service_that_does_not_fit_leaves_no_entries() {
+        let mut tables = Tables {
+            services: Box::new(Limited(BTreeMap::new(), 8)),
+            turns: Box::new(Limited(BTreeMap::new(), 4)),
+            endpoints: Box::new(Limited(BTreeMap::new(), 8)),
+            written: BTreeMap::new(),
+            generation: 0,
+            former: VecDeque::new(),
+        };
+        let [web, other] = [80, 81].map(|port| (Protocol::Tcp, port));
+        let at = |number| SocketAddr::from(([10, 0, 0, number], 8080));
+        assert!(tables.set(web, &[at(1)], false).unwrap());
+        assert!(tables.set(other, &[at(1), at(2)], false).unwrap());
+        for _ in 0..2 {
+            tables.set(web, &[at(2), at(3)], false).unwrap_err();
+            assert_eq!(tables.services.keys().unwrap(), [service_key(other)]);
+            let endpoints = tables.endpoints.keys().unwrap();
+            assert_eq!(endpoints, [1, 2].map(|host| endpoint_key(other, at(host))));
+            assert_eq!(tables.turns.keys().unwrap().len(), 3);
+        }
+        assert!(!tables.set(web, &[], false).unwrap());
+        // The turn of the previous state is still there for a moment.
+        tables.expire(Instant::now() + FORMER_TTL).unwrap();
+        assert!(tables.set(web, &[at(2), at(3)], false).unwrap());
+        assert_eq!(tables.services.keys().unwrap().len(), 2);
+    }
+
+    #[test]
+    fn keys_have_the_layout_of_the_programs() {
+        let port = (Protocol::Udp, 0x0102);
+        let address: SocketAddr = "10.0.0.9:258".parse().unwrap();
+        let key = endpoint_key(port, address);
+        assert_eq!(key[..4], [2, 1, 17, 0]);
+        let mapped = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 9];
+        assert_eq!(key[4..20], mapped);
+        assert_eq!(key[20..], [1, 2, 0, 0]);
+        assert_eq!(decode_endpoint(&key), (port, address));
+        let value = encode_service(7, 3, true);
+        assert_eq!(value[16..], [1, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(value[..8], [7, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(value[8..16], [3, 0, 0, 0, 1, 0, 0, 0]);
+        assert_eq!(decode_service(&value), (7, 3, true));
+        assert_eq!(turn_generation(&turn_key(7, 3)), 7);
+    }
+}

@@ -1,0 +1,142 @@
+//! Calls of the built-in proxy. The worker sends them only on request, so each reading is exact at its time.
+//!
+//! No other message has a reply, so a reading also shows whether the worker hangs.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use host::lock;
+use problem::{Problem, Reporter};
+use proxy::{
+    builtin::BuiltinPlane,
+    calls::{Histogram, Reading, Readout},
+    plane::{Counters, Plane as _},
+};
+use tokio::{sync::mpsc, time::timeout};
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of replies that wait for the next reading because they came late.
+const LATE_MAX: usize = 8;
+
+/// Counters in a worker.
+#[derive(Debug)]
+pub(super) struct RemoteCounters {
+    /// Takes [`Reading::has_host_network`].
+    requests_tx: mpsc::Sender<bool>,
+    replies_rx: tokio::sync::Mutex<mpsc::Receiver<Readout>>,
+    hang: Arc<Mutex<Reporter>>,
+}
+
+/// Takes the replies of a worker.
+#[derive(Debug)]
+pub(super) struct Replies {
+    replies_tx: mpsc::Sender<Readout>,
+    hang: Arc<Mutex<Reporter>>,
+}
+
+impl Replies {
+    pub(super) fn receive(&self, readout: Readout) {
+        lock(&self.hang).set([]);
+        let _ = self.replies_tx.try_send(readout);
+    }
+}
+
+/// Adds the remedy for a worker that does not answer.
+pub(super) fn unresponsive(problem: Problem) -> Problem {
+    problem
+        .fix("it is stopped or overloaded; the agent starts another if you end it, which closes its connections")
+        .run("sudo pkill -KILL -f '^sidecar proxy-worker'")
+}
+
+impl RemoteCounters {
+    /// Returns the counters, with the ends of requests and replies for the connection to the worker.
+    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, Replies) {
+        let (requests_tx, requests_rx) = mpsc::channel(1);
+        let (replies_tx, replies_rx) = mpsc::channel(LATE_MAX);
+        let counters = Self {
+            requests_tx,
+            replies_rx: replies_rx.into(),
+            hang: Arc::default(),
+        };
+        let hang = counters.hang.clone();
+        (counters, requests_rx, Replies { replies_tx, hang })
+    }
+}
+
+impl Counters for RemoteCounters {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+        Box::pin(async move {
+            let mut replies_rx = self.replies_rx.lock().await;
+            let mut late = Readout::default();
+            while let Ok(reply) = replies_rx.try_recv() {
+                late.add(reply);
+            }
+            let mut readout = without_gauges(late);
+            // An earlier request may still wait; its reply will do.
+            let _ = self.requests_tx.try_send(reading.has_host_network);
+            let reply = timeout(REPLY_TIMEOUT, replies_rx.recv()).await;
+            let hang = reply.is_err().then(|| {
+                let problem = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
+                unresponsive(
+                    problem.because(format!("it has not answered within {REPLY_TIMEOUT:?}")),
+                )
+            });
+            lock(&self.hang).set(hang);
+            match reply {
+                Ok(Some(reply)) => readout.add(reply),
+                _ if readout.calls.is_empty() => {
+                    return Err("the proxy process does not respond".into());
+                }
+                _ => {}
+            }
+            Ok(readout)
+        })
+    }
+}
+
+/// Removes the figures that were valid only at the time of a late reply.
+fn without_gauges(mut readout: Readout) -> Readout {
+    for calls in &mut readout.calls {
+        (calls.open, calls.waiting) = (0, Histogram::default());
+    }
+    for calls in &mut readout.instances {
+        calls.waiting = Histogram::default();
+    }
+    readout
+}
+
+#[cfg(test)]
+mod tests {
+    use proxy::calls::Calls;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn late_reply_adds_its_calls_but_not_its_open_connections() {
+        let (counters, mut requests_rx, replies) = RemoteCounters::new();
+        let reading = Reading {
+            routes: &routes::Routes::default(),
+            has_host_network: true,
+        };
+        let calls = |total, open| Calls {
+            total,
+            open,
+            ..Calls::default()
+        };
+        counters.take_calls(reading).await.unwrap_err();
+        let mut reply = async |calls| {
+            assert_eq!(requests_rx.recv().await, Some(true));
+            let readout = Readout {
+                calls: vec![calls],
+                ..Readout::default()
+            };
+            replies.receive(readout);
+        };
+        reply(calls(5, 2)).await;
+        let (taken, ()) = tokio::join!(counters.take_calls(reading), reply(calls(1, 2)));
+        assert_eq!(taken.unwrap().calls, [calls(5, 0), calls(1, 2)]);
+    }
+}

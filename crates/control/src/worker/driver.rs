@@ -1,0 +1,492 @@
+//! Agent side of the worker protocol: finds or starts a worker, sends it the routes, and receives its status and
+//! logs.
+
+use std::{
+    io,
+    os::fd::OwnedFd,
+    process::Stdio,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use problem::Problem;
+use tokio::{
+    io::AsyncReadExt as _,
+    net::{
+        UnixStream,
+        unix::{OwnedReadHalf, OwnedWriteHalf},
+    },
+    process::Command,
+    sync::{mpsc, watch},
+    time::timeout,
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tracing::{info, warn};
+
+use super::{
+    OWN_EXECUTABLE, Settings, build,
+    calls::{RemoteCounters, Replies, unresponsive},
+    gossip_port,
+    messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
+    socket::{self, SocketError},
+};
+use crate::kernel;
+use host::process::ends_with_parent;
+use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use proxy::{
+    builtin::{BuiltinPlane, ListenState, PlaneStatus},
+    plane::Predecessor,
+    plane::{Counters, NextCheck, Plane, Report},
+};
+use routes::{Routes, View};
+
+/// Timeout for a new worker to start serving, and for a running one to send its hello.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before an exited worker is replaced; doubles each time up to [`RESTART_DELAY_MAX`].
+const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Time for a worker to exit after the drain deadline of its connections.
+const STOP_MARGIN: Duration = Duration::from_secs(1);
+/// Maximum number of bytes to repeat from the error output of a failed worker.
+const STDERR_BYTES_MAX: u64 = 4096;
+
+/// Error of finding or starting a worker.
+#[derive(Debug, thiserror::Error)]
+enum DriverError {
+    /// The control socket cannot be used.
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    /// The system cannot create a process or a socket.
+    #[error("cannot start the proxy process: {0}")]
+    System(#[from] io::Error),
+    /// The worker has exited; contains its error output.
+    #[error("the proxy process does not start: {0}")]
+    Exited(String),
+    /// The worker has not responded in time.
+    #[error("the proxy process has not answered within {START_TIMEOUT:?}")]
+    Timeout,
+}
+
+impl DriverError {
+    fn problem(&self) -> Problem {
+        let problem = Problem::failed(
+            WorkerPlane::NAME,
+            "the built-in proxy does not accept routes",
+        );
+        let problem = problem.because(self);
+        match self {
+            Self::Timeout => unresponsive(problem),
+            Self::Socket(_) => {
+                problem.fix("run one agent for each gossip port, always as the same user")
+            }
+            _ => problem.fix("raise the limit that the cause names; the agent tries again"),
+        }
+    }
+}
+
+/// The built-in proxy in a worker, which is replaced if it exits. If the first one cannot be started, the proxy runs in
+/// this process, unless another worker runs: that one has the ports.
+#[derive(Debug)]
+pub struct WorkerPlane {
+    settings: Settings,
+    /// Adds a line of the worker to the agent's log.
+    write_log: fn(&str),
+    /// Ends the wait for a worker that does not respond.
+    shutdown: CancellationToken,
+    state: ProxyState,
+    view: Option<Arc<View>>,
+    has_connected: bool,
+    restarts: Backoff,
+    exits: RepeatedFailure,
+    /// Those of the last proxy. While no other runs, a reading fails.
+    counters: Option<Arc<dyn Counters>>,
+}
+
+/// State of the built-in proxy, as the agent knows it.
+#[derive(Debug)]
+enum ProxyState {
+    /// No worker is connected; with the error of the last attempt.
+    Down(Option<DriverError>),
+    /// A worker is connected.
+    Up(Connection),
+    /// The proxy runs in this process; with the task that passes tunnels to it.
+    InAgent(
+        Box<BuiltinPlane>,
+        #[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>,
+    ),
+}
+
+#[derive(Debug)]
+struct Connection {
+    to: OwnedWriteHalf,
+    sent: Option<Arc<Routes>>,
+    status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    receiver: AbortOnDropHandle<io::Error>,
+    /// Requests for calls, and one that is yet to be sent.
+    requests_rx: mpsc::Receiver<bool>,
+    request: Option<ToWorker>,
+}
+
+impl Plane for WorkerPlane {
+    const NAME: &'static str = BuiltinPlane::NAME;
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        self.view = Some(view.clone());
+        let shutdown = self.shutdown.clone();
+        shutdown.run_until_cancelled(self.synchronize()).await?
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        if let ProxyState::InAgent(proxy, _) = &mut self.state {
+            return proxy.check().await;
+        }
+        let shutdown = self.shutdown.clone();
+        shutdown.run_until_cancelled(self.synchronize()).await?
+    }
+
+    async fn end(self, leaving: bool) {
+        match self.state {
+            ProxyState::InAgent(proxy, _) => proxy.end(leaving).await,
+            ProxyState::Up(mut connection) if leaving => {
+                let limit = self.settings.options.limits.drain_deadline + STOP_MARGIN;
+                let is_stopping = write(&mut connection.to, &ToWorker::Stop).await.is_ok();
+                if is_stopping && timeout(limit, connection.receiver).await.is_err() {
+                    warn!("the proxy process has not exited in time");
+                }
+            }
+            ProxyState::Up(_) | ProxyState::Down(_) => {}
+        }
+    }
+
+    fn report(&self) -> Report {
+        match &self.state {
+            ProxyState::Up(connection) => connection.status_rx.borrow().report(),
+            ProxyState::InAgent(proxy, _) => proxy.report(),
+            ProxyState::Down(error) => Report {
+                trouble: error.as_ref().map(DriverError::problem),
+                ..Arc::<PlaneStatus>::default().report()
+            },
+        }
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        self.counters.clone()
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        match &mut self.state {
+            ProxyState::Down(_) => std::future::pending().await,
+            ProxyState::InAgent(proxy, _) => proxy.event().await,
+            ProxyState::Up(connection) => {
+                tokio::select! {
+                    changed = connection.status_rx.changed() => {
+                        if changed.is_ok() {
+                            return None;
+                        }
+                    }
+                    Some(has_host_network) = connection.requests_rx.recv() => {
+                        // A write is not cancel safe, so the next check sends the request.
+                        connection.request = Some(ToWorker::TakeCalls { has_host_network });
+                        return Some(Instant::now().into());
+                    }
+                }
+                // The sender of the status is gone, so the receiving task has ended.
+                let error = (&mut connection.receiver).await;
+                self.disconnect(&error.unwrap_or_else(io::Error::from))
+            }
+        }
+    }
+}
+
+impl WorkerPlane {
+    /// Creates the data plane. Its first step finds or starts a worker.
+    pub fn new(settings: Settings, write_log: fn(&str), shutdown: CancellationToken) -> Self {
+        Self {
+            settings,
+            write_log,
+            shutdown,
+            state: ProxyState::Down(None),
+            view: None,
+            has_connected: false,
+            restarts: Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX),
+            exits: RepeatedFailure::default(),
+            counters: None,
+        }
+    }
+
+    /// Connects to a worker if necessary, and sends it the changes of the routes.
+    async fn synchronize(&mut self) -> NextCheck {
+        if matches!(self.state, ProxyState::Down(_)) && self.restarts.pending().is_none() {
+            self.state = self.connect().await;
+        }
+        match &mut self.state {
+            ProxyState::Down(_) => self.restarts.pending(),
+            ProxyState::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
+            ProxyState::Up(Connection {
+                to, sent, request, ..
+            }) => {
+                if let Some(request) = request.take()
+                    && let Err(error) = write(to, &request).await
+                {
+                    return self.disconnect(&error);
+                }
+                let routes = &self.view.as_ref()?.routes;
+                if sent.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, routes)) {
+                    return None;
+                }
+                let change = RoutesChange::between(sent.as_deref(), routes);
+                *sent = Some(routes.clone());
+                let written = write(to, &ToWorker::Routes(change.into())).await;
+                match written {
+                    Ok(()) => None,
+                    Err(error) => self.disconnect(&error),
+                }
+            }
+        }
+    }
+
+    async fn connect(&mut self) -> ProxyState {
+        let settings = &self.settings;
+        match connect_or_start(settings).await {
+            Ok(stream) => {
+                self.has_connected = true;
+                let (from, to) = stream.into_split();
+                let (status_tx, status_rx) = watch::channel(Arc::default());
+                let (counters, requests_rx, replies) = RemoteCounters::new();
+                self.counters = Some(Arc::new(counters));
+                let receiver = tokio::spawn(receive(from, self.write_log, status_tx, replies));
+                ProxyState::Up(Connection {
+                    to,
+                    sent: None,
+                    status_rx,
+                    receiver: AbortOnDropHandle::new(receiver),
+                    requests_rx,
+                    request: None,
+                })
+            }
+            Err(error) if !self.has_connected && !socket::is_running(settings.gossip_port) => {
+                warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
+                let proxy = BuiltinPlane::new(&settings.options, settings.bind, None);
+                self.counters = proxy.counters();
+                let tunnels = tokio::spawn(gossip_port::serve(
+                    settings.gossip_port,
+                    proxy.acceptor(),
+                    drop,
+                ));
+                ProxyState::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
+            }
+            Err(error) => {
+                // Starts the pause before the next attempt.
+                self.restarts.delay();
+                ProxyState::Down(Some(error))
+            }
+        }
+    }
+
+    fn disconnect(&mut self, error: &io::Error) -> NextCheck {
+        if self.exits.begins(Instant::now()) {
+            warn!(%error, "the proxy process has exited; starting another");
+        }
+        self.state = ProxyState::Down(None);
+        Some(self.restarts.delay())
+    }
+}
+
+/// Looks for the worker of an earlier agent. One that is not `needed` is stopped.
+pub async fn predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
+    if !is_needed {
+        stop_previous(gossip_port).await;
+        return Predecessor::Absent;
+    }
+    let Ok(stream) = socket::connect(&socket::name(gossip_port)) else {
+        return Predecessor::Absent;
+    };
+    let first_status = async {
+        let mut status = PlaneStatus::default();
+        read_status(&mut UnixStream::from_std(stream)?, &mut status).await?;
+        Ok::<_, io::Error>(status)
+    };
+    // A worker that does not answer loses the ports that it should not have with its first routes.
+    let status = timeout(START_TIMEOUT, first_status).await;
+    let status = status.ok().and_then(Result::ok).unwrap_or_default();
+    let open = status
+        .ports
+        .iter()
+        .filter(|(_, port)| port.listen == ListenState::Listening);
+    Predecessor::Running(
+        open.map(|(number, port)| (*number, port.intake()))
+            .collect(),
+    )
+}
+
+/// Stops the running worker, and waits until its ports are free.
+async fn stop_previous(gossip_port: u16) {
+    let Ok(stream) = socket::connect(&socket::name(gossip_port)) else {
+        return;
+    };
+    let ended = async {
+        let mut stream = UnixStream::from_std(stream)?;
+        let mut status = PlaneStatus::default();
+        read_status(&mut stream, &mut status).await?;
+        info!("stopping the built-in proxy of an earlier agent with other settings");
+        write(&mut stream, &ToWorker::Stop).await?;
+        while !status.ports.is_empty() {
+            read_status(&mut stream, &mut status).await?;
+        }
+        Ok::<_, io::Error>(())
+    };
+    match timeout(START_TIMEOUT, ended).await {
+        Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
+            warn!(%error, "cannot stop the built-in proxy");
+        }
+        Err(_) => warn!(
+            remedy = "pkill -f 'sidecar proxy-worker'",
+            "the built-in proxy does not stop"
+        ),
+        Ok(_) => {}
+    }
+}
+
+/// Reads messages until the next change of the status, and applies that.
+async fn read_status(stream: &mut UnixStream, status: &mut PlaneStatus) -> io::Result<()> {
+    loop {
+        if let FromWorker::Status(change) = read(stream).await? {
+            change.apply(status);
+            return Ok(());
+        }
+    }
+}
+
+/// Connects to a worker with these settings: the running one, or a new one.
+async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError> {
+    let name = socket::name(settings.gossip_port);
+    match socket::connect(&name) {
+        Ok(stream) => {
+            let mut stream = UnixStream::from_std(stream)?;
+            let hello = receive_hello(&mut stream).await?;
+            if hello.knows_programs {
+                // The worker may still have the rights of an agent that used these programs.
+                let message = if kernel::can_detach() {
+                    ToWorker::KeepPrograms
+                } else {
+                    ToWorker::DetachPrograms
+                };
+                write(&mut stream, &message).await?;
+            }
+            if hello == worker_hello(settings) {
+                info!("using the running proxy");
+                return Ok(stream);
+            }
+            info!("the running proxy hands its ports over to a new one");
+            let stdin = stream.into_std()?.into();
+            match start_worker(settings, stdin, WorkerRole::Successor).await {
+                Ok(()) => {}
+                // The running worker is frozen or slow. It keeps its connections, and the hand-over goes on when it does.
+                Err(DriverError::Timeout) => return Err(DriverError::Timeout),
+                Err(error) => {
+                    warn!(%error, "cannot replace the running proxy");
+                    stop_previous(settings.gossip_port).await;
+                    start_worker(settings, socket::listen(&name)?, WorkerRole::Fresh).await?;
+                }
+            }
+        }
+        Err(SocketError::NotRunning) => {
+            start_worker(settings, socket::listen(&name)?, WorkerRole::Fresh).await?;
+        }
+        Err(error) => return Err(error.into()),
+    }
+    let mut stream = UnixStream::from_std(socket::connect(&name)?)?;
+    receive_hello(&mut stream).await?;
+    Ok(stream)
+}
+
+pub(super) fn worker_hello(settings: &Settings) -> Hello {
+    Hello {
+        build: build(),
+        // Settings are plain values, which always have a JSON form.
+        settings: serde_json::to_value(settings).unwrap_or_default(),
+        knows_programs: true,
+    }
+}
+
+async fn receive_hello(stream: &mut UnixStream) -> Result<Hello, DriverError> {
+    match timeout(START_TIMEOUT, read(stream)).await {
+        Ok(Ok(FromWorker::Hello(hello))) => Ok(hello),
+        Ok(Ok(_)) => Err(io::Error::other("it does not identify itself").into()),
+        Ok(Err(error)) => Err(error.into()),
+        Err(_) => Err(DriverError::Timeout),
+    }
+}
+
+/// Role of a new worker, which decides the meaning of its standard input.
+enum WorkerRole {
+    /// It opens the ports itself. The input is its control socket.
+    Fresh,
+    /// It inherits the ports. The input is its connection to the previous worker.
+    Successor,
+}
+
+/// Starts a worker and returns once it serves.
+async fn start_worker(
+    settings: &Settings,
+    stdin: OwnedFd,
+    role: WorkerRole,
+) -> Result<(), DriverError> {
+    let mut command = Command::new(OWN_EXECUTABLE);
+    command.arg0("sidecar").arg("proxy-worker").args([
+        "--settings",
+        &serde_json::to_string(settings).map_err(io::Error::from)?,
+    ]);
+    if matches!(role, WorkerRole::Successor) {
+        command.arg("--succeed");
+    }
+    if ends_with_parent() {
+        command.arg("--with-parent");
+    }
+    let mut child = command
+        // The worker needs none of the agent's variables, which may contain secrets.
+        .env_clear()
+        .current_dir("/")
+        .stdin(Stdio::from(stdin))
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    // The worker closes its standard error once it serves. Any output before that is the reason of its failure.
+    let mut error_output = String::new();
+    if let Some(stderr) = child.stderr.take() {
+        let mut stderr = stderr.take(STDERR_BYTES_MAX);
+        let outcome = timeout(START_TIMEOUT, stderr.read_to_string(&mut error_output)).await;
+        if outcome.is_err() {
+            // A successor may be about to get the ports, which would close with it.
+            if matches!(role, WorkerRole::Fresh) {
+                child.kill().await?;
+            }
+            return Err(DriverError::Timeout);
+        }
+    }
+    if error_output.is_empty() {
+        Ok(())
+    } else {
+        Err(DriverError::Exited(error_output.trim().to_owned()))
+    }
+}
+
+/// Receives status, calls and log lines until the connection fails.
+async fn receive(
+    mut from: OwnedReadHalf,
+    write_log: fn(&str),
+    status_tx: watch::Sender<Arc<PlaneStatus>>,
+    replies: Replies,
+) -> io::Error {
+    loop {
+        match read(&mut from).await {
+            Ok(FromWorker::Status(change)) => {
+                status_tx.send_modify(|status| change.apply(Arc::make_mut(status)));
+            }
+            Ok(FromWorker::Log(line)) => write_log(&line),
+            Ok(FromWorker::Calls(calls)) => replies.receive(calls),
+            Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
+            Err(error) => return error,
+        }
+    }
+}

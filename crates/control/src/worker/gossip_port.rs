@@ -1,0 +1,342 @@
+//! The gossip port as the entrance of tunnels, shared by agent and worker.
+//!
+//! The agent accepts all connections, and passes those with TLS to the worker over a Unix socket. Established tunnels then do
+//! not depend on the agent. For new ones, the agent lends the listener to the worker, which accepts while no agent is connected,
+//! and returns the listener to the next agent. So the port is never closed during a restart.
+//!
+//! An older agent, or Go Sidecar, cannot start while the worker has the port. So the listener is lent only by a host that expects
+//! tunnels, and for [`HOLD`].
+//!
+//! The keys for tunnels come with the routes. A restarted agent follows changes of the keys before it has routes, so it sends them
+//! here until then.
+//!
+//! A message is one byte, a [`Message`], with at most one descriptor. The worker begins with [`Message::Listener`] if it has
+//! one, and then [`Message::NoListener`]. These messages must stay the same in all versions.
+
+use std::{
+    io::{self, ErrorKind},
+    net::{SocketAddr, TcpListener as StdTcpListener},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    sync::Arc,
+    time::Duration,
+};
+
+use catalog::TunnelKey;
+use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use proxy::builtin::Acceptor;
+use routes::View;
+use serde::Deserialize as _;
+use tokio::{
+    io::Interest,
+    net::{TcpListener, TcpStream, UnixStream},
+    sync::{mpsc, watch},
+    time::{Instant, sleep_until, timeout},
+};
+use tracing::debug;
+
+use super::socket;
+use net::linux::unix_socket::{receive_descriptors, send_descriptors};
+
+/// Time for which a worker without an agent accepts tunnels. Other hosts have declared this one dead by then.
+const HOLD: Duration = Duration::from_secs(120);
+/// Time for a worker to respond, and to start.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pauses between attempts to reach a worker, to open its socket, or to accept.
+const RETRY_MIN: Duration = Duration::from_millis(5);
+const RETRY_MAX: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Message {
+    /// With the listener.
+    Listener = 0,
+    /// From the worker: it has closed its listener. From the agent: the worker has to close it.
+    NoListener = 1,
+    /// With a connection.
+    Tunnel = 2,
+    /// With a pipe that contains the keys, as JSON.
+    Keys = 3,
+}
+
+fn name(gossip_port: u16) -> String {
+    format!("sidecar-tunnels-{gossip_port}")
+}
+
+/// Agent side.
+#[derive(Debug)]
+pub struct GossipPort {
+    port: u16,
+    worker: Option<UnixStream>,
+    /// Whether this host expects tunnels.
+    is_expected: bool,
+    /// Whether the connected worker has the listener.
+    is_lent: bool,
+    /// Keys of this host until routing begins, and those that the connected worker has got.
+    keys: Vec<TunnelKey>,
+    sent_keys: Vec<TunnelKey>,
+    retries: Backoff,
+}
+
+impl GossipPort {
+    /// Takes the port back from a running worker. Returns the listener, if the worker had it.
+    pub async fn reclaim(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
+        let connection = match StdTcpListener::bind(address).map(drop) {
+            // A worker that does not respond delays no start.
+            Ok(()) => None,
+            Err(_) => connect(address.port()).await.ok(),
+        };
+        let (worker, listener) = connection.unzip();
+        let listener = listener.flatten();
+        let port = Self {
+            port: address.port(),
+            worker,
+            is_expected: listener.is_some(),
+            is_lent: false,
+            keys: Vec::new(),
+            sent_keys: Vec::new(),
+            retries: Backoff::new(RETRY_MIN, RETRY_MAX),
+        };
+        (port, listener)
+    }
+
+    /// Passes tunnels to the worker, and lends it the `listener`, until gossip ends.
+    pub async fn share(
+        mut self,
+        listener: StdTcpListener,
+        mut tunnels_rx: mpsc::Receiver<TcpStream>,
+        mut views_rx: watch::Receiver<Arc<View>>,
+    ) {
+        // A tunnel that waits for a worker, with its deadline.
+        let mut waiting: Option<(TcpStream, Instant)> = None;
+        loop {
+            let tunnel = waiting.as_ref().map(|(tunnel, _)| tunnel);
+            let retry = self.update_worker(&listener, tunnel).await.err();
+            if retry.is_none() {
+                waiting = None;
+            } else if tunnels_rx.is_closed() {
+                return;
+            } else if waiting
+                .as_ref()
+                .is_some_and(|(_, deadline)| *deadline <= Instant::now())
+            {
+                waiting = None;
+                debug!("no proxy process accepts tunnels");
+                // Closes the queued tunnels, too: each would wait as long in turn.
+                while tunnels_rx.try_recv().is_ok() {}
+            }
+            tokio::select! {
+                tunnel = tunnels_rx.recv(), if waiting.is_none() => match tunnel {
+                    Some(tunnel) => waiting = Some((tunnel, Instant::now() + WORKER_TIMEOUT)),
+                    None => return,
+                },
+                Ok(()) = views_rx.changed() => {
+                    let view = views_rx.borrow_and_update();
+                    if view.is_routing {
+                        self.is_expected = view.routes.tunnels.is_expected;
+                        // From now on the keys come with the routes.
+                        self.keys.clear();
+                    } else {
+                        self.keys.clone_from(&view.host.tunnel_keys);
+                    }
+                }
+                // The worker sends nothing but the end of the connection.
+                Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
+                () = host::task::until(retry) => {}
+            }
+        }
+    }
+
+    /// Connects to the worker if it needs anything, lends or withdraws the listener, and passes the keys and a tunnel.
+    ///
+    /// # Errors
+    /// The time of the next attempt.
+    async fn update_worker(
+        &mut self,
+        listener: &StdTcpListener,
+        tunnel: Option<&TcpStream>,
+    ) -> Result<(), Instant> {
+        // It is put back only after success, so that the next attempt connects again.
+        let worker = match self.worker.take() {
+            Some(worker) => worker,
+            None => {
+                let is_needed = self.is_expected || tunnel.is_some() || !self.keys.is_empty();
+                if !is_needed {
+                    return Ok(());
+                }
+                if let Some(retry) = self.retries.pending() {
+                    return Err(retry);
+                }
+                // A worker closes the listener whenever an agent connects, and this may be another worker.
+                self.is_lent = false;
+                self.sent_keys.clear();
+                match connect(self.port).await {
+                    Ok((worker, _)) => worker,
+                    Err(_) => return Err(self.retries.delay()),
+                }
+            }
+        };
+        let sent = self.send_updates(&worker, listener, tunnel).await;
+        if sent.is_err() {
+            return Err(self.retries.delay());
+        }
+        self.worker = Some(worker);
+        self.is_lent = self.is_expected;
+        self.sent_keys.clone_from(&self.keys);
+        self.retries.reset();
+        Ok(())
+    }
+
+    /// Sends the messages that are due.
+    async fn send_updates(
+        &self,
+        worker: &UnixStream,
+        listener: &StdTcpListener,
+        tunnel: Option<&TcpStream>,
+    ) -> io::Result<()> {
+        let are_keys_due = !self.keys.is_empty() && self.keys != self.sent_keys;
+        let pipe = if are_keys_due {
+            Some(pipe_with(&self.keys)?)
+        } else {
+            None
+        };
+        let loan = match (self.is_lent, self.is_expected) {
+            (false, true) => Some((Message::Listener, Some(listener.as_fd()))),
+            (true, false) => Some((Message::NoListener, None)),
+            _ => None,
+        };
+        let keys = pipe
+            .as_ref()
+            .map(|pipe| (Message::Keys, Some(pipe.as_fd())));
+        let tunnel = tunnel.map(|tunnel| (Message::Tunnel, Some(tunnel.as_fd())));
+        // The keys precede the tunnel, whose handshake needs them.
+        for (message, descriptor) in loan.into_iter().chain(keys).chain(tunnel) {
+            send(worker, message, descriptor).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Sixteen keys fit into the smallest pipe, so neither side blocks.
+fn pipe_with(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
+    let (reader, writer) = io::pipe()?;
+    serde_json::to_writer(writer, keys)?;
+    Ok(reader)
+}
+
+/// Returns whether a gossip port that cannot be opened is probably that of a worker: one runs, and the port is free for UDP.
+pub fn holds(address: SocketAddr) -> bool {
+    std::net::UdpSocket::bind(address).is_ok() && socket::is_running(address.port())
+}
+
+/// Connects to the worker. Returns the listener, if the worker had it.
+async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> {
+    let worker = UnixStream::from_std(socket::connect(&name(port)).map_err(io::Error::other)?)?;
+    let mut listener = None;
+    loop {
+        let (byte, descriptor) = timeout(WORKER_TIMEOUT, receive(&worker)).await??;
+        if byte == Message::NoListener as u8 {
+            return Ok((worker, listener));
+        }
+        listener = descriptor.map(Into::into);
+    }
+}
+
+/// Worker side: passes tunnels to `acceptor` and keys to `set_keys`, without end.
+pub(super) async fn serve(port: u16, acceptor: Acceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
+    let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
+    // A predecessor has the socket for a moment after the hand-over.
+    let entrance = loop {
+        match socket::listen(&name(port)).and_then(socket::adopt) {
+            Ok(entrance) => break entrance,
+            Err(_) => sleep_until(retries.delay()).await,
+        }
+    };
+    let mut listener = None;
+    let mut failure = RepeatedFailure::default();
+    loop {
+        let agent = tokio::select! {
+            biased;
+            agent = socket::accept_trusted(&entrance, &mut failure) => agent,
+            Some(()) = accept_tunnels(&mut listener, &acceptor) => continue,
+        };
+        // Only one agent runs at a time, and its connection ends with it.
+        if let Err(error) = serve_agent(&agent, &mut listener, &acceptor, &set_keys).await {
+            debug!(%error, "no agent accepts tunnels");
+        }
+    }
+}
+
+async fn serve_agent(
+    agent: &UnixStream,
+    listener: &mut Option<OwnedFd>,
+    acceptor: &Acceptor,
+    set_keys: impl Fn(Vec<TunnelKey>),
+) -> io::Result<()> {
+    if let Some(listener) = listener {
+        send(agent, Message::Listener, Some(listener.as_fd())).await?;
+    }
+    // The agent may want to listen at another address.
+    *listener = None;
+    send(agent, Message::NoListener, None).await?;
+    loop {
+        match receive(agent).await? {
+            (byte, Some(tunnel)) if byte == Message::Tunnel as u8 => {
+                // Further tunnels wait in the socket, and then in the agent.
+                if let Ok(tunnel) = TcpStream::from_std(tunnel.into()) {
+                    acceptor.accept(tunnel).await;
+                }
+            }
+            (byte, Some(pipe)) if byte == Message::Keys as u8 => {
+                // Not to the end of the pipe: a child of the agent may have the other side for a moment.
+                let pipe = io::BufReader::new(io::PipeReader::from(pipe));
+                set_keys(Vec::deserialize(
+                    &mut serde_json::Deserializer::from_reader(pipe),
+                )?);
+            }
+            // `Listener` comes with a descriptor, and `NoListener` without one.
+            (byte, descriptor) if byte <= Message::NoListener as u8 => *listener = descriptor,
+            // A tunnel for which this process had no descriptor left, or a message of a later version.
+            _ => {}
+        }
+    }
+}
+
+/// Accepts in place of the agent, and then closes the listener. Returns `None` at once without one. Cancelling it closes
+/// at most one tunnel, which its client opens again.
+async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &Acceptor) -> Option<()> {
+    let own = TcpListener::from_std(listener.as_ref()?.try_clone().ok()?.into()).ok()?;
+    let accepting = async {
+        loop {
+            match own.accept().await {
+                Ok((tunnel, _)) => acceptor.accept(tunnel).await,
+                Err(_) => tokio::time::sleep(RETRY_MIN).await,
+            }
+        }
+    };
+    let _: Result<(), _> = timeout(HOLD, accepting).await;
+    *listener = None;
+    Some(())
+}
+
+async fn send(
+    to: &UnixStream,
+    message: Message,
+    descriptor: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    let sending = to.async_io(Interest::WRITABLE, || {
+        send_descriptors(to.as_fd(), &[message as u8], descriptor.as_slice())
+    });
+    timeout(WORKER_TIMEOUT, sending)
+        .await
+        .map_err(|_| ErrorKind::TimedOut)?
+}
+
+/// Cancel safe.
+async fn receive(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
+    let receiving = from.async_io(Interest::READABLE, || {
+        let mut byte = [0];
+        let (_, descriptors) = receive_descriptors(from.as_fd(), &mut byte)?;
+        Ok((byte[0], descriptors))
+    });
+    let (byte, mut descriptors) = receiving.await?;
+    Ok((byte, descriptors.pop()))
+}

@@ -1,0 +1,304 @@
+//! Handover of routes and listening sockets from one worker to the next. The kernel limits the descriptors of one
+//! message, so they are sent in batches. All sockets are blocking: the new worker does this before anything else, and
+//! the old one on its own thread.
+//!
+//! Neither side has a timeout. A worker that is frozen goes on where it was, and one that dies closes the stream. A side that
+//! gave up would close ports that the other has released.
+//!
+//! The new worker opens sockets of its own for steered and redirected ports, and then sends one byte. The old worker serves
+//! these ports until then. The new worker sends another when an instance leaves the routes that it has inherited. The old
+//! one gets no further routes, and so takes no further request of an idle client. A third byte follows when the home of a service
+//! moves, and the old worker closes its connections to homes. A worker that is replaced in turn stays to pass this byte on.
+
+use std::{
+    io::{self, Read as _, Write as _},
+    os::{
+        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        unix::net::UnixStream,
+    },
+    time::Duration,
+};
+
+use serde::Deserialize;
+
+use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
+use net::linux::unix_socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors};
+use proxy::builtin::Listeners;
+use routes::{Endpoint, Route, Routes};
+
+/// Time for a released worker to open its sockets. It closes the stream and does not report that.
+const UNREPORTED_START: Duration = Duration::from_secs(3);
+
+/// State that a new worker takes over.
+#[derive(Debug)]
+pub(super) struct InheritedState {
+    pub(super) control: OwnedFd,
+    pub(super) state: HandoverState,
+    pub(super) listeners: Listeners,
+}
+
+/// [`FromWorker::HandOver`]. Any other message, such as a status, may arrive before it, and may be of a later version.
+#[derive(Debug, Deserialize)]
+struct Response {
+    #[serde(rename = "HandOver")]
+    state: Option<HandoverState>,
+}
+
+/// Requests the state of the worker at the other end of `stream`. Its hello has been read already.
+///
+/// # Errors
+/// If the worker does not respond, or not as expected.
+pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedState> {
+    stream.set_nonblocking(false)?;
+    stream.write_all(&encode_frame(&ToWorker::HandOver)?)?;
+    let state = loop {
+        let mut head = [0; 4];
+        stream.read_exact(&mut head)?;
+        let mut body = vec![0; decode_frame_length(head)?];
+        stream.read_exact(&mut body)?;
+        if let Some(state) = serde_json::from_slice::<Response>(&body)?.state {
+            break state;
+        }
+    };
+    let mut sockets = Vec::new();
+    let count = 1 + state.ports.len() + state.udp_ports.len() + state.redirected_udp_ports.len();
+    while sockets.len() < count {
+        let (_, batch) = receive_descriptors(stream.as_fd(), &mut [0])?;
+        if batch.is_empty() {
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "no sockets received",
+            ));
+        }
+        sockets.extend(batch);
+    }
+    let mut sockets = sockets.into_iter();
+    let control = sockets.next().ok_or(io::ErrorKind::UnexpectedEof)?;
+    let tcp = state.ports.iter().copied();
+    let tcp = tcp.zip(sockets.by_ref().map(Into::into)).collect();
+    let udp = state.udp_ports.iter().copied();
+    let udp = udp.zip(sockets.by_ref().map(Into::into)).collect();
+    let redirected_udp = state.redirected_udp_ports.iter().copied();
+    let redirected_udp = redirected_udp.zip(sockets.map(Into::into)).collect();
+    Ok(InheritedState {
+        control,
+        listeners: Listeners {
+            tcp,
+            udp,
+            redirected_udp,
+        },
+        state,
+    })
+}
+
+/// Sends the state and all listening sockets.
+///
+/// # Errors
+/// If the new worker does not receive them.
+pub(super) fn send_state(
+    mut stream: &UnixStream,
+    control: BorrowedFd<'_>,
+    listeners: &Listeners,
+    mut state: HandoverState,
+) -> io::Result<()> {
+    stream.set_nonblocking(false)?;
+    state.ports = listeners.tcp.keys().copied().collect();
+    state.udp_ports = listeners.udp.keys().copied().collect();
+    state.redirected_udp_ports = listeners.redirected_udp.keys().copied().collect();
+    stream.write_all(&encode_frame(&FromWorker::HandOver(state))?)?;
+    send_sockets(stream, control, listeners)
+}
+
+/// Tells the previous worker that this one serves all ports.
+pub(super) fn relieve(mut stream: &UnixStream) {
+    // A released worker has closed the stream.
+    let _ = stream.write_all(&[0]);
+}
+
+/// Blocks until the new worker serves all ports, or has had the time for that.
+pub(super) fn wait_for_relief(mut stream: &UnixStream) {
+    if stream.read_exact(&mut [0]).is_err() {
+        std::thread::sleep(UNREPORTED_START);
+    }
+}
+
+/// Returns whether a request by the `inherited` routes could reach an instance that the `current` ones lack.
+pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
+    let mut by_port = inherited.by_port.iter();
+    by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
+        || !inherited.lasting.is_subset(&current.lasting)
+        || has_moved_home(inherited, current)
+        || inherited.named.iter().any(|(name, service)| {
+            let new = |port| current.named.get(name)?.route(port);
+            service
+                .ports
+                .iter()
+                .any(|(port, old)| has_lost_instance(old, new(*port)))
+        })
+}
+
+/// Returns whether a connection by the `inherited` routes could lead to an outdated copy of data.
+pub(super) fn has_moved_home(inherited: &Routes, current: &Routes) -> bool {
+    !inherited.homes.is_subset(&current.homes)
+}
+
+fn has_lost_instance(old: &Route, new: Option<&Route>) -> bool {
+    let is_routed = |old: &Endpoint| {
+        let mut instances = new.into_iter().flat_map(Route::instances);
+        instances.any(|new| (&new.id, new.address) == (&old.id, old.address))
+    };
+    !old.instances().all(is_routed)
+}
+
+/// Tells the previous worker that its routes are out of date.
+pub(super) fn outdate(mut stream: &UnixStream) {
+    // It may have ended.
+    let _ = stream.write_all(&[1]);
+}
+
+/// Blocks until the routes of this worker are out of date. Returns `false` if the new worker does not tell, as a released one.
+pub(super) fn wait_until_outdated(mut stream: &UnixStream) -> bool {
+    stream.read_exact(&mut [0]).is_ok()
+}
+
+/// Tells the previous worker that a home has moved, after [`outdate`].
+pub(super) fn report_moved_home(mut stream: &UnixStream) {
+    // It may have ended, or be a released one that has stopped reading.
+    let _ = stream.write_all(&[2]);
+}
+
+/// Blocks until a home has moved, or the new worker has ended and so could not tell.
+pub(super) fn wait_until_home_moves(mut stream: &UnixStream) {
+    let _ = stream.read_exact(&mut [0]);
+}
+
+/// Completes when the previous worker has ended. It sends nothing after its sockets.
+pub(super) async fn previous_ends(stream: &UnixStream) -> io::Result<()> {
+    let stream = stream.try_clone()?;
+    stream.set_nonblocking(true)?;
+    let mut stream = tokio::net::UnixStream::from_std(stream)?;
+    tokio::io::AsyncReadExt::read(&mut stream, &mut [0])
+        .await
+        .map(drop)
+}
+
+fn send_sockets(
+    stream: &UnixStream,
+    control: BorrowedFd<'_>,
+    listeners: &Listeners,
+) -> io::Result<()> {
+    let sockets: Vec<_> = [control]
+        .into_iter()
+        .chain(listeners.tcp.values().map(|socket| socket.as_fd()))
+        .chain(listeners.udp.values().map(|socket| socket.as_fd()))
+        .chain(
+            listeners
+                .redirected_udp
+                .values()
+                .map(|socket| socket.as_fd()),
+        )
+        .collect();
+    let mut batches = sockets.chunks(DESCRIPTORS_MAX);
+    batches.try_for_each(|batch| send_descriptors(stream.as_fd(), &[0], batch))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+
+    use serde_json::{Value, json};
+
+    use super::{super::released, *};
+
+    /// Plays a proxy: sends the messages after it has received the request, and then the sockets.
+    fn hand_over(mut stream: &UnixStream, messages: &[Value], listeners: &Listeners) {
+        let mut request = [0; 14];
+        stream.read_exact(&mut request).unwrap();
+        assert_eq!(&request, b"\0\0\0\x0a\"HandOver\"");
+        for message in messages {
+            stream.write_all(&encode_frame(message).unwrap()).unwrap();
+        }
+        let control = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        send_sockets(stream, control.as_fd(), listeners).unwrap();
+    }
+
+    /// Takes over from a proxy that sends these messages and sockets.
+    fn take_over(messages: &[Value], listeners: &Listeners) -> InheritedState {
+        let (old, new) = UnixStream::pair().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| hand_over(&old, messages, listeners));
+            request_state(&new).unwrap()
+        })
+    }
+
+    fn listeners(
+        tcp_ports: std::ops::Range<u16>,
+        udp_ports: impl Iterator<Item = u16>,
+    ) -> Listeners {
+        let tcp = tcp_ports.map(|port| (port, TcpListener::bind("127.0.0.1:0").unwrap()));
+        let udp = udp_ports.map(|port| (port, UdpSocket::bind("127.0.0.1:0").unwrap()));
+        let (tcp, udp) = (tcp.collect(), udp.collect());
+        Listeners {
+            tcp,
+            udp,
+            ..Listeners::default()
+        }
+    }
+
+    #[test]
+    fn takes_over_ports_from_released_versions() {
+        for version in released::versions() {
+            // Steered ports have no listeners of their own.
+            let state = &version.from_proxy.last().unwrap()["HandOver"];
+            let tcp_count = state["ports"].as_array().unwrap().len();
+            let tcp_ports = 9500..9500 + u16::try_from(tcp_count).unwrap();
+            let udp_count = version.sockets - 1 - tcp_count;
+            let listeners = listeners(tcp_ports.clone(), (9504..).take(udp_count));
+            let inherited = take_over(&version.from_proxy, &listeners);
+            let ports: Vec<u16> = inherited.listeners.tcp.keys().copied().collect();
+            assert_eq!(ports, Vec::from_iter(tcp_ports), "{}", version.name);
+            assert_eq!(inherited.listeners.udp.len(), udp_count);
+            let routes = inherited.state.routes;
+            let services: Vec<&str> = routes.values().map(|route| &*route.service).collect();
+            assert_eq!(services, ["web", "chat", "database", "taken"]);
+            let address = routes[&9502].endpoints[0].address;
+            assert_eq!(address, "10.0.0.1:8000".parse().unwrap());
+        }
+    }
+
+    #[test]
+    fn sockets_in_several_messages_arrive_in_order() {
+        let addresses = |listeners: &Listeners| -> Vec<_> {
+            let tcp = listeners.tcp.values().map(TcpListener::local_addr);
+            let udp = listeners.udp.values().map(UdpSocket::local_addr);
+            let redirected = listeners.redirected_udp.values().map(UdpSocket::local_addr);
+            tcp.chain(udp)
+                .chain(redirected)
+                .map(Result::unwrap)
+                .collect()
+        };
+        let state = HandoverState {
+            ports: (0..200).collect(),
+            udp_ports: (0..100).collect(),
+            redirected_udp_ports: (100..110).collect(),
+            ..HandoverState::default()
+        };
+        // The log line was sent before the request arrived.
+        let messages = [json!({ "Log": "a line\n" }), json!({ "HandOver": state })];
+        let mut old = listeners(0..200, 0..110);
+        old.redirected_udp = old.udp.split_off(&100);
+        let (inherited, sent) = (take_over(&messages, &old), addresses(&old));
+        drop(old);
+        assert_eq!(addresses(&inherited.listeners), sent);
+        for address in &sent[..200] {
+            TcpStream::connect(address).expect("the socket still listens");
+        }
+    }
+
+    #[test]
+    fn closed_connection_ends_the_handover() {
+        let (old, new) = UnixStream::pair().unwrap();
+        drop(old);
+        request_state(&new).unwrap_err();
+    }
+}

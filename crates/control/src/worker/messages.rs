@@ -1,0 +1,494 @@
+//! Protocol between agent and worker: frames of a length and JSON, over a Unix socket.
+//!
+//! An agent drives only a worker of its own build. It stops or replaces a worker of any other version, older or newer,
+//! so these messages must stay readable in both directions: [`FromWorker::Hello`], [`FromWorker::Status`],
+//! [`FromWorker::HandOver`], [`ToWorker::HandOver`] and [`ToWorker::Stop`]. Unknown fields are ignored and missing ones
+//! have defaults. No field disappears or changes its type, since released versions require those that they know.
+//! `tests/vectors/worker` has the recorded messages of each released version. The hello says whether the worker
+//! supports [`ToWorker::KeepPrograms`] and [`ToWorker::DetachPrograms`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+use proxy::{
+    builtin::{PlaneStatus, PortStatus},
+    calls::Readout,
+};
+use routes::{
+    Listen, NamedServices, Placement, PortKey, PortMap, Route, Routes, ScrapeTargets, Tunnels,
+};
+
+/// Maximum length of a frame: all 65,535 ports with a dozen endpoints each.
+pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
+
+/// Messages from the agent.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum ToWorker {
+    /// Change of the routes.
+    Routes(Box<RoutesChange>),
+    /// Close all listeners, finish open requests and exit.
+    Stop,
+    /// Send the listening sockets to the sender of this message.
+    HandOver,
+    /// Leave the kernel's BPF programs to the agent when the ports are handed over.
+    KeepPrograms,
+    /// Detach the kernel's BPF programs, which this agent cannot do itself.
+    DetachPrograms,
+    /// Send the calls since the last such message.
+    TakeCalls { has_host_network: bool },
+}
+
+/// Messages from the worker.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum FromWorker {
+    /// The first frame.
+    Hello(Hello),
+    /// Change since the last status.
+    Status(StatusChange),
+    /// One log line, with its line end.
+    Log(String),
+    /// State for the new worker. The sockets follow, the control socket first: see [`super::handover`].
+    HandOver(HandoverState),
+    /// Reply to [`ToWorker::TakeCalls`].
+    Calls(Readout),
+}
+
+/// Identity of a worker.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Hello {
+    pub(super) build: String,
+    /// The worker's [`Settings`](super::Settings), only to be compared: those of another version have other fields.
+    pub(super) settings: serde_json::Value,
+    /// Whether the worker accepts messages about the kernel's BPF programs.
+    pub(super) knows_programs: bool,
+}
+
+/// [`Routes::vacant`] as a list, since keys in JSON are texts.
+type Vacant = Vec<(PortKey, Placement)>;
+
+fn vacant(routes: &Routes) -> Vacant {
+    Vec::from_iter(BTreeMap::clone(&routes.vacant))
+}
+
+/// State that a worker hands over to its successor.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct HandoverState {
+    pub(super) routes: BTreeMap<u16, Arc<Route>>,
+    pub(super) host: Option<IpAddr>,
+    /// ServicePorts of the sockets that follow, in the same order.
+    pub(super) ports: Vec<u16>,
+    pub(super) udp_routes: BTreeMap<u16, Arc<Route>>,
+    /// The same for the UDP sockets, which follow those of `ports`.
+    pub(super) udp_ports: Vec<u16>,
+    /// The same for the redirected UDP sockets, which come last. Released workers close them.
+    pub(super) redirected_udp_ports: Vec<u16>,
+    pub(super) vacant: Vacant,
+    /// Private routes, of TCP and of UDP. The maps above have them without tunnels, for a worker of an older version.
+    pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
+    pub(super) tunnels: Arc<Tunnels>,
+    pub(super) named: Arc<NamedServices>,
+    pub(super) scrapes: Arc<ScrapeTargets>,
+    pub(super) lasting: Arc<BTreeSet<u64>>,
+    pub(super) homes: Arc<BTreeSet<u64>>,
+}
+
+impl HandoverState {
+    pub(super) fn of(routes: &Routes) -> Self {
+        let select = |routes: &PortMap<Route>, is_wanted: fn(&Route) -> bool| {
+            // The connections of a ceded port stay with this worker.
+            let wanted = routes
+                .iter()
+                .filter(|(_, route)| route.listen != Listen::Ceded && is_wanted(route));
+            wanted.map(|(port, route)| (*port, route.clone())).collect()
+        };
+        let direct = routes.without_tunnels();
+        Self {
+            routes: select(&direct.by_port, |_| true),
+            udp_routes: select(&direct.udp, |_| true),
+            private: [&routes.by_port, &routes.udp]
+                .map(|routes| select(routes, |route| route.is_private)),
+            host: routes.host,
+            tunnels: routes.tunnels.clone(),
+            named: routes.named.clone(),
+            scrapes: routes.scrapes.clone(),
+            lasting: routes.lasting.clone(),
+            homes: routes.homes.clone(),
+            vacant: vacant(routes),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn into_routes(self) -> Routes {
+        let [tcp, udp] = self.private;
+        Routes {
+            by_port: self.routes.into_iter().chain(tcp).collect(),
+            udp: self.udp_routes.into_iter().chain(udp).collect(),
+            host: self.host,
+            tunnels: self.tunnels,
+            named: self.named,
+            scrapes: self.scrapes,
+            lasting: self.lasting,
+            homes: self.homes,
+            vacant: Arc::new(self.vacant.into_iter().collect()),
+            ..Routes::default()
+        }
+    }
+}
+
+/// Difference between two sets of routes; `set` and `remove` are those of TCP ports.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct RoutesChange {
+    /// Whether to remove all routes that are not in the changes.
+    pub(super) all: bool,
+    pub(super) set: BTreeMap<u16, Arc<Route>>,
+    pub(super) remove: BTreeSet<u16>,
+    pub(super) udp: Change<Route>,
+    pub(super) host: Option<IpAddr>,
+    pub(super) number: u64,
+    /// `None` if they are unchanged.
+    pub(super) tunnels: Option<Arc<Tunnels>>,
+    /// `None` if they are unchanged.
+    pub(super) vacant: Option<Vacant>,
+    /// Services of projects that are new or changed, and those that are gone.
+    pub(super) named: NamedServices,
+    pub(super) unnamed: Vec<String>,
+    /// Targets that have changed; none for a service that has lost all.
+    pub(super) scrapes: ScrapeTargets,
+    /// `None` if they are unchanged.
+    pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
+    /// `None` if they are unchanged.
+    pub(super) homes: Option<Arc<BTreeSet<u64>>>,
+}
+
+/// Difference between two statuses; `set` and `remove` are those of TCP ports.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct StatusChange {
+    pub(super) set: BTreeMap<u16, Arc<PortStatus>>,
+    pub(super) remove: BTreeSet<u16>,
+    pub(super) udp: Change<PortStatus>,
+    /// Current status without the ports.
+    pub(super) plane: PlaneStatus,
+}
+
+impl RoutesChange {
+    /// Returns the difference from `old` to `new`; all routes if `old` is unknown.
+    pub(super) fn between(old: Option<&Routes>, new: &Routes) -> Self {
+        let empty = Routes::default();
+        let before = old.unwrap_or(&empty);
+        let Change { set, remove } = Change::between(&before.by_port, &new.by_port);
+        let named = new
+            .named
+            .iter()
+            .filter(|(name, service)| before.named.get(*name) != Some(service));
+        let unnamed = before
+            .named
+            .keys()
+            .filter(|name| !new.named.contains_key(*name));
+        let mut scrapes = ScrapeTargets::new();
+        for name in before.scrapes.keys().chain(new.scrapes.keys()) {
+            let targets = new.scrapes.get(name);
+            if before.scrapes.get(name) != targets {
+                scrapes.insert(name.clone(), targets.cloned().unwrap_or_default());
+            }
+        }
+        Self {
+            all: old.is_none(),
+            scrapes,
+            lasting: (old.is_none() || before.lasting != new.lasting).then(|| new.lasting.clone()),
+            homes: (before.homes != new.homes).then(|| new.homes.clone()),
+            named: named
+                .map(|(name, service)| (name.clone(), service.clone()))
+                .collect(),
+            unnamed: unnamed.cloned().collect(),
+            set,
+            remove,
+            udp: Change::between(&before.udp, &new.udp),
+            host: new.host,
+            number: new.number,
+            tunnels: (old.is_none() || before.tunnels != new.tunnels).then(|| new.tunnels.clone()),
+            vacant: (old.is_none() || before.vacant != new.vacant).then(|| vacant(new)),
+        }
+    }
+
+    pub(super) fn apply(self, routes: &mut Routes) {
+        if self.all {
+            routes.by_port = PortMap::default();
+            routes.udp = PortMap::default();
+            routes.named = Arc::default();
+            routes.scrapes = Arc::default();
+            routes.homes = Arc::default();
+        }
+        for name in &self.unnamed {
+            Arc::make_mut(&mut routes.named).remove(name);
+        }
+        for (name, service) in self.named {
+            Arc::make_mut(&mut routes.named).insert(name, service);
+        }
+        for (name, targets) in self.scrapes {
+            let scrapes = Arc::make_mut(&mut routes.scrapes);
+            match targets.is_empty() {
+                true => scrapes.remove(&name),
+                false => scrapes.insert(name, targets),
+            };
+        }
+        let (set, remove) = (self.set, self.remove);
+        Change { set, remove }.apply(&mut routes.by_port);
+        self.udp.apply(&mut routes.udp);
+        routes.host = self.host;
+        routes.number = self.number;
+        if let Some(tunnels) = self.tunnels {
+            routes.tunnels = tunnels;
+        }
+        if let Some(lasting) = self.lasting {
+            routes.lasting = lasting;
+        }
+        if let Some(homes) = self.homes {
+            routes.homes = homes;
+        }
+        if let Some(vacant) = self.vacant {
+            routes.vacant = Arc::new(vacant.into_iter().collect());
+        }
+    }
+}
+
+impl StatusChange {
+    pub(super) fn between(old: &PlaneStatus, new: &PlaneStatus) -> Self {
+        let Change { set, remove } = Change::between(&old.ports, &new.ports);
+        Self {
+            set,
+            remove,
+            udp: Change::between(&old.udp, &new.udp),
+            plane: PlaneStatus {
+                ports: PortMap::default(),
+                udp: PortMap::default(),
+                ..new.clone()
+            },
+        }
+    }
+
+    pub(super) fn apply(self, status: &mut PlaneStatus) {
+        let mut ports = std::mem::take(&mut status.ports);
+        let mut udp = std::mem::take(&mut status.udp);
+        let (set, remove) = (self.set, self.remove);
+        Change { set, remove }.apply(&mut ports);
+        self.udp.apply(&mut udp);
+        *status = PlaneStatus {
+            ports,
+            udp,
+            ..self.plane
+        };
+    }
+}
+
+/// Difference between two maps by ServicePort.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Change<T> {
+    pub(super) set: BTreeMap<u16, Arc<T>>,
+    pub(super) remove: BTreeSet<u16>,
+}
+
+impl<T> Default for Change<T> {
+    fn default() -> Self {
+        Self {
+            set: BTreeMap::new(),
+            remove: BTreeSet::new(),
+        }
+    }
+}
+
+impl<T> Change<T> {
+    fn between(old: &PortMap<T>, new: &PortMap<T>) -> Self
+    where
+        T: Eq,
+    {
+        let mut change = Self::default();
+        for (port, now) in new.changes_since(old) {
+            match now {
+                Some(now) => drop(change.set.insert(port, now.clone())),
+                None => drop(change.remove.insert(port)),
+            }
+        }
+        change
+    }
+
+    fn apply(self, map: &mut PortMap<T>) {
+        for port in &self.remove {
+            map.remove(port);
+        }
+        map.extend(self.set);
+    }
+}
+
+/// Encodes a frame.
+///
+/// # Errors
+/// If the frame would be too long.
+pub(super) fn encode_frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; 4];
+    serde_json::to_writer(&mut bytes, message)?;
+    let length = bytes.len() - 4;
+    if length > FRAME_BYTES_MAX {
+        return Err(too_long(length));
+    }
+    let length = u32::try_from(length).map_err(io::Error::other)?;
+    bytes[..4].copy_from_slice(&length.to_be_bytes());
+    Ok(bytes)
+}
+
+/// Decodes the length of the frame that follows.
+///
+/// # Errors
+/// If the frame is too long.
+pub(super) fn decode_frame_length(head: [u8; 4]) -> io::Result<usize> {
+    let length = usize::try_from(u32::from_be_bytes(head)).unwrap_or(usize::MAX);
+    if length > FRAME_BYTES_MAX {
+        return Err(too_long(length));
+    }
+    Ok(length)
+}
+
+fn too_long(length: usize) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("a frame of {length} bytes; at most {FRAME_BYTES_MAX} are allowed"),
+    )
+}
+
+/// Sends one message.
+///
+/// # Errors
+/// If the connection is closed.
+pub(super) async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> io::Result<()> {
+    stream.write_all(&encode_frame(message)?).await
+}
+
+/// Receives one message and reads no byte beyond it. Not cancel safe.
+///
+/// # Errors
+/// If the connection is closed, or the message is invalid.
+pub(super) async fn read<M: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<M> {
+    let mut head = [0; 4];
+    stream.read_exact(&mut head).await?;
+    let length = decode_frame_length(head)?;
+    let mut bytes = Vec::new();
+    // The buffer grows with the received data, not with the announced length.
+    let mut body = stream.take(length as u64);
+    if body.read_to_end(&mut bytes).await? < length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use routes::Endpoint;
+
+    fn routes() -> impl Strategy<Value = Routes> {
+        let endpoint = (0..3_u8, 1..4_u16).prop_map(|(host, port)| Endpoint {
+            hostname: format!("host{host}"),
+            id: "id".to_owned(),
+            address: SocketAddr::from(([10, 0, 0, host], port)),
+            weight: 100 + host,
+            residence: (host == 1).then_some(catalog::Residence::Unknown),
+            tunnel: (host == 2).then_some(routes::Tunneled {
+                address: ([172, 17, 0, 2], port).into(),
+                tag: u64::MAX,
+            }),
+        });
+        let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
+            service: "web".to_owned(),
+            mode: catalog::ProxyMode::Ws,
+            is_private: endpoints.iter().any(|endpoint| endpoint.tunnel.is_some()),
+            endpoints,
+            ..Route::default()
+        });
+        let route = route.prop_map(Arc::new);
+        let by_port = proptest::collection::btree_map(1..6_u16, route, 0..5);
+        let host = proptest::option::of(any::<IpAddr>());
+        (by_port.clone(), by_port, host).prop_map(|(by_port, udp, host)| Routes {
+            by_port: by_port.into_iter().collect(),
+            udp: udp.into_iter().collect(),
+            host,
+            vacant: Arc::new(
+                host.iter()
+                    .map(|_| ((catalog::Protocol::Udp, 9), Placement::default()))
+                    .collect(),
+            ),
+            tunnels: Arc::new(Tunnels {
+                is_expected: host.is_some(),
+                ..Tunnels::default()
+            }),
+            scrapes: Arc::new(
+                host.iter()
+                    .map(|ip| {
+                        (
+                            ip.to_string(),
+                            Arc::new(vec![routes::ScrapeTarget::default()]),
+                        )
+                    })
+                    .collect(),
+            ),
+            ..Routes::default()
+        })
+    }
+
+    fn round_trip<M: Serialize + DeserializeOwned>(message: &M) -> M {
+        let bytes = encode_frame(message).unwrap();
+        let length = decode_frame_length(bytes[..4].try_into().unwrap()).unwrap();
+        assert_eq!(length, bytes.len() - 4);
+        serde_json::from_slice(&bytes[4..]).unwrap()
+    }
+
+    proptest! {
+        #[test]
+        fn applying_a_difference_yields_the_new_routes(old in routes(), new in routes()) {
+            let change = RoutesChange::between(Some(&old), &new);
+            prop_assert!(change.set.iter().all(|(port, route)| old.by_port.get(port) != Some(route)));
+            for change in [change, RoutesChange::between(None, &new)] {
+                let mut routes = old.clone();
+                round_trip(&change).apply(&mut routes);
+                prop_assert_eq!(&routes, &new);
+            }
+        }
+
+        #[test]
+        fn handover_keeps_routes_and_hides_tunnels_from_old_workers(routes in routes()) {
+            let state = round_trip(&HandoverState::of(&routes));
+            let mut direct = state.routes.values().chain(state.udp_routes.values());
+            prop_assert!(direct.all(|route| route.instances().all(|endpoint| endpoint.tunnel.is_none())));
+            prop_assert_eq!(state.into_routes(), routes);
+        }
+    }
+
+    #[tokio::test]
+    async fn truncated_and_oversized_frames_are_errors() {
+        let mut short: &[u8] = &[0, 0, 1, 0, b'{'];
+        let error = read::<ToWorker>(&mut short).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
+        let mut long: &[u8] = &[255, 255, 255, 255];
+        let error = read::<ToWorker>(&mut long).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+    }
+}

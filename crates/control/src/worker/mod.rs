@@ -1,0 +1,95 @@
+//! Worker process of the built-in proxy. It outlives the agent: if the agent is killed, restarted or upgraded, no
+//! connection is closed or refused.
+//!
+//! The agent starts a worker from its own binary ([`driver`]) and sends it the routes over a Unix socket; the worker
+//! ([`serve`]) reports its counters. After the agent has exited, the worker keeps serving the last routes, and the
+//! next agent finds it by the name of its socket. The socket is abstract, so it belongs to the network namespace, as
+//! listeners do. Only one agent drives a worker at a time, the newest.
+//!
+//! If the binary or the settings have changed, the agent starts a new worker, which inherits the listening sockets,
+//! so that the ports stay open. The old worker exits after its last connection closes ([`handover`]). Until then it learns of
+//! expelled hosts and guests from the current one ([`exclusions`]).
+//!
+//! Tunnels of other hosts arrive at the [`gossip_port`], which agent and worker share.
+//!
+//! Only Linux has abstract sockets. On other systems the built-in proxy runs in the agent.
+//!
+//! Alternatives were rejected: an agent that executes its successor, or passes its listeners to it, also keeps ports
+//! open, but closes connections and loses requests on persistent ones.
+
+mod calls;
+mod driver;
+mod exclusions;
+mod gossip_port;
+mod handover;
+mod logs;
+mod messages;
+#[cfg(test)]
+mod released;
+mod serve;
+mod socket;
+
+use std::{net::IpAddr, num::NonZeroUsize, os::unix::fs::MetadataExt as _};
+
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    driver::{WorkerPlane, predecessor},
+    gossip_port::{GossipPort, holds},
+    logs::Logs,
+    serve::run,
+};
+use host::log_format::LogFormat;
+use proxy::builtin::Options;
+
+/// Binary of this process, even if its file has been replaced meanwhile.
+const OWN_EXECUTABLE: &str = "/proc/self/exe";
+
+/// Settings of a worker, fixed at its start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Bind address of all listeners.
+    pub bind: IpAddr,
+    /// Gossip port of the agent, which identifies the agent in its network namespace.
+    pub gossip_port: u16,
+    /// A `tracing` level.
+    pub log_level: String,
+    /// Format of log lines.
+    pub log_format: LogFormat,
+    /// Number of proxy threads; by default one per processor.
+    #[serde(default)]
+    pub threads: Option<NonZeroUsize>,
+    /// Limit of open files of the agent, which a worker inherits at its start.
+    #[serde(default)]
+    pub open_files: usize,
+    /// Whether the agent may steer connections. A worker keeps the privileges of the agent that has started it.
+    #[serde(default)]
+    pub can_steer: bool,
+    /// Whether the worker follows [`exclusions`] after its replacement. Later workers read this in its command line.
+    #[serde(default)]
+    pub follows_exclusions: bool,
+    /// Options of the built-in proxy.
+    #[serde(default)]
+    pub options: Options,
+}
+
+impl Settings {
+    fn level(&self) -> tracing::Level {
+        self.log_level.parse().unwrap_or(tracing::Level::INFO)
+    }
+}
+
+/// Identifies the binary of this process by version, file length and modification time.
+fn build() -> String {
+    let version = env!("CARGO_PKG_VERSION");
+    match std::fs::metadata(OWN_EXECUTABLE) {
+        Ok(exe) => format!(
+            "{version}/{}/{}.{}",
+            exe.len(),
+            exe.mtime(),
+            exe.mtime_nsec()
+        ),
+        // Without `/proc`, all binaries of one version count as the same.
+        Err(_) => version.to_owned(),
+    }
+}

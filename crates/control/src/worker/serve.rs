@@ -1,0 +1,404 @@
+//! Worker side of the worker protocol: the data plane, its control socket, and the connection to the agent.
+
+use std::{
+    error::Error,
+    io,
+    net::SocketAddr,
+    os::{fd::AsFd as _, unix::net::UnixStream as StdUnixStream},
+    sync::Arc,
+    time::Duration,
+};
+
+use host::log_format::LogFormat;
+use rustix::net::RecvFlags;
+use tokio::{
+    net::{
+        UnixListener, UnixStream,
+        unix::{OwnedReadHalf, OwnedWriteHalf},
+    },
+    signal::unix::{SignalKind, signal},
+    sync::{mpsc, oneshot, watch},
+    task::{JoinHandle, JoinSet},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{Level, info, warn};
+
+use super::{
+    Settings,
+    driver::worker_hello,
+    exclusions, gossip_port, handover,
+    logs::Logs,
+    messages::{FromWorker, HandoverState, Hello, StatusChange, ToWorker, read, write},
+    socket,
+};
+use crate::kernel;
+use host::{compact::boxed, repeated_failure::RepeatedFailure};
+use proxy::{
+    builtin::{Acceptor, BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
+    calls::Readout,
+    plane::Planes,
+};
+use routes::View;
+
+/// Time in which the agent gets the log line about a panic of the data plane, before the worker ends.
+const LAST_LINE_TIME: Duration = Duration::from_millis(100);
+
+/// Runs a worker until it is stopped, or until it has handed over its ports and its last connection has closed.
+///
+/// Standard input is the control socket or, with `takes_over`, a connection to the previous worker. Standard error is
+/// closed once the worker serves.
+///
+/// # Errors
+/// If the worker cannot start.
+pub fn run(
+    settings: &Settings,
+    takes_over: bool,
+    start_logging: fn(Level, LogFormat, Logs),
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    // A new session keeps out signals for the terminal or the process group of the agent. The call fails if this
+    // process already leads a session.
+    let _ = rustix::process::setsid();
+    // Executed as `/proc/self/exe`, the process would be named `exe`.
+    rustix::thread::set_name(c"sidecar")?;
+    let stdin = io::stdin().as_fd().try_clone_to_owned()?;
+    let (control, state, inherited, previous) = if takes_over {
+        let previous = StdUnixStream::from(stdin);
+        let inherited = handover::request_state(&previous)
+            .map_err(|error| format!("the running proxy does not hand its ports over: {error}"))?;
+        (
+            inherited.control,
+            inherited.state,
+            inherited.listeners,
+            Some(previous),
+        )
+    } else {
+        (stdin, HandoverState::default(), Listeners::default(), None)
+    };
+    let logs = Logs::default();
+    start_logging(settings.level(), settings.log_format, logs.clone());
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    if let Some(threads) = settings.threads {
+        runtime.worker_threads(threads.get());
+    }
+    let runtime = runtime.enable_all().build()?;
+    let outcome = runtime.block_on(async {
+        let worker = Worker::start(settings, state, inherited, logs);
+        let informer = previous.map(|previous| tokio::spawn(worker.inform(previous)));
+        let control = socket::adopt(control)?;
+        let null = std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open("/dev/null")?;
+        rustix::stdio::dup2_stdin(&null)?;
+        rustix::stdio::dup2_stderr(&null)?;
+        let stop = worker.session.stop.clone();
+        worker.serve(control).await?;
+        if let Some(informer) = informer {
+            stop.run_until_cancelled(informer).await;
+        }
+        Ok(())
+    });
+    runtime.shutdown_background();
+    outcome
+}
+
+struct Worker {
+    session: Session,
+    /// Ends the data plane, which then sends its sockets unless the worker stops.
+    end: CancellationToken,
+    listeners_rx: oneshot::Receiver<Listeners>,
+    /// See [`ListenerHandover::relieved`].
+    relieved: CancellationToken,
+    /// See [`ListenerHandover::outdated`].
+    outdated: CancellationToken,
+    /// See [`ListenerHandover::home_moved`].
+    home_moved: CancellationToken,
+    acceptor: Acceptor,
+    plane: JoinHandle<()>,
+}
+
+/// Connection to one agent.
+#[derive(Clone)]
+struct Session {
+    hello: Hello,
+    gossip_port: u16,
+    logs: Logs,
+    views_tx: watch::Sender<Arc<View>>,
+    status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    meters: Meters,
+    /// Stops the worker.
+    stop: CancellationToken,
+}
+
+impl Worker {
+    fn start(
+        settings: &Settings,
+        state: HandoverState,
+        mut inherited: Listeners,
+        logs: Logs,
+    ) -> Self {
+        let (views_tx, views_rx) = watch::channel(View::of_routes(state.into_routes()));
+        let (successor_tx, listeners_rx) = oneshot::channel();
+        let stop = CancellationToken::new();
+        // Sockets with another bind address are closed.
+        let is_current = |address: io::Result<SocketAddr>| {
+            address.is_ok_and(|address| address.ip() == settings.bind)
+        };
+        inherited
+            .tcp
+            .retain(|_, socket| is_current(socket.local_addr()));
+        inherited
+            .udp
+            .retain(|_, socket| is_current(socket.local_addr()));
+        inherited
+            .redirected_udp
+            .retain(|_, socket| is_current(socket.local_addr()));
+        let (relieved, outdated) = (CancellationToken::new(), CancellationToken::new());
+        let home_moved = CancellationToken::new();
+        let handover = ListenerHandover {
+            inherited,
+            successor_tx,
+            relieved: relieved.clone(),
+            outdated: outdated.clone(),
+            home_moved: home_moved.clone(),
+            stop: stop.clone(),
+        };
+        let plane = BuiltinPlane::new(&settings.options, settings.bind, Some(handover));
+        let mut planes = Planes::new(views_rx, stop.child_token());
+        planes.leaving = stop.clone();
+        planes.reports_problems = false;
+        let keys_tx = views_tx.clone();
+        let tunnels = gossip_port::serve(settings.gossip_port, plane.acceptor(), move |keys| {
+            keys_tx.send_modify(|view| {
+                let routes = Arc::make_mut(&mut Arc::make_mut(view).routes);
+                Arc::make_mut(&mut routes.tunnels).keys = keys;
+            });
+        });
+        tokio::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
+        let enforcing = exclusions::enforce(
+            settings.gossip_port,
+            views_tx.subscribe(),
+            planes.shutdown.clone(),
+        );
+        tokio::spawn(boxed(enforcing));
+        Self {
+            session: Session {
+                hello: worker_hello(settings),
+                gossip_port: settings.gossip_port,
+                logs,
+                views_tx,
+                status_rx: plane.status(),
+                meters: plane.meters(),
+                stop,
+            },
+            acceptor: plane.acceptor(),
+            plane: tokio::spawn(planes.drive(plane)),
+            end: planes.shutdown,
+            listeners_rx,
+            relieved,
+            outdated,
+            home_moved,
+        }
+    }
+
+    /// Tells the previous worker when this one serves, and when the inherited routes no longer hold.
+    fn inform(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
+        let mut status_rx = self.session.status_rx.clone();
+        let mut views_rx = self.session.views_tx.subscribe();
+        let inherited = views_rx.borrow().routes.clone();
+        let (end, home_moved) = (self.end.clone(), self.home_moved.clone());
+        async move {
+            // The first status follows the inherited routes.
+            drop(status_rx.wait_for(|status| status.process.is_some()).await);
+            handover::relieve(&previous);
+            let outdated =
+                views_rx.wait_for(|view| handover::is_outdated(&inherited, &view.routes));
+            drop(end.run_until_cancelled(outdated).await);
+            handover::outdate(&previous);
+            if inherited.homes.is_empty() {
+                return;
+            }
+            let has_moved = |view: &Arc<View>| handover::has_moved_home(&inherited, &view.routes);
+            tokio::select! {
+                true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
+                // This worker has been replaced, too, and learns it from the next one.
+                () = home_moved.cancelled() => {}
+                _ = handover::previous_ends(&previous) => return,
+            }
+            handover::report_moved_home(&previous);
+        }
+    }
+
+    async fn serve(mut self, control: UnixListener) -> Result<(), Box<dyn Error + Send + Sync>> {
+        tokio::spawn(stop_at_signals(self.session.stop.clone())?);
+        let mut sessions = JoinSet::new();
+        let mut failure = RepeatedFailure::default();
+        loop {
+            tokio::select! {
+                stream = socket::accept_trusted(&control, &mut failure) => {
+                    // The newest agent replaces the one before.
+                    sessions = JoinSet::new();
+                    sessions.spawn(self.session.clone().serve(stream));
+                }
+                Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
+                ended = &mut self.plane => {
+                    if ended.is_err() {
+                        tokio::time::sleep(LAST_LINE_TIME).await;
+                    }
+                    return Ok(ended?);
+                }
+            }
+        }
+    }
+
+    /// Hands over all ports and waits until the last connection has closed.
+    async fn hand_over(
+        self,
+        stream: UnixStream,
+        control: UnixListener,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        self.end.cancel();
+        // Fails if the data plane has just stopped.
+        let listeners = self.listeners_rx.await.unwrap_or_default();
+        // Only now: the last routes of the data plane would undo an exclusion.
+        tokio::spawn(boxed(exclusions::follow(
+            self.session.gossip_port,
+            self.acceptor,
+        )));
+        let routes = self.session.views_tx.borrow().routes.clone();
+        let state = HandoverState::of(&routes);
+        let (stream, control) = (stream.into_std()?, control.into_std()?);
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = handover::send_state(&stream, control.as_fd(), &listeners, state) {
+                warn!(%error, "the new proxy did not take over the ports");
+            }
+            // From now on only the new worker may keep these open.
+            drop((control, listeners));
+            handover::wait_for_relief(&stream);
+            self.relieved.cancel();
+            if handover::wait_until_outdated(&stream) {
+                self.outdated.cancel();
+            }
+            handover::wait_until_home_moves(&stream);
+            self.home_moved.cancel();
+        });
+        Ok(self.plane.await?)
+    }
+}
+
+/// Stops the worker on SIGTERM or SIGINT.
+fn stop_at_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output = ()> + Send> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    // SIGHUP and SIGUSR1 are commands for agents, so the worker ignores them.
+    let ignored = (
+        signal(SignalKind::hangup())?,
+        signal(SignalKind::user_defined1())?,
+    );
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        shutdown.cancel();
+        drop(ignored);
+    })
+}
+
+impl Session {
+    /// Serves an agent until it disconnects. Returns the stream if a new worker requests the handover on it.
+    async fn serve(self, stream: UnixStream) -> Option<UnixStream> {
+        let (mut from, mut to) = stream.into_split();
+        let hello = FromWorker::Hello(self.hello.clone());
+        write(&mut to, &hello).await.ok()?;
+        // Complete a partly sent frame before the end, since the handover may follow on the same stream.
+        let end = CancellationToken::new();
+        // Calls before the time of this agent would look like a peak.
+        self.meters.take(false);
+        let (calls_tx, calls_rx) = mpsc::channel(1);
+        let commands = async {
+            let _ends_updates = end.clone().drop_guard();
+            self.handle_commands(&mut from, calls_tx).await
+        };
+        let (wants_handover, ()) =
+            tokio::join!(commands, self.send_updates(&mut to, calls_rx, &end));
+        let stream = from.reunite(to).ok().filter(|_| wants_handover)?;
+        // The new worker may have ended while this one was frozen. The ports would then close.
+        let has_ended = matches!(
+            rustix::net::recv(&stream, &mut [0], RecvFlags::DONTWAIT),
+            Ok((0, _))
+        );
+        (!has_ended).then_some(stream)
+    }
+
+    /// Executes the agent's commands until it disconnects (`false`) or a new worker requests the handover (`true`).
+    ///
+    /// An agent that stops or replaces this worker may be of a version that does not know the kernel's BPF programs, and
+    /// would leave them attached with old endpoints. If it knows them, it takes them over or detaches them.
+    async fn handle_commands(
+        &self,
+        from: &mut OwnedReadHalf,
+        calls_tx: mpsc::Sender<Readout>,
+    ) -> bool {
+        let mut keeps_programs = false;
+        loop {
+            match read(from).await {
+                Ok(ToWorker::Routes(change)) => {
+                    self.views_tx.send_modify(|view| {
+                        change.apply(Arc::make_mut(&mut Arc::make_mut(view).routes));
+                    });
+                }
+                Ok(ToWorker::Stop) => {
+                    kernel::detach(self.gossip_port);
+                    self.stop.cancel();
+                }
+                Ok(ToWorker::TakeCalls { has_host_network }) => {
+                    if let Ok(reply) = calls_tx.try_reserve() {
+                        reply.send(self.meters.take(has_host_network));
+                    }
+                }
+                Ok(ToWorker::KeepPrograms) => keeps_programs = true,
+                Ok(ToWorker::DetachPrograms) => kernel::detach(self.gossip_port),
+                Ok(ToWorker::HandOver) => {
+                    if !keeps_programs {
+                        kernel::detach(self.gossip_port);
+                    }
+                    return true;
+                }
+                Err(error) => {
+                    // Only the next agent can print this line.
+                    info!(reason = %error, "the previous agent disconnected; the proxy kept its routes");
+                    return false;
+                }
+            }
+        }
+    }
+
+    /// Sends log lines, calls and status changes until the connection is closed or `end` is cancelled.
+    async fn send_updates(
+        &self,
+        to: &mut OwnedWriteHalf,
+        mut calls_rx: mpsc::Receiver<Readout>,
+        end: &CancellationToken,
+    ) {
+        let mut last_sent = Arc::<PlaneStatus>::default();
+        let mut status_rx = self.status_rx.clone();
+        status_rx.mark_changed();
+        loop {
+            let message = tokio::select! {
+                () = end.cancelled() => return,
+                line = self.logs.next() => FromWorker::Log(line),
+                Some(calls) = calls_rx.recv() => FromWorker::Calls(calls),
+                Ok(()) = status_rx.changed() => {
+                    let newest = status_rx.borrow_and_update().clone();
+                    let change = StatusChange::between(&last_sent, &newest);
+                    last_sent = newest;
+                    FromWorker::Status(change)
+                }
+            };
+            if write(to, &message).await.is_err() {
+                return;
+            }
+        }
+    }
+}
