@@ -42,7 +42,7 @@ fn shows_the_loss(agent: &Agent) -> Check {
     )?;
     equals(&gamma["instances"]["down"], &json!(1))?;
     let pay = row(agent, "services", "pay")?.join(" ");
-    equals(pay, "pay 0 0 0 0 0 0 9501 http down: host gamma is dead")?;
+    equals(pay, "pay 0 0 0 0 1 0 9501 http down: host gamma is dead")?;
     ensure(row(agent, "services", "old").is_err(), "old is listed")?;
     let healthy = agent.metrics("sidecar_service_healthy_instances")?;
     equals(Vec::from_iter(healthy.into_values()), [0.0])

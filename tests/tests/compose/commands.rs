@@ -67,5 +67,5 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
     });
     front.types("docker compose stop api");
     shows("status", &["shop/api is down", "still has callers"]);
-    shows("services api --all", &["Gone"]);
+    shows("services api --all", &["Tombstone"]);
 }

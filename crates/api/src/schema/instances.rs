@@ -91,15 +91,14 @@ impl Counts {
         self.tombstone > 0 && self.state() == ServiceState::Removed
     }
 
-    /// Returns the numbers as cells of a table. Scripts find them by position, so `down` has none of its own, and
-    /// counts in none.
+    /// Returns the numbers as cells of a table. Scripts find them by position, so `down` has none of its own.
     pub fn cells(self) -> [String; 5] {
         [
             self.alive,
             self.unhealthy,
             self.unknown,
             self.draining,
-            self.tombstone.saturating_sub(self.down),
+            self.tombstone,
         ]
         .map(|count| count.to_string())
     }

@@ -46,7 +46,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if options.json {
         output.json(&document.text)?;
     } else {
-        output.table(&table(&history.events))?;
+        output.table(&table(&history.events, output))?;
     }
     if !history.unanswered.is_empty() {
         let hosts = history.unanswered.join(", ");
@@ -58,7 +58,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     Ok(if is_empty { Exit::No } else { Exit::Ok })
 }
 
-fn table(events: &[ClusterEvent]) -> Table {
+fn table(events: &[ClusterEvent], output: &Output) -> Table {
     let mut table = Table::new([
         "TIME", "HOST", "SERVICE", "ID", "VERSION", "EVENT", "KNOWN", "REASON",
     ]);
@@ -89,14 +89,14 @@ fn table(events: &[ClusterEvent]) -> Table {
             }
         };
         let (at, host) = (to_millis(event.at), event.host.clone());
-        let summary = summary(&event.incident);
+        let summary = summary(&event.incident, output);
         table.row([at, host, service, id, version, summary, spread, reason]);
     }
     table
 }
 
 /// Describes an event in a few words.
-fn summary(incident: &Incident) -> String {
+fn summary(incident: &Incident, output: &Output) -> String {
     let summary = match *incident {
         Incident::Host { state } => match state {
             HostState::Alive => "host joined",
@@ -116,8 +116,11 @@ fn summary(incident: &Incident) -> String {
             (Status::Unknown, Status::Unknown) => "started",
             (Status::Unknown, Status::Unhealthy) => "not ready yet",
             // The events of a dead host's instances are not listed.
-            (_, Status::Tombstone) => "gone",
-            (Status::Tombstone, _) => return format!("Gone → {status}"),
+            (_, Status::Tombstone) if output.is_terminal() => "gone",
+            (_, Status::Tombstone) => "removed",
+            (Status::Tombstone, _) => {
+                return format!("{} → {status}", output.status("Tombstone", false));
+            }
             _ if previous == status => "changed",
             _ => return format!("{previous} → {status}"),
         },
@@ -145,7 +148,7 @@ mod tests {
             TIME                      HOST    SERVICE  ID        VERSION  EVENT              KNOWN                   REASON
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started            to web-01               -
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy  to 3 hosts after 12 ms  status 503: busy\u{1b}[2J
-            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events).lines(usize::MAX).join("\n"));
+            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events, &Output::kept()).lines(usize::MAX).join("\n"));
         expect![[r#"
             TIME                      HOST    SERVICE  ID        VERSION  EVENT
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started
@@ -153,8 +156,8 @@ mod tests {
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy
                 known: to 3 hosts after 12 ms; reason: status 503: busy\u{1b}[2J
             2026-02-03T12:00:02.000Z  web-02  -        -         -        host died"#]]
-        .assert_eq(&table(&events).lines(80).join("\n"));
+        .assert_eq(&table(&events, &Output::kept()).lines(80).join("\n"));
         let narrow = "2026-02-03T12:00:01.000Z  web      Alive → Unhealthy".to_owned();
-        assert!(table(&events).lines(55).contains(&narrow));
+        assert!(table(&events, &Output::kept()).lines(55).contains(&narrow));
     }
 }

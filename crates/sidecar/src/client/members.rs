@@ -263,7 +263,7 @@ mod tests {
         expect![[r#"
             HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  VERSION  TROUBLE
             web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         3     0.4.0    -
-            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         1     -        2 down
+            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         3     -        2 down
             quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0.3.0    calls to shop fail
             evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -        -
         "#]].assert_eq(&output.text());

@@ -98,6 +98,18 @@ impl Output {
         }
     }
 
+    pub(super) fn is_terminal(&self) -> bool {
+        self.width != usize::MAX
+    }
+
+    /// Returns the word for the status of an instance. A pipe gets that of the API, for which scripts search.
+    pub(super) fn status<'a>(&self, status: &'a str, is_host_dead: bool) -> &'a str {
+        match self.is_terminal() {
+            true => api::schema::shown_status(status, is_host_dead),
+            false => status,
+        }
+    }
+
     /// Colours a text if colours are enabled. The text must be printable already.
     pub(super) fn paint(&self, colour: Colour, text: &str) -> String {
         match self.colours {

@@ -34,7 +34,7 @@ pub struct Options {
     /// Show the instances of this host.
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// Show the instances with this status: gone ones were stopped or removed, those that are down are on a dead host.
+    /// Show the instances with this status; gone includes down, those of dead hosts.
     #[arg(long, value_name = "STATUS", ignore_case = true)]
     status: Option<Status>,
     /// Include the instances that are gone.
@@ -54,29 +54,24 @@ enum Status {
     Unhealthy,
     Unknown,
     Draining,
-    Gone,
-    Down,
-    // The API's word for both.
-    #[value(hide = true, alias = "removed")]
+    // It includes the instances that are down, as it does in the API.
+    #[value(name = "gone", aliases = ["tombstone", "removed"])]
     Tombstone,
+    Down,
 }
 
 impl Status {
     /// Returns the name of the status in the API.
     fn word(self) -> String {
         match self {
-            Self::Gone | Self::Down => Self::Tombstone.word(),
+            Self::Down => Self::Tombstone.word(),
             _ => format!("{self:?}"),
         }
     }
 
     /// Whether it applies to an instance that the API lists for [`Self::word`].
     fn includes(self, instance: &Instance) -> bool {
-        match self {
-            Self::Gone => !instance.down,
-            Self::Down => instance.down,
-            _ => true,
-        }
+        self != Self::Down || instance.down
     }
 }
 
@@ -181,8 +176,14 @@ impl Listing<'_> {
                 .lines(&[format!("{count} gone; --all shows them")])?;
         } else {
             let (failures, failing) = tokio::join!(agent.failures(&listed), Failing::glance(agent));
-            self.output
-                .table(&instances(&listed, &self.overview.now, &failures, &failing))?;
+            let table = instances(
+                &listed,
+                &self.overview.now,
+                &failures,
+                &failing,
+                self.output,
+            );
+            self.output.table(&table)?;
             failing.tell_gap();
         }
         Ok(true)
@@ -357,7 +358,13 @@ pub(super) fn causes(
     causes.join("; ")
 }
 
-fn instances(matching: &[&Instance], now: &str, failures: &Failures, failing: &Failing) -> Table {
+fn instances(
+    matching: &[&Instance],
+    now: &str,
+    failures: &Failures,
+    failing: &Failing,
+    output: &Output,
+) -> Table {
     let mut table = Table::new([
         "SERVICE", "HOST", "ID", "VERSION", "STATUS", "AGE", "PORTS", "REASON",
     ]);
@@ -373,7 +380,7 @@ fn instances(matching: &[&Instance], now: &str, failures: &Failures, failing: &F
             instance.hostname.clone(),
             instance.id.clone(),
             instance.version.clone(),
-            instance.shown_status().to_owned(),
+            output.status(&instance.status, instance.down).to_owned(),
             age(&instance.created, now),
             ports(&instance.ports),
             reason
@@ -454,12 +461,12 @@ mod tests {
     async fn removed_instances_are_shown_on_request() {
         let removed = WEB.replace("Unhealthy", "Tombstone");
         let text = printed(script(&removed), &["web"]).await.unwrap();
-        assert!(text.contains("Alive") && !text.contains("Gone"));
+        assert!(text.contains("Alive") && !text.contains("Tombstone"));
         let script = script(&removed.replace("Alive", "Tombstone"));
         let text = printed(script.clone(), &["web"]).await.unwrap();
         assert_eq!(text, "2 gone; --all shows them\n");
         let text = printed(script, &["web", "--all"]).await.unwrap();
-        assert_eq!(text.matches("Gone").count(), 2, "{text}");
+        assert_eq!(text.matches("Tombstone").count(), 2, "{text}");
     }
 
     #[tokio::test]
@@ -509,11 +516,11 @@ mod tests {
         text += &printed(script, &["web"]).await.unwrap();
         expect![[r#"
             SERVICE  ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
-            pay      0      0          0        0         1     0      -      -     down: host a and 1 more are dead
-            web      1      0          0        0         0     1      -      -     host a is dead
-            SERVICE  HOST    ID            VERSION  STATUS  AGE     PORTS                                    REASON
-            web      web-01  0123456789ab  1.2      Alive   60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
-            web      web-02  b             -        Down    10 s    -                                        its host is dead
+            pay      0      0          0        0         3     0      -      -     down: host a and 1 more are dead
+            web      1      0          0        0         1     1      -      -     host a is dead
+            SERVICE  HOST    ID            VERSION  STATUS     AGE     PORTS                                    REASON
+            web      web-01  0123456789ab  1.2      Alive      60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
+            web      web-02  b             -        Tombstone  10 s    -                                        its host is dead
         "#]].assert_eq(&text);
     }
 
@@ -522,12 +529,18 @@ mod tests {
         let both = WEB.replace("Alive", "Tombstone");
         let both = both.replace(r#""Unhealthy""#, r#""Tombstone","down":true,"later":1"#);
         for (status, gone, down) in [
-            ("Gone", 1, 0),
+            ("Gone", 1, 1),
             ("down", 0, 1),
             ("Tombstone", 1, 1),
             ("removed", 1, 1),
         ] {
-            let text = printed(script(&both), &["--status", status]).await.unwrap();
+            let (agent, _heads_rx) = scripted::agent(script(&both)).await;
+            let mut terminal = Output::kept();
+            terminal.width = 200;
+            show(&agent, &options(&["--status", status]), &mut terminal)
+                .await
+                .unwrap();
+            let text = terminal.text();
             let counts = ["Gone", "Down", "Tombstone"].map(|word| text.matches(word).count());
             assert_eq!(counts, [gone, down, 0], "{text}");
             let json = printed(script(&both), &["--status", status, "--json"])

@@ -16,7 +16,7 @@ use super::{
     until_interrupted,
     wrap::columns,
 };
-use api::schema::{Change, Hosts, shown_status};
+use api::schema::{Change, Hosts};
 
 /// First and longest delay between attempts to reconnect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -155,16 +155,13 @@ fn line(change: &Change, was_down: bool, output: &Output) -> String {
     let instance = &change.instance;
     let [name, id, host] =
         [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
-    let status = printable(instance.shown_status());
+    let status = printable(output.status(&instance.status, instance.down));
     let colour = match status.as_str() {
         "Alive" => Colour::Green,
-        "Unhealthy" | "Gone" | "Down" => Colour::Red,
+        "Unhealthy" | "Tombstone" | "Gone" | "Down" => Colour::Red,
         _ => Colour::Yellow,
     };
-    let previous = printable(shown_status(
-        change.previous.as_deref().unwrap_or("new"),
-        was_down,
-    ));
+    let previous = printable(output.status(change.previous.as_deref().unwrap_or("new"), was_down));
     let taken = match change.latency_ms {
         Some(latency) => format!("after {}", millis(latency.max(0.0))),
         None if change.derived => "inferred by this agent".to_owned(),
@@ -209,6 +206,7 @@ mod tests {
             json,
         };
         let mut output = Output::kept();
+        output.width = 200;
         let second = async {
             heads_rx.recv().await.unwrap();
             loop {

@@ -48,7 +48,7 @@ impl<'a> Progress<'a> {
     /// Begins a step. The one before it has succeeded.
     pub(super) fn begin(&self, subject: &str, action: &str) {
         self.end();
-        let is_terminal = self.output.borrow().width != usize::MAX;
+        let is_terminal = self.output.borrow().is_terminal();
         let is_dumb = std::env::var("TERM").is_ok_and(|kind| kind == "dumb");
         self.step.replace(Some(Step {
             text: printable_message(&format!("{subject}: {action}")),
