@@ -27,6 +27,7 @@ services:
     image: lab/nginx
     command: [nginx, -e, stderr, -c, /nginx.conf]
     environment: { RELEASE: $WEB }
+    stop_signal: SIGQUIT
     volumes: ['./nginx.conf:/nginx.conf:ro']
     labels: { ServicePort_80: '10080' }
     restart: unless-stopped

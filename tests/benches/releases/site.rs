@@ -51,11 +51,7 @@ pub(crate) fn import_images(lab: &Lab, engines: &[Engine]) {
     );
     let postgres = Image::of_postgres(lab);
     for engine in engines {
-        engine.import(
-            &nginx,
-            "lab/nginx",
-            &["ENV PATH=/bin", "EXPOSE 80", "STOPSIGNAL SIGQUIT"],
-        );
+        engine.import(&nginx, "lab/nginx", &["ENV PATH=/bin", "EXPOSE 80"]);
         engine.import(&python, "lab/python", &["ENV PATH=/bin:/usr/bin"]);
         engine.import(
             &postgres,
