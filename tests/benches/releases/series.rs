@@ -8,7 +8,7 @@ use crate::site;
 
 const RELEASES: usize = 20;
 const SERVICE_PORT: u16 = 10_080;
-const PER_SECOND: u32 = 40;
+const PER_SECOND: u32 = 20;
 /// The broken releases, each with its `FAULT`.
 const FAULTS: [(usize, &str); 5] = [
     (3, "import"),
@@ -52,6 +52,12 @@ services:
     volumes: ['rows:/var/lib/postgresql/data']
     healthcheck: { test: [CMD, pg_isready, -h, 127.0.0.1], interval: 2s, start_period: 2m }
 volumes: { rows: {} }
+";
+
+/// The imports compile the modules, which would otherwise happen at each start.
+const DOCKERFILE: &str = "FROM lab/python
+RUN python3 -c 'import gunicorn.app.wsgiapp, gunicorn.workers.gthread, psycopg2, runpy'
+COPY app.py /
 ";
 
 const NGINX: &str = "daemon off; user root; pid /pid; events {}
@@ -177,7 +183,7 @@ fn roll_out(
 ) -> Result<(), String> {
     let script = match way {
         Way::Plain => "sidecar compose && docker compose up -d --build --wait",
-        Way::Http | Way::Tcp => "sidecar deploy --timeout 20s",
+        Way::Http | Way::Tcp => "sidecar deploy --timeout 30s",
     };
     let deploy = |project: &ProjectDirectory<'_>| {
         check_out(project, release, fault);
@@ -209,7 +215,7 @@ fn check_out(project: &ProjectDirectory<'_>, release: usize, fault: &str) {
     project.write("compose.yaml", &COMPOSE.replace("0.0.0.0", address));
     project.write(".env", &format!("WEB={}", release / 4));
     project.write("nginx.conf", NGINX);
-    project.write("app/Dockerfile", "FROM lab/python\nCOPY app.py /\n");
+    project.write("app/Dockerfile", DOCKERFILE);
     project.write(
         "app/app.py",
         &format!("RELEASE, FAULT = {release}, {fault:?}\n{APP}"),

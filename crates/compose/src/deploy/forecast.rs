@@ -61,7 +61,7 @@ pub(crate) fn parse(
                 return Err(changed_network(network));
             }
             (Some("Container"), Some(name), Some(event)) => {
-                events.entry(name).or_default().push(event)
+                events.entry(name).or_default().push(event);
             }
             _ => {}
         }

@@ -38,7 +38,7 @@ pub async fn pulled<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
             _ if is_made_here => {}
             "never" => {}
             "" | "missing" | "if_not_present" | "build" if !policy.pulls_always => {
-                if_missing.push((name, image))
+                if_missing.push((name, image));
             }
             _ => pulled.push(name),
         }

@@ -44,7 +44,7 @@ fn add_start<'a>(release: &Release<'a>, steps: &mut Vec<Step<'a>>, name: &'a str
     let mut awaited = release.service(name).healthy_dependencies();
     match steps.last_mut() {
         Some(Step::Start(services)) if !awaited.any(|other| services.contains(&other)) => {
-            services.push(name)
+            services.push(name);
         }
         _ => steps.push(Step::Start(vec![name])),
     }

@@ -80,7 +80,7 @@ pub enum ClientCommand {
     Compose(compose::Options),
     /// Release a Compose project on this host without an outage.
     #[cfg(target_os = "linux")]
-    Deploy(deploy::Options),
+    Deploy(Box<deploy::Options>),
     /// Show or name the host that has the data of a service.
     Home(home::Options),
     /// Use services at localhost, as a guest or on a member.

@@ -100,7 +100,7 @@ impl Rollout<'_, '_> {
             }
             match health {
                 Health::Pending(reason) if Instant::now() < deadline => {
-                    self.progress.detail(&reason)
+                    self.progress.detail(&reason);
                 }
                 Health::Pending(reason) => {
                     let timeout = print_duration(self.timeout.unwrap_or(TIMEOUT));

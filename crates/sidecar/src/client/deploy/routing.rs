@@ -329,7 +329,7 @@ impl Rollout<'_, '_> {
         loop {
             match self.agent.document(path, is_command, patience).await {
                 Err(failure) if failure.is_passing() && Instant::now() < deadline => {
-                    self.progress.detail(&failure.to_string())
+                    self.progress.detail(&failure.to_string());
                 }
                 response => return response,
             }
