@@ -118,6 +118,18 @@ impl<'a> Plan<'a> {
         plan
     }
 
+    /// Gives the mode `http` to the services that come to this host and have it on all others, so that a move keeps it.
+    pub fn inherit_modes(&mut self) {
+        for name in &self.local {
+            let mut others = self.elsewhere(name).peekable();
+            let is_http = others.peek().is_some() && others.all(|other| other.mode == "http");
+            let is_labelled = self.project.services[*name].label("ProxyMode").is_some();
+            if is_http && !is_labelled && !self.previous.services.contains(*name) {
+                self.choice.http.insert((*name).to_owned());
+            }
+        }
+    }
+
     pub(crate) fn choose_doubles(&mut self) {
         if self.cluster.is_guest {
             return;

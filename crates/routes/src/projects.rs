@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{Coverage, LocalHost, ProxyMode, Snapshot, Uncovered};
+use catalog::{Coverage, LocalHost, Snapshot, Uncovered};
 use host::text::some_of;
 use problem::{Problem, Severity, shell_word};
 
@@ -61,7 +61,7 @@ pub(super) fn problems(
     let mixed = named
         .iter()
         .filter(|(_, service)| !service.tcp_hosts.is_empty());
-    let mixed = mixed.map(|(name, service)| mixed_modes(name, &service.tcp_hosts, named));
+    let mixed = mixed.map(|(name, service)| mixed_modes(name, &service.tcp_hosts));
     uncovered
         .chain(mixed)
         .chain(unshared)
@@ -70,19 +70,10 @@ pub(super) fn problems(
         .collect()
 }
 
-fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>, named: &NamedServices) -> Problem {
+fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
     let hosts = some_of(tcp_hosts, HOSTS_MAX);
-    let (project, _) = name.rsplit_once('/').unwrap_or_default();
-    // The option replaces the host's list, so it has to name the other services too.
-    let in_mode_http = named.iter().filter_map(|(name, service)| {
-        let (own, name) = name.rsplit_once('/')?;
-        let has_route = service
-            .ports
-            .iter()
-            .any(|(_, route)| route.mode == ProxyMode::Http);
-        (own == project && (has_route || !service.tcp_hosts.is_empty())).then_some(name)
-    });
-    let services = shell_word(&Vec::from_iter(in_mode_http).join(","));
+    let (_, service) = name.rsplit_once('/').unwrap_or_default();
+    let service = shell_word(service);
     Problem::warning(MODE_PART, format!("{name} is routed in mode tcp"))
         .about(name)
         .because(format!(
@@ -90,7 +81,7 @@ fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>, named: &NamedServices) 
         ))
         .fix(format!("in the project's directory on {hosts}"))
         .run(format!(
-            "sidecar compose --http {services} && docker compose up -d"
+            "sidecar compose --http {service} && docker compose up -d"
         ))
 }
 

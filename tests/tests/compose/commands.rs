@@ -56,8 +56,7 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
             contains(run(lab.host(0), line).stdout, "instances on back lack")
         });
     }
-    // The option replaces the host's list.
-    shows("explain api", &["sidecar compose --http api,web &&"]);
+    shows("explain api", &["sidecar compose --http api &&"]);
 
     back.types("docker compose stop api");
     wait("the mode is that of the route", || {

@@ -331,6 +331,27 @@ fn hook_runs_with_its_settings() {
 }
 
 #[test]
+fn service_that_moves_here_keeps_its_mode() {
+    let project = project(json!({ "db": {} }));
+    for (mode, earlier, expected) in [("http", "", "db"), ("tcp", "", ""), ("http", "db", "")] {
+        let other = Instance {
+            mode: mode.into(),
+            ..database("Alive", &["db"])
+        };
+        let (cluster, previous) = (
+            cluster(&[other]),
+            Choice {
+                services: names(earlier),
+                ..Choice::default()
+            },
+        );
+        let mut plan = Plan::new(&project, names("db"), Some(&previous), &cluster, &[]);
+        plan.inherit_modes();
+        assert_eq!(plan.choice.http, names(expected), "{mode} {earlier}");
+    }
+}
+
+#[test]
 fn mode_http_is_a_label_that_yields_to_the_users_own() {
     let project =
         project(json!({ "api": {}, "chat": { "labels": { "ProxyMode": "ws" } }, "db": {} }));

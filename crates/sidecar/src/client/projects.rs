@@ -55,19 +55,12 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
     }
     let hints = by_project.into_iter().map(|(project, names)| {
         let listed = some_of(&names);
-        // The option replaces the host's list, so it has to name the other services too.
-        let others = all
-            .iter()
-            .filter(|service| service.mode == "http" && !service.instances.are_removed());
-        let others = others.filter_map(split).filter(|(own, _)| *own == project);
-        let mut argument = Vec::from_iter(others.map(|(_, name)| name));
         // Only the operator knows which of several speak HTTP.
-        argument.push(if let [name] = &names[..] {
+        let argument = shell_word(if let [name] = &names[..] {
             name
         } else {
             "SERVICE"
         });
-        let argument = shell_word(&argument.join(","));
         Problem::warning(
             "mode",
             format!("no HTTP errors or latency in mode tcp ({project}: {listed})"),
@@ -128,7 +121,7 @@ mod tests {
         let hints = http_hints(&services(), &|_| true);
         expect_test::expect![[r#"
             no HTTP errors or latency in mode tcp (blog: web); for HTTP, run `sidecar compose --http web` on each of its hosts
-            no HTTP errors or latency in mode tcp (shop: api, web); for HTTP, run `sidecar compose --http proxy,SERVICE` on each of its hosts"#]]
+            no HTTP errors or latency in mode tcp (shop: api, web); for HTTP, run `sidecar compose --http SERVICE` on each of its hosts"#]]
         .assert_eq(&Vec::from_iter(hints.iter().map(Problem::to_string)).join("\n"));
     }
 }

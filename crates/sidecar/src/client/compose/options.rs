@@ -84,17 +84,12 @@ impl ProjectOptions {
         }
     }
 
-    /// Returns the services with the mode `http`. The flag replaces the last list, and an empty value clears it.
+    /// Returns the services with the mode `http`. The flag adds to those of the last call, and an empty value clears these.
     pub(super) fn http(
         &self,
         project: &Project,
         previous: Option<&Choice>,
     ) -> Result<BTreeSet<String>, Failure> {
-        if self.http.is_empty() {
-            return Ok(previous
-                .map(|previous| previous.http.clone())
-                .unwrap_or_default());
-        }
         let unlabelled = |word: &String| {
             let name = known(project, word)?;
             match project.services[&name].label("ProxyMode") {
@@ -104,11 +99,18 @@ impl ProjectOptions {
                 ))),
             }
         };
-        self.http
-            .iter()
-            .filter(|word| !word.is_empty())
-            .map(unlabelled)
-            .collect()
+        let kept = previous.filter(|_| !self.clears_http());
+        let mut services = kept
+            .map(|previous| previous.http.clone())
+            .unwrap_or_default();
+        for word in self.http.iter().filter(|word| !word.is_empty()) {
+            services.insert(unlabelled(word)?);
+        }
+        Ok(services)
+    }
+
+    pub(super) fn clears_http(&self) -> bool {
+        self.http.iter().any(String::is_empty)
     }
 }
 

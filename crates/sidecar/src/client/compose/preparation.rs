@@ -134,6 +134,9 @@ impl Facts {
             containers,
         );
         plan.choice.http.clone_from(&self.http);
+        if !options.clears_http() {
+            plan.inherit_modes();
+        }
         plan.choice.profiles = Some(self.profiles.clone());
         plan.choice.kept_tools.clone_from(&self.kept_tools);
         plan.choice

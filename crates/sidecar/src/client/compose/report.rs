@@ -59,6 +59,16 @@ pub(in crate::client) fn notes(plan: &Plan<'_>) -> Vec<String> {
             "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
         ));
     }
+    let is_leaving = |name: &&String| {
+        plan.project.services.contains_key(*name) && !plan.local.contains(name.as_str())
+    };
+    let leaving = Vec::from_iter(plan.previous.services.iter().filter(is_leaving));
+    if !leaving.is_empty() {
+        notes.push(format!(
+            "This host no longer runs {}, which the arguments leave out.",
+            some_of(leaving, NAMED_MAX)
+        ));
+    }
     notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan));
     notes.extend(differences::notes(plan));

@@ -149,8 +149,12 @@ fn problems(documents: &Documents) -> Vec<Problem> {
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
+    // A host is alone because the others are dead.
+    let (of_seeds, failures): (Vec<_>, Vec<_>) =
+        failures.into_iter().partition(|own| own.part == "seeds");
     problems.extend(failures);
     problems.extend(of_hosts(documents));
+    problems.extend(of_seeds);
     problems.extend(of_services(documents));
     problems.extend(warnings);
     problems
