@@ -8,7 +8,7 @@ use crate::site;
 
 const RELEASES: usize = 20;
 const SERVICE_PORT: u16 = 10_080;
-const PER_SECOND: u32 = 20;
+const PER_SECOND: u32 = 15;
 /// The broken releases, each with its `FAULT`.
 const FAULTS: [(usize, &str); 5] = [
     (3, "import"),
@@ -103,7 +103,7 @@ def serve(request: dict, respond) -> list[bytes]:
 if "gunicorn" in sys.modules and FAULT == "import":
     raise ImportError("no module named payments")
 if "gunicorn" in sys.modules and FAULT == "late-crash":
-    threading.Timer(2, os.kill, [os.getppid(), signal.SIGKILL]).start()
+    threading.Timer(1, os.kill, [os.getppid(), signal.SIGKILL]).start()
 "#;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,7 +174,7 @@ pub(crate) fn run(way: Way) {
     }
 }
 
-/// Every second release goes to all hosts at once. The others end at the first host that fails.
+/// Some releases go from host to host, and end at the first that fails. The others go to all at once.
 fn roll_out(
     way: Way,
     projects: &[ProjectDirectory<'_>],
@@ -183,13 +183,13 @@ fn roll_out(
 ) -> Result<(), String> {
     let script = match way {
         Way::Plain => "sidecar compose && docker compose up -d --build --wait",
-        Way::Http | Way::Tcp => "sidecar deploy --timeout 30s",
+        Way::Http | Way::Tcp => "sidecar deploy --timeout 20s --watch 3s",
     };
     let deploy = |project: &ProjectDirectory<'_>| {
         check_out(project, release, fault);
         project.attempts(script).map(drop)
     };
-    if !release.is_multiple_of(2) {
+    if release % 4 == 3 {
         return projects.iter().try_for_each(deploy);
     }
     thread::scope(|scope| {
