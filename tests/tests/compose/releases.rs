@@ -135,7 +135,7 @@ fn releases_lose_no_request_and_failed_ones_leave_the_old_containers() {
                 assert_says(
                     &project.types(&format!("{pulls}; {release}")),
                     &["api: drain shop-api-1", "Deployed shop"],
-                )
+                );
             });
         }
     });
