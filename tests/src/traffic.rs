@@ -431,7 +431,7 @@ mod tests {
     #[test]
     fn every_request_kind_uses_new_and_kept_connections() {
         let kinds: std::collections::BTreeSet<_> = (0..NEW_CONNECTION_EVERY * KINDS)
-            .map(Kind::of)
+            .map(|number| Kind::of(number, false))
             .map(|kind| (kind.request, kind.kept))
             .collect();
         assert_eq!(kinds.len(), 6, "{kinds:?}");
