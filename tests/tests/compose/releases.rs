@@ -143,7 +143,10 @@ fn releases_lose_no_request_and_failed_ones_leave_the_old_containers() {
         &one.types("sidecar services shop/api --json"),
         &[r#""mode":"http""#],
     );
-    assert_eq!(one.types("sidecar deploy"), "shop is up to date on one.");
+    assert_says(
+        &one.types("sidecar deploy"),
+        &["no host runs worker", "shop is up to date on one."],
+    );
     let up = one.types("docker compose --dry-run up --no-start");
     assert!(up.contains("Running") && !up.contains("reat"), "{up}");
 

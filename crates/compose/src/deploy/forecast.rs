@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::selection::SHORT_ID_CHARS;
 use problem::Problem;
 
-use super::{engine::Engine, steps::Release};
+use super::{engine::Engine, release::Release};
 use crate::{
     Failure,
     process::run_for_messages,

@@ -4,7 +4,7 @@ use std::{io, process::Stdio};
 
 use tokio::process::Command;
 
-use super::{engine::Engine, steps::Release};
+use super::{engine::Engine, release::Release};
 use crate::{Failure, image, process::run, programs::failure};
 
 /// The user's wishes.

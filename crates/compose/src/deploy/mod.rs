@@ -10,6 +10,7 @@ pub mod engine;
 pub mod forecast;
 pub mod images;
 mod order;
+pub mod release;
 mod settings;
 pub mod snapshots;
 pub mod steps;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::steps::{Release, Step};
+use super::release::{Release, Step};
 
 /// The steps that each service needs.
 type Actions<'a> = BTreeMap<&'a str, Vec<Step<'a>>>;

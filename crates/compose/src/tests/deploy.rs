@@ -6,7 +6,8 @@ use super::*;
 use crate::deploy::{
     engine::hook_command,
     forecast,
-    steps::{Changes, Release, Step},
+    release::{Release, Step},
+    steps::Changes,
 };
 
 /// A running container with the ID `SERVICE-NUMBER`.

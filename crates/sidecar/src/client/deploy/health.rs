@@ -10,7 +10,10 @@ use net::percent_encoded;
 use problem::Problem;
 use tokio::time::Instant;
 
-use super::{report, rollout::Rollout};
+use super::{
+    report,
+    rollout::{Patience, Rollout},
+};
 use crate::client::{Exit, Failure, text::printable_message};
 
 /// Time for a container without a `healthcheck` to become healthy.
@@ -19,15 +22,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two looks at a container. Each takes a call of `docker`.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The faults that a container may have before it is healthy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
-    /// It replaces one that has worked, so it must not end.
-    None,
-    /// It may end and be restarted, as a program does whose database is not there yet.
-    Restarts,
-}
 
 enum Health {
     Good,

@@ -28,8 +28,9 @@ use compose::{
         engine::Engine,
         forecast,
         images::{self, Policy},
+        release::Release,
         snapshots,
-        steps::{Changes, Release},
+        steps::Changes,
     },
     image,
 };

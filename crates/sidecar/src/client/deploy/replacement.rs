@@ -9,9 +9,8 @@ use compose::{
 };
 
 use super::{
-    health::Patience,
     report,
-    rollout::{Rollout, unhealthy},
+    rollout::{Patience, Rollout, unhealthy},
 };
 use crate::client::Failure;
 

@@ -4,7 +4,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Instance;
 use compose::{
-    deploy::steps::{Changes, Release, Step},
+    deploy::{
+        release::{Release, Step},
+        steps::Changes,
+    },
     files::OverrideFile,
     programs::LocalContainer,
 };

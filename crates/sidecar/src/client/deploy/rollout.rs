@@ -10,14 +10,14 @@ use api::schema::Instances;
 use compose::{
     deploy::{
         engine::{self, Engine},
+        release::{Release, Step},
         snapshots::Snapshot,
-        steps::{Release, Step},
     },
     programs::LocalContainer,
 };
 use tokio::time::sleep;
 
-use super::{Interruption, health::Patience, progress::Progress, report};
+use super::{Interruption, progress::Progress, report};
 use crate::client::{Exit, Failure, api::Agent, compose::preparation::warn_if_failed};
 
 /// One run of the command, from its first change on.
@@ -36,6 +36,15 @@ pub(super) struct Rollout<'a, 'output> {
     pub(super) watch: Option<Duration>,
     /// Whether a host has not confirmed that it routes to a new container.
     pub(super) is_unconfirmed: Cell<bool>,
+}
+
+/// The faults that a container may have before it is healthy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// It replaces one that has worked, so it must not end.
+    None,
+    /// It may end and be restarted, as a program does whose database is not there yet.
+    Restarts,
 }
 
 impl Rollout<'_, '_> {

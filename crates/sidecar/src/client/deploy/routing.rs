@@ -129,7 +129,7 @@ impl Rollout<'_, '_> {
                 && !instance.is_gone()
                 && earlier.iter().all(|container| container.id != instance.id)
         };
-        let mut held = BTreeMap::<String, Instant>::new();
+        let mut holds = BTreeMap::<String, Instant>::new();
         loop {
             for service in services
                 .iter()
@@ -142,19 +142,19 @@ impl Rollout<'_, '_> {
                     .any(|other| !is_new(other) && self.serves(other));
                 for Instance { id, .. } in instances.iter().filter(|instance| is_new(instance)) {
                     let path = format!("/api/v2/instances/{id}");
-                    if !has_substitute && held.remove(id).is_some() {
+                    if !has_substitute && holds.remove(id).is_some() {
                         let _ = self
                             .agent
                             .command(&format!("{path}/undrain"), Duration::ZERO)
                             .await;
                     } else if has_substitute
-                        && held
+                        && holds
                             .get(id)
                             .is_none_or(|since| since.elapsed() > RENEW_INTERVAL)
                     {
                         let drain = format!("{path}/drain?timeout={}", print_duration(HOLD_TTL));
                         let drained = self.agent.command(&drain, Duration::ZERO).await;
-                        held.extend(drained.map(|_| (id.clone(), Instant::now())));
+                        holds.extend(drained.map(|_| (id.clone(), Instant::now())));
                     }
                 }
             }
