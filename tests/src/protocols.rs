@@ -150,7 +150,10 @@ async fn serve_grpc(stream: TcpStream) -> Result<(), Failure> {
             while let Some(data) = messages.data().await {
                 let data = data?;
                 messages.flow_control().release_capacity(data.len())?;
-                replies.send_data(data, false)?;
+                // The client ends with an empty frame. Its echo would count against a limit of `h2`.
+                if !data.is_empty() {
+                    replies.send_data(data, false)?;
+                }
             }
             let mut trailers = HeaderMap::new();
             trailers.insert("grpc-status", HeaderValue::from_static("0"));
