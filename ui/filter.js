@@ -101,7 +101,7 @@ function nodeSearch(store, kind, name) {
 }
 
 const REASONS = {
-  Alive: "its route is being updated", Unhealthy: "its health check fails", Unknown: "not checked yet", Draining: "draining", [DOWN]: "its host is down",
+  Alive: "its route is being updated", Unhealthy: "its health check fails", Unknown: "not checked yet", Draining: "draining", [DOWN]: "its host is dead",
   [GONE]: "it was stopped or removed",
 };
 

@@ -9,7 +9,7 @@ const ROWS = 500;
 const CELLS = 3000;
 const COLUMNS = ["State", "Host", "Address", "Kind", "Version", "Last contact", "Last change", "Instances"];
 const STATES = {
-  alive: ["alive", "Alive"], suspect: ["suspect", "Suspect"], dead: ["down", "Down"], left: ["gone", "Left"],
+  alive: ["alive", "Alive"], suspect: ["suspect", "Suspect"], dead: ["down", "Dead"], left: ["gone", "Left"],
 };
 const WORST = ["Down", "Unhealthy", "Unknown", "Draining", "Alive", "Gone"];
 

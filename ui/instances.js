@@ -103,7 +103,7 @@ export class InstanceTable {
     if (own) return [make("span", { class: "faint", text: "no check" })];
     const page = this.app.hostPage(it.hostname, it.key);
     return [page ? make("a", { href: page, rel: "noreferrer" }, `see ${it.hostname} `, icon("out"))
-      : make("span", { class: "faint", text: it.status === "Down" ? "host is down" : "known only to its host" })];
+      : make("span", { class: "faint", text: it.status === "Down" ? "host is dead" : "known only to its host" })];
   }
 
   commands(it, own) {

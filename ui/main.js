@@ -250,11 +250,11 @@ class App {
     }
     const away = [...store.hosts.values()].filter(host => host.state === "dead" || host.state === "suspect");
     if (away.length > 1) {
-      const names = away.slice(0, 5).map(host => `${host.name} (${host.state === "dead" ? "down" : host.state})`).join(", ");
+      const names = away.slice(0, 5).map(host => `${host.name} (${host.state})`).join(", ");
       const alive = [...store.hosts.values()].filter(host => host.state === "alive").length;
       found.push({
         key: "parted", kind: "warn", role: "status", title: `${away.length} of ${away.length + alive} hosts do not answer`,
-        words: `${names}${away.length > 5 ? ` and ${away.length - 5} more` : ""}. If several hosts fail at once, the network may be partitioned: this page shows the view of ${store.ownHost() || "this host"}, and other hosts may see this one as down.`,
+        words: `${names}${away.length > 5 ? ` and ${away.length - 5} more` : ""}. If several hosts fail at once, the network may be partitioned: this page shows the view of ${store.ownHost() || "this host"}, and other hosts may see this one as dead.`,
         action: ["Hosts", () => this.go({ tab: "hosts", q: "", open: new Set(), at: "" })],
       });
     }

@@ -130,13 +130,13 @@ export class OverviewView {
     for (const host of store.hosts.values()) {
       if (host.state !== "suspect" && host.state !== "dead") continue;
       if (terms.length && !matches(hostSearch(host), terms)) continue;
-      lines.push({ key: `host ${host.name}`, sign: host.state === "dead" ? "down" : "suspect", text: host.name, href: this.app.link({ tab: "hosts", q: exactly("host", host.name) }), words: host.state === "dead" ? "host is down" : "host does not respond", weight: host.state === "dead" ? 0 : 1 });
+      lines.push({ key: `host ${host.name}`, sign: host.state === "dead" ? "down" : "suspect", text: host.name, href: this.app.link({ tab: "hosts", q: exactly("host", host.name) }), words: host.state === "dead" ? "host is dead" : "host does not respond", weight: host.state === "dead" ? 0 : 1 });
     }
     for (const service of store.services.values()) {
       const facts = service.summary();
       const isFailing = calls.isFailing(service.name);
       const isDown = this.app.isDown(service.name);
-      const lacksInstances = service.condition === "degraded" || facts.alive < facts.present && facts.ports.length > 0;
+      const lacksInstances = service.condition === "degraded" || facts.lacking > 0 && facts.ports.length > 0;
       if (!isFailing && !isDown && !lacksInstances) continue;
       if (terms.length && !service.list().some(it => matches(it, terms))) continue;
       const href = this.app.link({ tab: "services", q: exactly("name", service.name), gone: !facts.present, open: new Set([service.name]) });
@@ -144,7 +144,7 @@ export class OverviewView {
       const isUrgent = isFailing || isDown;
       lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : "suspect", text: service.name, href, state, isFailing, weight: isUrgent ? 2 : 3 });
     }
-    // Hosts that are down have their lines already.
+    // Dead hosts have their lines already.
     const uncounted = calls.report?.hosts.filter(host => (host.missing || host.trouble) && store.hosts.get(host.name)?.state === "alive") || [];
     const gap = calls.trouble || uncounted.length && `no figures from ${uncounted.length > 3 ? plural(uncounted.length, "host") : uncounted.map(host => host.name).join(", ")}`;
     if (gap && !terms.length) lines.push({ key: "figures", sign: "unknown", text: "traffic", words: `failing calls may be unseen: ${gap}`, weight: 5 });

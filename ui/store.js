@@ -46,10 +46,15 @@ class Service {
   // Grows with each change; views compare it to redraw only changed services.
   revision = 0;
 
-  constructor(name, condition) {
+  constructor(name, verdict = {}) {
     this.name = name;
-    // The agent's verdict: "up", "degraded", "down" or "idle".
-    this.condition = condition;
+    // The keys of the agent's summary that the instances do not tell.
+    this.verdict = verdict;
+  }
+
+  // "up", "degraded", "down" or "idle".
+  get condition() {
+    return this.verdict.condition;
   }
 
   touch() {
@@ -77,12 +82,13 @@ class Service {
   summary() {
     if (this.facts) return this.facts;
     const by = {}, versions = new Map(), ports = new Set(), hosts = new Set(), modes = new Set();
-    let newest = "", project = "";
+    let newest = "", project = "", lacking = 0;
     for (const it of this.instances.values()) {
       by[it.status] = (by[it.status] || 0) + 1;
       if (it.updated > newest) newest = it.updated;
       project ||= it.project?.name ?? "";
       if (it.status === GONE) continue;
+      if (it.status !== "Alive" && !this.verdict.second_copies?.includes(it.hostname)) lacking++;
       versions.set(it.version, (versions.get(it.version) || 0) + 1);
       hosts.add(it.hostname);
       modes.add(it.mode);
@@ -90,7 +96,7 @@ class Service {
     }
     const present = this.instances.size - (by[GONE] || 0);
     this.facts = {
-      by, present, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest, project,
+      by, present, lacking, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest, project,
       ports: [...ports].sort((a, b) => a - b),
     };
     return this.facts;
@@ -115,8 +121,8 @@ export class Store {
   down = new Set();
   services = new Map();
   instances = new Map();
-  // By the name of a service: its condition, its home, and the mode of its routes.
-  conditions = new Map();
+  // By the name of a service: its verdict, its home, and the mode of its routes.
+  verdicts = new Map();
   homes = new Map();
   modes = new Map();
   routes = [];
@@ -190,10 +196,11 @@ export class Store {
   }
 
   setConditions(document) {
-    this.conditions = new Map(document.services.map(({ name, condition }) => [name, condition]));
+    this.verdicts = new Map(document.services.map(({ name, condition, second_copies, lost_home }) => [name, { condition, second_copies, lost_home }]));
     for (const service of this.services.values()) {
-      if (service.condition === this.conditions.get(service.name)) continue;
-      service.condition = this.conditions.get(service.name);
+      const verdict = this.verdicts.get(service.name) ?? {};
+      if (JSON.stringify(service.verdict) === JSON.stringify(verdict)) continue;
+      service.verdict = verdict;
       service.touch();
       this.revision.instances++;
     }
@@ -266,7 +273,7 @@ export class Store {
     if (before && before.name !== instance.name) this.take(before);
     let service = this.services.get(instance.name);
     if (!service) {
-      service = new Service(instance.name, this.conditions.get(instance.name));
+      service = new Service(instance.name, this.verdicts.get(instance.name));
       this.services.set(instance.name, service);
       this.names = null;
     }

@@ -201,7 +201,7 @@ impl Joiner {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
                     Ok(()) = members.changed(), if !self.seed_errors.is_empty() || self.has_only_own_seeds() => {
-                        self.remove_joined_errors();
+                        self.remove_joined_errors().await;
                     }
                     Ok(()) = self.advertise_rx.changed() => {
                         // The seeds may be reachable from the new address.
@@ -218,13 +218,13 @@ impl Joiner {
     }
 
     /// Removes the errors of seeds that have joined this host meanwhile.
-    fn remove_joined_errors(&mut self) {
+    async fn remove_joined_errors(&mut self) {
         for member in self.gossip.members() {
             if let Some(seed) = self.addresses.get(&member.addr) {
                 self.seed_errors.remove(seed);
             }
         }
-        self.publish_status();
+        self.publish_status().await;
     }
 
     /// Joins the seeds that are not members yet. Returns whether all seeds are joined afterwards.
@@ -294,7 +294,7 @@ impl Joiner {
         }
         let complete = seed_errors.is_empty();
         self.seed_errors = seed_errors;
-        self.publish_status();
+        self.publish_status().await;
         complete
     }
 
@@ -312,7 +312,9 @@ impl Joiner {
 
     /// Publishes the state of each seed, and its problem. One joined seed is enough: the problems of the others are
     /// warnings then. This host counts as one only if it has peers.
-    fn publish_status(&mut self) {
+    async fn publish_status(&mut self) {
+        let lost = self.gossip.lost().await;
+        let has_lost_members = lost.iter().any(|member| !member.has_left);
         let seeds = self.seeds.list.iter().map(|seed| {
             let problem = self.seed_errors.get(seed);
             if problem.is_none() {
@@ -348,7 +350,7 @@ impl Joiner {
         let is_alone =
             !has_peers && !self.own.is_empty() && self.has_only_own_seeds() && !is_expelled;
         self.reporter
-            .set(problems.chain(is_alone.then(|| self.seeds.alone())));
+            .set(problems.chain(is_alone.then(|| self.seeds.alone(has_lost_members))));
     }
 
     fn is_own(&self, address: SocketAddr) -> bool {

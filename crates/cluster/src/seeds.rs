@@ -171,9 +171,16 @@ impl Seeds {
         }
     }
 
-    /// Returns the problem of a host without peers whose only seed is itself.
-    pub(crate) fn alone(&self) -> Problem {
+    /// Returns the problem of a host without peers whose only seed is itself. `has_lost_members` if it had some, and still tries
+    /// to reach them.
+    pub(crate) fn alone(&self, has_lost_members: bool) -> Problem {
         let problem = Problem::failed("seeds", "this host is alone");
+        if has_lost_members {
+            return problem
+                .because("its other members are dead, or it is cut off from them")
+                .fix("start their agents or restore the network, and they join again by themselves; to list them")
+                .run("sidecar members");
+        }
         let Some(line) = self.line else {
             return problem
                 .because("SIDECAR_SEEDS names only this host, and no other host is a member")
@@ -243,7 +250,7 @@ mod tests {
             "encryption",
         ];
         let problems = kinds.map(|kind| seeds.problem(&seeds.list[0], kind, ""));
-        for problem in problems.into_iter().chain([seeds.alone()]) {
+        for problem in problems.into_iter().chain([seeds.alone(false)]) {
             let message = problem.to_string();
             assert!(message.contains("sidecar invite"), "{message}");
             assert!(

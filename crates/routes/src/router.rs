@@ -395,7 +395,7 @@ impl Router {
     }
 
     fn update_scrapes(&mut self, name: &str, snapshot: &Snapshot) {
-        let new = scrapes::targets(name, self.services.get(name), snapshot);
+        let new = scrapes::targets(name, self.services.get(name), snapshot, &self.host.homes);
         if self.routes.scrapes.get(name).map_or(&[][..], |old| old) == new {
             return;
         }

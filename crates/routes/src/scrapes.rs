@@ -1,14 +1,14 @@
 //! Scrape targets: each named TCP port of each instance of a project, with a way that leads to this instance alone.
 //!
 //! Health, drains and locality do not count. An instance that this host cannot reach is a target without a way, so that
-//! Prometheus shows it as down. So is one of a dead host, for as long as that is listed.
+//! Prometheus shows it as down. So is one of a dead host, for as long as that is listed, unless its service has a new home.
 //!
 //! The address of a container may pass to another one. On this host, the residence tells them apart. Through a tunnel, the
 //! tag excludes other services, and a host ends the record of a container when it announces the next one of that service.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use catalog::{Port, Protocol, Residence, Service, Snapshot};
+use catalog::{Homes, Port, Protocol, Residence, Service, Snapshot};
 use host::compact::CompactSort as _;
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +71,7 @@ pub(super) fn targets(
     name: &str,
     instances: Option<&ServiceInstances>,
     snapshot: &Snapshot,
+    homes: &Homes,
 ) -> Vec<ScrapeTarget> {
     let mut targets = Vec::new();
     for offer in instances.into_iter().flat_map(ServiceInstances::served) {
@@ -85,7 +86,8 @@ pub(super) fn targets(
         let mut offered = offers.iter().map(|offer| &offer.service);
         offered.any(|other| other.id == lost.id && other.hostname == lost.hostname)
     };
-    for lost in of_dead_hosts(snapshot).filter(|lost| lost.name == name && !is_offered(lost)) {
+    let lost = of_dead_hosts(snapshot).filter(|lost| lost.name == name);
+    for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes(lost)) {
         targets.extend(ports(lost).map(|port| ScrapeTarget::of(lost, port, None)));
     }
     // The order of the offers is that of their arrival.

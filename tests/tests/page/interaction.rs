@@ -249,7 +249,7 @@ fn banners_report_unreachable_agent_and_hosts() {
     site.agents[1].kill();
     site.agents[2].kill();
     site.until("visibleText('#banners .warn').includes('2 of 3 hosts do not answer')");
-    site.until("visibleTexts('#hosts .hosts tbody .status').filter(status => status.trim() === 'Down').length === 2");
+    site.until("visibleTexts('#hosts .hosts tbody .status').filter(status => status.trim() === 'Dead').length === 2");
 }
 
 pub(super) fn keyboard_reaches_filter_service_and_instance(site: &Site) {

@@ -92,7 +92,7 @@ impl Outage {
                 ("services", vec![service, "down:", host]),
                 ("members", vec![host, "STATE=dead"]),
                 ("explain", vec![host, "dead"]),
-                ("page", vec![host, "host is down"]),
+                ("page", vec![host, "host is dead"]),
                 ("page", vec![service, "service is down", host]),
                 ("alerts", vec!["SidecarHostDead", host]),
                 ("alerts", vec!["SidecarServiceDown", service]),

@@ -1,7 +1,7 @@
 //! Steps for an instance of a Compose project: its named ports, and the way from this host's stand-in to it.
 
 use host::text::{counted, some_of, to_millis};
-use problem::{Finding, Mark, Problem};
+use problem::{Finding, Mark, Problem, shell_word};
 use routes::DATA_PART;
 
 use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way};
@@ -41,7 +41,10 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
             age(&home.since, &world.overview.now),
             home.reason.explanation()
         );
-        steps.push(Finding::ok("home", what));
+        steps.push(match home.is_member {
+            true => Finding::ok("home", what),
+            false => lost_home(service, what).into(),
+        });
         steps.extend(world.problems((DATA_PART, ""), "data", Mark::Warning));
     }
     let mut excluded = world.routes.excluded.iter();
@@ -58,6 +61,17 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
     steps.extend(world.problems((DATA_PART, service), "data", state));
     steps.extend(world.problems(("compose", service), "data", Mark::Warning));
     steps
+}
+
+/// Only a warning: a forced copy may serve, and the other steps tell whether one does.
+fn lost_home(service: &str, what: String) -> Problem {
+    let (_, name) = service.rsplit_once('/').unwrap_or_default();
+    let restore = format!("sidecar compose --force SERVICE… {}", shell_word(name));
+    Problem::warning("home", what)
+        .because("that host is no member")
+        .fix(format!(
+            "start its agent; or, if its data is lost, add the service to those of another host with `{restore}`, and load a backup"
+        ))
 }
 
 /// Whether a named port leads to an instance whose check has not passed.

@@ -76,7 +76,20 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
             .run(format!("sidecar explain {}", shell_word(similar[0]))),
     };
     steps.push(record.into());
-    steps.extend(project::data(subject, None, world));
+    // A home outlasts the records of its service.
+    let services = world.homes.homes.iter().map(|home| &*home.service);
+    let is_short_name = |service: &&str| {
+        service
+            .rsplit_once('/')
+            .is_some_and(|(_, name)| name == subject)
+    };
+    for service in [subject]
+        .into_iter()
+        .chain(services.filter(is_short_name))
+        .take(LISTED_MAX)
+    {
+        steps.extend(project::data(service, None, world));
+    }
     part(format!("{subject:?}"), steps)
 }
 

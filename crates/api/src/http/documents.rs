@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{Service, Snapshot, json};
+use catalog::{LocalHost, Service, Snapshot, json};
 use host::task::blocking;
 use tokio::sync::watch;
 
@@ -53,6 +53,7 @@ pub(super) struct CachedDocuments {
     /// Source of the documents.
     pub(super) snapshot: Arc<Snapshot>,
     routes: Arc<Routes>,
+    host: Arc<LocalHost>,
     encoded: [Encoded; DOCUMENT_KINDS],
     by_name: OnceLock<HashMap<String, Vec<Arc<Service>>>>,
     of_services: Mutex<HashMap<(ServiceDocument, String), Bytes>>,
@@ -64,11 +65,17 @@ impl CachedDocuments {
         Self {
             snapshot: view.catalog.clone(),
             routes: view.routes.clone(),
+            host: view.host.clone(),
             encoded: Default::default(),
             by_name: OnceLock::new(),
             of_services: Mutex::default(),
             counts: OnceLock::new(),
         }
+    }
+
+    /// Grows with each view that changes a document. Routes can change without the catalog, and a new home changes them.
+    pub(super) fn version(&self) -> (u64, u64) {
+        (self.snapshot.version, self.routes.number)
     }
 
     fn make(&self, kind: DocumentKind, accepts_gzip: bool) -> Content {
@@ -77,7 +84,7 @@ impl CachedDocuments {
             DocumentKind::Services => json::encode_services(snapshot),
             DocumentKind::State => json::encode_state(snapshot),
             DocumentKind::ByName => json::encode_by_name(snapshot),
-            DocumentKind::Summaries => summaries(snapshot, &self.routes),
+            DocumentKind::Summaries => summaries(snapshot, &self.routes, &self.host.homes),
             DocumentKind::Instances => instances(snapshot, None, snapshot.listed()),
         })
     }
@@ -142,7 +149,7 @@ impl DocumentCache {
     pub(super) fn latest(&self) -> Arc<CachedDocuments> {
         let newest = self.views_rx.borrow().clone();
         let mut latest = host::lock(&self.latest);
-        if newest.catalog.version > latest.snapshot.version {
+        if (newest.catalog.version, newest.routes.number) > latest.version() {
             *latest = Arc::new(CachedDocuments::of(&newest));
         }
         latest.clone()
@@ -188,6 +195,16 @@ mod tests {
         snapshot.cluster_name = "other".into();
         views_tx.send_replace(Arc::new(View::of(snapshot)));
         assert!(String::from_utf8_lossy(&state().await).contains("other"));
+    }
+
+    #[test]
+    fn new_routes_alone_renew_the_documents() {
+        let mut view = View::empty("web-01", "lab");
+        let (views_tx, views_rx) = watch::channel(Arc::new(view.clone()));
+        let cache = DocumentCache::new(views_rx);
+        Arc::make_mut(&mut view.routes).number = 7;
+        views_tx.send_replace(Arc::new(view));
+        assert_eq!(cache.latest().routes.number, 7);
     }
 
     #[test]

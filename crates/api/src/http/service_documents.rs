@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Protocol, Service, Snapshot};
+use catalog::{Homes, Protocol, Service, Snapshot};
 use host::compact::set_of;
 use routes::Routes;
 use serde::{Serialize, Serializer};
@@ -49,19 +49,17 @@ fn by_name(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
 }
 
 /// Marks the services of a traffic summary that are down. The catalog may have forgotten one that is still called.
-pub(super) fn mark_down(snapshot: &Snapshot, services: &mut [ServiceTraffic]) {
-    let (by_name, expected) = (by_name(snapshot), Expected::of(snapshot));
+pub(super) fn mark_down(snapshot: &Snapshot, homes: &Homes, services: &mut [ServiceTraffic]) {
+    let (by_name, expected) = (by_name(snapshot), Expected::of(snapshot, homes));
     for service in services {
         let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
-        let counts = Counts::of(snapshot, instances.iter().copied());
-        service.down =
-            Condition::of(counts, instances, &expected, service.failing) == Condition::Down;
+        service.down = Condition::of(instances, &expected, service.failing) == Condition::Down;
     }
 }
 
 /// `/api/v2/services`: one summary per service.
-pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes) -> String {
-    let expected = Expected::of(snapshot);
+pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> String {
+    let expected = Expected::of(snapshot, homes);
     let services = by_name(snapshot).into_iter().map(|(name, instances)| {
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
         let hosts: BTreeSet<&str> = set_of(existing().map(|record| record.hostname.as_str()));
@@ -95,13 +93,24 @@ pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes) -> String {
                 &record.id,
             )
         });
+        let copies = existing().chain(down());
+        let second_copies = copies.filter(|record| homes.excludes(record));
+        let lost_home = homes
+            .host_of(name)
+            .filter(|home| !snapshot.members.contains_key(*home));
+        let tcp_hosts = routes.named.get(name).map(|service| &service.tcp_hosts);
         ServiceSummary {
             name: name.to_owned(),
             state: counts.state(),
-            condition: Some(Condition::of(counts, &instances, &expected, false)),
+            condition: Some(Condition::of(&instances, &expected, false)),
             instances: counts,
             hosts: hosts.len(),
             dead_hosts: down().map(|record| record.hostname.clone()).collect(),
+            second_copies: second_copies
+                .map(|record| record.hostname.clone())
+                .collect(),
+            lost_home: lost_home.map(str::to_owned),
+            tcp_hosts: tcp_hosts.cloned().unwrap_or_default(),
             service_ports: service_ports.filter(|port| *port > 0).collect(),
             named_ports: named_ports.map(|port| port.port).collect(),
             mode: match route {
@@ -148,7 +157,10 @@ pub(super) fn instances<'a>(
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Access, Author, DepartedHost, Departure, Port, State, Status, Upkeep, json};
+    use catalog::{
+        Access, Author, DepartedHost, Departure, HomeReason, Occasion, Port, State, Status, Upkeep,
+        json,
+    };
 
     use super::*;
 
@@ -182,6 +194,9 @@ mod tests {
                     port.access = Access::Tunnel;
                     record.traits.set_project("db,web,worker");
                 }
+                if ["restored", "stranded"].contains(&kind) {
+                    record.traits.set_data();
+                }
                 if kind == "worker" {
                     record.traits.set_refusing(&[80]);
                 }
@@ -212,10 +227,45 @@ mod tests {
         state.snapshot().clone()
     }
 
+    fn homes() -> Homes {
+        let occasion = Occasion {
+            reason: HomeReason::Restore,
+            now: cluster::registry::now().wall,
+            members: 1,
+        };
+        let mut homes = Homes::default();
+        for (service, host) in [("shop/restored", "a"), ("shop/stranded", "b")] {
+            homes.decide(service, Some(host), occasion).unwrap();
+        }
+        homes
+    }
+
+    fn services() -> Vec<ServiceSummary> {
+        let document = summaries(&cluster(), &Routes::default(), &homes());
+        let Services { services, .. } = serde_json::from_str(&document).unwrap();
+        services
+    }
+
+    #[test]
+    fn summary_names_second_copies_and_a_lost_home() {
+        let mut services = services();
+        services.retain(|service| !service.second_copies.is_empty());
+        let seen = services.iter().map(|service| {
+            let (name, copies, home) = (&service.name, &service.second_copies, &service.lost_home);
+            format!("{name} {copies:?} {home:?}")
+        });
+        assert_eq!(
+            Vec::from_iter(seen),
+            [
+                r#"shop/restored {"b"} None"#,
+                r#"shop/stranded {"a"} Some("b")"#
+            ]
+        );
+    }
+
     #[test]
     fn conditions_are_those_of_the_table() {
-        let Services { services, .. } =
-            serde_json::from_str(&summaries(&cluster(), &Routes::default())).unwrap();
+        let services = services();
         for [name, _, _, condition] in cases() {
             let service = services.iter().find(|service| service.name == name);
             let seen = encode(&service.expect(name).condition);
@@ -237,7 +287,7 @@ mod tests {
                 failing,
                 ..ServiceTraffic::default()
             }];
-            mark_down(&cluster(), &mut services);
+            mark_down(&cluster(), &homes(), &mut services);
             assert_eq!(services[0].down, down, "{name}");
         }
     }

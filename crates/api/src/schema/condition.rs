@@ -1,31 +1,39 @@
 //! The one rule by which commands and the page show a service as down. Pure.
 //!
-//! It differs from the released `state` and the metrics in two ways. It leaves out containers without labels, which nothing can
-//! call. And it includes a stopped service that still has callers.
+//! It differs from the released `state` and the metrics in two ways. It leaves out what nothing can call: containers without
+//! labels, and copies of data away from their home. And it includes a stopped service that still has callers.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use catalog::{Service, Snapshot};
+use catalog::{Homes, Service, Snapshot};
 
 use super::{Condition, Counts, ServiceState, ServiceSummary};
 
-/// Services of projects that a running container of their project may call, as project and service.
-///
-/// No proxy counts the clients that a stand-in refuses, so the Compose file has to tell that there are callers.
+/// The facts about a cluster by which all its services are judged.
 #[derive(Debug)]
-pub(crate) struct Expected<'a>(BTreeSet<(&'a str, &'a str)>);
+pub(crate) struct Expected<'a> {
+    snapshot: &'a Snapshot,
+    homes: &'a Homes,
+    /// Services that a running container of their project may call, as project and service. No proxy counts the clients that
+    /// a stand-in refuses, so the Compose file has to tell that there are callers.
+    called: BTreeSet<(&'a str, &'a str)>,
+}
 
 impl<'a> Expected<'a> {
-    pub(crate) fn of(snapshot: &'a Snapshot) -> Self {
-        let mut expected = BTreeSet::new();
+    pub(crate) fn of(snapshot: &'a Snapshot, homes: &'a Homes) -> Self {
+        let mut called = BTreeSet::new();
         for record in snapshot.services().filter(|record| !record.is_tombstone()) {
             if let Some(project) = record.project() {
                 for service in record.traits.project_services() {
-                    expected.insert((project, service));
+                    called.insert((project, service));
                 }
             }
         }
-        Self(expected)
+        Self {
+            snapshot,
+            homes,
+            called,
+        }
     }
 
     /// Whether the project of a removed instance still has its service, and could call it.
@@ -33,14 +41,13 @@ impl<'a> Expected<'a> {
         let mut ports = record.port_list().iter();
         // A worker has the ports of its image, and refuses clients at them.
         ports.any(|port| port.is_named() && !record.traits.refuses(port.port))
-            && (record.name.rsplit_once('/')).is_some_and(|name| self.0.contains(&name))
+            && (record.name.rsplit_once('/')).is_some_and(|name| self.called.contains(&name))
     }
 }
 
 impl Condition {
     /// Judges a service by its listed instances. `has_failing_calls` comes from the traffic of the cluster.
     pub(crate) fn of(
-        counts: Counts,
         instances: &[&Arc<Service>],
         expected: &Expected<'_>,
         has_failing_calls: bool,
@@ -50,6 +57,9 @@ impl Condition {
             let mut ports = record.port_list().iter();
             record.name != record.image || ports.any(|port| port.service_port > 0)
         };
+        let usable = instances.iter().copied();
+        let usable = usable.filter(|record| !expected.homes.excludes(record));
+        let counts = Counts::of(expected.snapshot, usable);
         let is_called =
             has_failing_calls || instances.iter().any(|record| expected.includes(record));
         Self::decide(counts, instances.iter().any(is_labelled), is_called)

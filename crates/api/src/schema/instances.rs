@@ -128,6 +128,16 @@ pub struct ServiceSummary {
     pub hosts: usize,
     /// Dead hosts that had instances of it.
     pub dead_hosts: BTreeSet<String>,
+    /// Hosts, alive or dead, with a copy of its data that gets no callers, since another host is its home; missing if there
+    /// are none.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub second_copies: BTreeSet<String>,
+    /// The home of its data, if that host is no member; otherwise missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_home: Option<String>,
+    /// Hosts that keep it in mode `tcp`, although others have the mode `http`; missing if there are none.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub tcp_hosts: BTreeSet<String>,
     pub service_ports: BTreeSet<u16>,
     /// Ports at which the other services of its project reach it; missing if there are none.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

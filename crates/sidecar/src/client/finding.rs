@@ -18,7 +18,7 @@ pub(super) fn line(finding: &Finding, output: &Output) -> String {
         fault.push_str(&format!(": {}", printable_message(cause)));
     }
     let fix = finding.fix.as_deref().map(printable_message);
-    if output.width == usize::MAX {
+    if !output.is_terminal() {
         let fix = fix.map(|fix| format!(" → {fix}")).unwrap_or_default();
         return format!("{sign} {step:<8} {fault}{fix}");
     }

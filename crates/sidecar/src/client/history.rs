@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::schema::History;
+use api::schema::{History, Services, encode};
 use catalog::Status;
 use clap::Args;
 use history::{
@@ -17,6 +17,7 @@ use super::{
     api::{Agent, with_query},
     drain::duration,
     output::{Output, tell},
+    projects,
     table::Table,
     text::{millis, short_fingerprints, to_millis},
 };
@@ -24,8 +25,8 @@ use super::{
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Show events of this service only, and of its hosts.
-    #[arg(value_name = "SERVICE")]
+    /// Show events of this service or project only, and of its hosts.
+    #[arg(value_name = "SERVICE|PROJECT")]
     service: Option<String>,
     /// Maximum age of the events, up to 24h.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
@@ -39,12 +40,28 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let since = Some(print_duration(options.since));
-    let query = [("since", since), ("service", options.service.clone())];
-    let document = agent.get(&with_query("/api/v2/history", query)).await?;
-    let history: History = document.read()?;
+    let path = |service: Option<String>| {
+        let since = Some(print_duration(options.since));
+        with_query("/api/v2/history", [("since", since), ("service", service)])
+    };
+    let document = agent.get(&path(options.service.clone())).await?;
+    let mut history: History = document.read()?;
+    let mut text = document.text;
+    if let Some(word) = options
+        .service
+        .as_ref()
+        .filter(|_| history.events.is_empty())
+    {
+        let Services { services, .. } = agent.read("/api/v2/services").await?;
+        let names = projects::select(word, &services);
+        for name in names.into_iter().filter(|name| name != word) {
+            let of_service: History = agent.read(&path(Some(name.to_owned()))).await?;
+            add_events(&mut history.events, of_service.events);
+            text = encode(&history);
+        }
+    }
     if options.json {
-        output.json(&document.text)?;
+        output.json(&text)?;
     } else {
         output.table(&table(&history.events, output))?;
     }
@@ -56,6 +73,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     let is_empty = history.events.is_empty() && options.service.is_some();
     Ok(if is_empty { Exit::No } else { Exit::Ok })
+}
+
+/// Adds the events of one more service, in the order of time. Those of a host come with each of its services.
+fn add_events(events: &mut Vec<ClusterEvent>, mut others: Vec<ClusterEvent>) {
+    others.retain(|other| events.iter().all(|known| known.event != other.event));
+    for other in others {
+        let place = events.partition_point(|known| known.event.at <= other.event.at);
+        events.insert(place, other);
+    }
 }
 
 fn table(events: &[ClusterEvent], output: &Output) -> Table {

@@ -37,9 +37,15 @@ pub(super) fn select<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a 
         .unwrap_or_default()
 }
 
+/// Names the hosts that keep a service in mode tcp, against the others.
+pub(super) fn lack_of_http(service: &ServiceSummary) -> Option<String> {
+    let hosts = Vec::from_iter(service.tcp_hosts.iter().cloned());
+    (!hosts.is_empty()).then(|| format!("--http is missing on {}", some_of(&hosts)))
+}
+
 /// Returns a hint for each project with shown services that are in mode tcp, and may speak HTTP.
 pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool) -> Vec<Problem> {
-    let mut by_project = BTreeMap::<_, Vec<String>>::new();
+    let mut by_project = BTreeMap::<_, Vec<_>>::new();
     for service in all
         .iter()
         .filter(|service| service.mode == "tcp" && service.instances.alive > 0)
@@ -50,23 +56,32 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
             && is_shown(&service.name)
             && let Some((project, name)) = split(service)
         {
-            by_project.entry(project).or_default().push(name.to_owned());
+            by_project.entry(project).or_default().push((name, service));
         }
     }
-    let hints = by_project.into_iter().map(|(project, names)| {
-        let listed = some_of(&names);
-        // Only the operator knows which of several speak HTTP.
-        let argument = shell_word(if let [name] = &names[..] {
-            name
-        } else {
-            "SERVICE"
-        });
+    let hints = by_project.into_iter().map(|(project, services)| {
+        let listed = some_of(&Vec::from_iter(
+            services.iter().map(|(name, _)| name.to_string()),
+        ));
+        // Only the operator knows which of several speak HTTP, unless some hosts have the mode already.
+        let mixed = services
+            .iter()
+            .find(|(_, service)| !service.tcp_hosts.is_empty());
+        let (argument, hosts) = match (mixed, &services[..]) {
+            (Some((name, service)), _) => (
+                *name,
+                some_of(&Vec::from_iter(service.tcp_hosts.iter().cloned())),
+            ),
+            (None, [(name, _)]) => (*name, "each of its hosts".to_owned()),
+            (None, _) => ("SERVICE", "each of its hosts".to_owned()),
+        };
+        let argument = shell_word(argument);
         Problem::warning(
             "mode",
             format!("no HTTP errors or latency in mode tcp ({project}: {listed})"),
         )
         .fix(format!(
-            "for HTTP, run `sidecar compose --http {argument}` on each of its hosts"
+            "for HTTP, run `sidecar compose --http {argument}` on {hosts}"
         ))
     });
     hints.collect()
@@ -123,5 +138,16 @@ mod tests {
             no HTTP errors or latency in mode tcp (blog: web); for HTTP, run `sidecar compose --http web` on each of its hosts
             no HTTP errors or latency in mode tcp (shop: api, web); for HTTP, run `sidecar compose --http SERVICE` on each of its hosts"#]]
         .assert_eq(&Vec::from_iter(hints.iter().map(Problem::to_string)).join("\n"));
+    }
+
+    #[test]
+    fn hint_names_the_host_that_lacks_the_mode() {
+        let mut services = services();
+        services[5].tcp_hosts.insert("web-02".to_owned());
+        let hint = http_hints(&services, &|_| true)[1].to_string();
+        assert!(
+            hint.ends_with("`sidecar compose --http web` on web-02"),
+            "{hint}"
+        );
     }
 }

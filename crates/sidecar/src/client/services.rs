@@ -172,10 +172,11 @@ impl Listing<'_> {
         }
         listed.retain(|instance| self.options.all || status.is_some() || !instance.is_removed());
         if listed.is_empty() {
-            self.output
-                .lines(&[format!("{count} gone; --all shows them")])?;
+            self.tell_of_gone(count)?;
         } else {
-            let (failures, failing) = tokio::join!(agent.failures(&listed), Failing::glance(agent));
+            let (mut failures, failing) =
+                tokio::join!(agent.failures(&listed), Failing::glance(agent));
+            failures.extend(second_copies(agent, &listed).await?);
             let table = instances(
                 &listed,
                 &self.overview.now,
@@ -213,13 +214,19 @@ impl Listing<'_> {
                 let document: Instances = agent.read("/api/v2/instances?status=Unhealthy").await?;
                 unhealthy = document.instances;
             }
-            Ok::<_, Failure>(failed_checks(agent, listed.iter().copied(), &unhealthy).await)
+            Ok::<_, Failure>(
+                failed_checks(agent, self.overview, listed.iter().copied(), &unhealthy).await,
+            )
         };
         let (checks, failing) = tokio::join!(checks, Failing::glance(agent));
         let down = failing.down(all);
+        let count = listed.len();
         listed.retain(|service| {
             self.options.all || !service.instances.are_removed() || down.contains(&service.name)
         });
+        if listed.is_empty() && names.is_some() {
+            return self.tell_of_gone(count);
+        }
         self.output
             .table(&summary(&listed, &down, &checks?, &failing))?;
         for name in down.iter().filter(|_| names.is_none()) {
@@ -229,6 +236,11 @@ impl Listing<'_> {
         }
         failing.tell_gap();
         Ok(())
+    }
+
+    fn tell_of_gone(&mut self, count: usize) -> Result<(), Failure> {
+        self.output
+            .lines(&[format!("{count} gone; --all shows them")])
     }
 
     /// Prints a document with those items of its list that are `wanted`. Keys of a later version stay.
@@ -245,10 +257,33 @@ impl Listing<'_> {
     }
 }
 
+/// Returns the reason for each of the instances that gets no callers, because its service has another home.
+async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failures, Failure> {
+    let mut reasons = Failures::new();
+    let has_data = |instance: &&Instance| instance.project.as_ref().is_some_and(|part| part.data);
+    if !instances.iter().any(has_data) {
+        return Ok(reasons);
+    }
+    let Services { services, .. } = agent.read("/api/v2/services").await?;
+    for service in services
+        .iter()
+        .filter(|service| !service.second_copies.is_empty())
+    {
+        for instance in instances {
+            if instance.name == service.name && service.second_copies.contains(&instance.hostname) {
+                let key = (instance.hostname.clone(), instance.id.clone());
+                reasons.insert(key, "a second copy, which gets no callers".to_owned());
+            }
+        }
+    }
+    Ok(reasons)
+}
+
 /// Returns the evidence of a failed check for each of the services, by name. The agent is asked for few, so those of the services
 /// that are down come first.
 pub(super) async fn failed_checks<'a>(
     agent: &Agent,
+    overview: &Overview,
     services: impl Iterator<Item = &'a ServiceSummary>,
     instances: &[Instance],
 ) -> BTreeMap<String, String> {
@@ -261,8 +296,13 @@ pub(super) async fn failed_checks<'a>(
     }
     let mut failures = agent.failures(&first).await;
     let of_service = first.into_iter().filter_map(|instance| {
-        let failure = failures.remove(&(instance.hostname.clone(), instance.id.clone()));
-        Some((instance.name.clone(), failure?))
+        let (host, id) = (&instance.hostname, &instance.id);
+        let mut failure = failures.remove(&(host.clone(), id.clone()))?;
+        // It may name a command that works only there.
+        if *host != overview.hostname {
+            failure = format!("on {host}: {failure}");
+        }
+        Some((instance.name.clone(), failure))
     });
     of_service.collect()
 }
@@ -312,6 +352,10 @@ fn summary(
             .union(&service.named_ports)
             .map(u16::to_string);
         let causes = causes(service, checks.get(&service.name), failing);
+        let causes = match causes.is_empty() {
+            true => projects::lack_of_http(service).unwrap_or_default(),
+            false => causes,
+        };
         let others = [
             service.hosts.to_string(),
             ports.collect::<Vec<_>>().join(","),
@@ -335,11 +379,22 @@ pub(super) fn causes(
 ) -> String {
     let (counts, calls) = (service.instances, failing.of_service(&service.name));
     let mut causes = Vec::new();
-    causes.extend(match Vec::from_iter(&service.dead_hosts).as_slice() {
-        [] => None,
-        [host] => Some(format!("host {host} is dead")),
-        hosts => Some(format!("host {} are dead", some_of(hosts, 1))),
-    });
+    let (dead_hosts, copies) = (&service.dead_hosts, &service.second_copies);
+    let lost_home = service.lost_home.as_ref().filter(|_| service.is_down());
+    causes.extend(
+        match Vec::from_iter(dead_hosts.difference(copies)).as_slice() {
+            [] => lost_home.map(|home| format!("its home {home} is no member")),
+            [host] => Some(format!("host {host} is dead")),
+            hosts => Some(format!("host {} are dead", some_of(hosts, 1))),
+        },
+    );
+    let running_copies = Vec::from_iter(copies.difference(dead_hosts));
+    if !running_copies.is_empty() {
+        causes.push(format!(
+            "a second copy on {} gets no callers",
+            some_of(running_copies, 1)
+        ));
+    }
     let check = check.map_or("its check fails", String::as_str);
     if counts.alive > 0 {
         causes.extend(calls);
@@ -352,7 +407,7 @@ pub(super) fn causes(
         causes.push("not checked yet".to_owned());
     } else if counts.draining > 0 {
         causes.push("drained".to_owned());
-    } else if counts.down == 0 && (service.is_down() || calls.is_some()) {
+    } else if causes.is_empty() && (service.is_down() || calls.is_some()) {
         causes.push(STILL_CALLED.to_owned());
     }
     causes.join("; ")
@@ -497,7 +552,7 @@ mod tests {
         expect![[r#"
             SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
             orders-db  1      0          0        0         0     1      10432        tcp   -
-            web        0      1          0        0         0     2      10080,10443  http  down: exited with code 1: docker logs web
+            web        0      1          0        0         0     2      10080,10443  http  down: on web-02: exited with code 1: docker logs web
             SERVICE  HOST    ID            VERSION  STATUS     AGE     PORTS                                    REASON
             web      web-01  0123456789ab  1.2      Alive      60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
             web      web-02  b             -        Unhealthy  10 s    -                                        exited with code 1: docker logs web
@@ -568,6 +623,25 @@ mod tests {
             json.contains("shop/old") && !json.contains("blog"),
             "{json}"
         );
+    }
+
+    #[tokio::test]
+    async fn copies_homes_and_modes_are_named_with_their_hosts() {
+        let services = r#"{"services":[
+            {"name":"a/api","project":"a","condition":"up","instances":{"alive":2},"tcp_hosts":["y"]},
+            {"name":"a/doubled","project":"a","condition":"up","instances":{"alive":2},"second_copies":["y"]},
+            {"name":"a/lost","project":"a","condition":"down","instances":{"tombstone":1},"lost_home":"x"},
+            {"name":"a/restored","project":"a","condition":"up","instances":{"alive":1,"tombstone":1,"down":1},
+             "dead_hosts":["x"],"second_copies":["x"]},
+            {"name":"b/web","project":"b","condition":"idle","instances":{"tombstone":1}}]}"#;
+        let none = script(r#"{"instances":[]}"#).v2("services", services);
+        let mut text = printed(none.clone(), &["a"]).await.unwrap();
+        text += &printed(none, &["b"]).await.unwrap();
+        let copy = r#"{"instances":[{"id":"c","name":"a/doubled","hostname":"y","status":"Alive","project":{"data":true}}]}"#;
+        text += &printed(script(copy).v2("services", services), &["a/doubled"])
+            .await
+            .unwrap();
+        expect![[r#""#]].assert_eq(&text);
     }
 
     #[tokio::test]

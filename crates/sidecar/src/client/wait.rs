@@ -10,10 +10,11 @@ use super::{
     api::{Agent, Document, with_query},
     drain::{duration_up_to, tell_of_sessions},
     output::{Colour, Output, tell},
+    projects,
     subject::{ONLY_LOCAL_NAMES, Subject},
-    text::{millis, printable},
+    text::{millis, printable, some_of},
 };
-use api::schema::{Instance, Waited, WaitedInstance};
+use api::schema::{Instance, Services, Waited, WaitedInstance};
 use host::values::print_duration;
 use net::percent_encoded;
 use tokio::time::{Instant, sleep};
@@ -54,6 +55,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let until = Instant::now() + options.timeout;
     let removed = subject.removed().filter(|_| options.gone);
     let selector = removed.map_or_else(|| subject.selector(), |container| &container.id);
+    if subject.is_unknown_name() && removed.is_none() {
+        tell_of_full_names(&agent, &options.subject).await;
+    }
     let document = tokio::select! {
         document = options.request(&agent, selector, options.timeout) => document,
         id = await_container(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
@@ -80,6 +84,21 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         "unhealthy" => Exit::Unhealthy,
         _ => Exit::No,
     })
+}
+
+/// Names the services of projects that the user may mean. The wait is for the exact name, whose service may be about to start.
+async fn tell_of_full_names(agent: &Agent, word: &str) {
+    let Ok(Services { services, .. }) = agent.read("/api/v2/services").await else {
+        return;
+    };
+    let mut names = projects::select(word, &services);
+    names.retain(|name| *name != word);
+    if !names.is_empty() {
+        let names = some_of(&Vec::from_iter(names.into_iter().map(str::to_owned)));
+        tell(&format!(
+            "waiting for exactly the name {word:?}; a service of a project needs its full name: {names}"
+        ));
+    }
 }
 
 /// Returns the ID of the container with this name, once there is one: Compose may still be pulling its image.

@@ -183,7 +183,8 @@ impl RequestHandler {
     /// count: a refresh alters timestamps in documents without counting as a change.
     fn tag(&self, documents: &CachedDocuments) -> String {
         let epoch = &self.api.event_log.epoch;
-        format!("\"{epoch}-{}\"", documents.snapshot.version)
+        let (catalog, routes) = documents.version();
+        format!("\"{epoch}-{catalog}-{routes}\"")
     }
 
     fn overview(&self) -> Response {

@@ -30,9 +30,9 @@ impl RequestHandler {
         let cached = match &*latest {
             Some(cached) if Instant::now() < cached.due => cached.clone(),
             _ => {
-                let snapshot = self.api.views_rx.borrow().catalog.clone();
-                let mut summary = self.api.traffic.summary(&snapshot, question).await;
-                mark_down(&snapshot, &mut summary.services);
+                let view = self.api.views_rx.borrow().clone();
+                let mut summary = self.api.traffic.summary(&view.catalog, question).await;
+                mark_down(&view.catalog, &view.host.homes, &mut summary.services);
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = Encoded::default();
                 let cached = Cached {

@@ -34,7 +34,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let Hosts { hosts, .. } = agent.read("/api/v2/hosts").await?;
     let (local, checks, failing) = tokio::join!(
         agent.probed(),
-        failed_checks(&agent, services.iter(), &instances),
+        failed_checks(&agent, &overview, services.iter(), &instances),
         Failing::glance(&agent),
     );
     let documents = Documents {

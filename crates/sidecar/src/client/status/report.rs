@@ -146,6 +146,7 @@ fn problems(documents: &Documents) -> Vec<Problem> {
     });
     let mut problems = Vec::from_iter(stale.or(unready));
     let own = documents.local.problems.iter();
+    let own = own.filter(|own| !is_cause_of_outage(own, documents));
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
@@ -158,6 +159,25 @@ fn problems(documents: &Documents) -> Vec<Problem> {
     problems.extend(of_services(documents));
     problems.extend(warnings);
     problems
+}
+
+/// Whether a warning is about the only unhealthy instance of a service that is down. The line of that service has its cause.
+fn is_cause_of_outage(problem: &Problem, documents: &Documents) -> bool {
+    if problem.part != "check" || problem.severity == Severity::Failed {
+        return false;
+    }
+    let mut instances = documents.instances.iter();
+    let instance = instances.find(|instance| instance.id == problem.subject);
+    instance
+        .filter(|instance| instance.is_unhealthy())
+        .is_some_and(|instance| {
+            let mut services = documents.services.iter();
+            services.any(|service| {
+                service.name == instance.name
+                    && service.is_down()
+                    && service.instances.unhealthy == 1
+            })
+        })
 }
 
 fn of_hosts(documents: &Documents) -> Vec<Problem> {

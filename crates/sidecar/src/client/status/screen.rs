@@ -25,10 +25,9 @@ const PROBLEM_ROWS_MAX: usize = 2;
 const LABEL_COLUMNS: usize = 8;
 
 pub(super) fn lines(report: &Report<'_>, output: &Output) -> Vec<String> {
-    let width = if output.width == usize::MAX {
-        COLUMNS
-    } else {
-        output.width
+    let width = match output.is_terminal() {
+        true => output.width,
+        false => COLUMNS,
     };
     let mut lines = head(report, output);
     let problems = report
