@@ -112,10 +112,19 @@ impl LocalContainer {
 }
 
 impl Compose {
-    pub async fn find(project: Option<&str>, env_files: &[PathBuf]) -> Result<Self, Failure> {
+    /// Returns Compose, and its variables for the current directory.
+    pub async fn find(
+        project: Option<&str>,
+        env_files: &[PathBuf],
+    ) -> Result<(Self, Variables), Failure> {
         let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
-            let Ok(version) = run(&[program, &["version", "--short"]].concat(), &[]).await else {
+            let compose = Self::new(program, project, env_files);
+            let words = [program, &["version", "--short"]].concat();
+            // Each start of Compose takes a fifth of a second.
+            let (version, variables) =
+                tokio::join!(run(&words, &[]), compose.variables(Path::new(".")));
+            let Ok(version) = version else {
                 continue;
             };
             let numbers = version
@@ -126,15 +135,7 @@ impl Compose {
                 cause = format!("`{}` has version {}", program.join(" "), version.trim());
                 continue;
             }
-            let mut words = Vec::from_iter(program.iter().map(ToString::to_string));
-            words.extend(
-                project
-                    .iter()
-                    .flat_map(|name| ["-p".to_owned(), (*name).to_owned()]),
-            );
-            words.extend(flags("--env-file", env_files));
-            let env_files = env_files.to_vec();
-            return Ok(Self { words, env_files });
+            return Ok((compose, variables));
         }
         let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
         let problem = Problem::failed(
@@ -146,6 +147,16 @@ impl Compose {
                 .because(cause)
                 .fix("install Docker's package docker-compose-plugin"),
         ))
+    }
+
+    fn new(program: &[&str], project: Option<&str>, env_files: &[PathBuf]) -> Self {
+        let mut words = Vec::from_iter(program.iter().map(ToString::to_string));
+        if let Some(name) = project {
+            words.extend(["-p".to_owned(), name.to_owned()]);
+        }
+        words.extend(flags("--env-file", env_files));
+        let env_files = env_files.to_vec();
+        Self { words, env_files }
     }
 
     /// Reads the project, with the services of all profiles.
@@ -161,7 +172,7 @@ impl Compose {
 
     /// Asks for the variables that Compose has for a project in this directory. It is given an empty project, since
     /// `COMPOSE_FILE` may name an override file that does not exist yet.
-    pub async fn variables(&self, directory: &Path) -> Variables {
+    async fn variables(&self, directory: &Path) -> Variables {
         let mut words = self.with(&["-".into()]);
         words.push(format!(
             "--project-directory={}",

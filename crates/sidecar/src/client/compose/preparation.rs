@@ -1,9 +1,6 @@
 //! The steps from the user's files to the override file, in their order.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::schema::{Instances, Local, Overview, StandInDirectory};
 use compose::{
@@ -52,8 +49,9 @@ pub(in crate::client) struct Facts {
 
 impl Source {
     pub(in crate::client) async fn find(options: &ProjectOptions) -> Result<Self, Failure> {
-        let compose = Compose::find(options.project_name.as_deref(), &options.env_file).await?;
-        let files = Files::find(&options.file, &compose.variables(Path::new(".")).await)?;
+        let (compose, variables) =
+            Compose::find(options.project_name.as_deref(), &options.env_file).await?;
+        let files = Files::find(&options.file, &variables)?;
         let project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
         Ok(Self {

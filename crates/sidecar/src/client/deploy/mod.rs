@@ -14,6 +14,7 @@ mod trial;
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     io,
     os::{
         linux::net::SocketAddrExt as _,
@@ -29,7 +30,7 @@ use compose::{
         forecast,
         images::{self, Policy},
         release::Release,
-        snapshots,
+        snapshots::{self, Snapshot},
         steps::Changes,
     },
     image,
@@ -175,20 +176,7 @@ async fn deploy(
         plan: &plan,
         project: &meant.project,
     };
-    let abandoned = release.abandoned();
-    if !abandoned.is_empty() && !options.remove_orphans {
-        return Err(Failure::of(Exit::No, report::abandonment(&abandoned)));
-    }
-    if let Some(name) = options
-        .recreate
-        .iter()
-        .find(|name| !plan.local.contains(name.as_str()))
-    {
-        let local = some_of(&plan.local, choice_report::NAMED_MAX);
-        return Err(Failure::usage(format!(
-            "--recreate {name:?}: expected a service of this host: {local}"
-        )));
-    }
+    check_services(&release, options)?;
     let engine = Engine::new(compose, &project.name, &files.with(&draft.path));
     let policy = Policy {
         builds: !options.no_build,
@@ -201,21 +189,7 @@ async fn deploy(
         forecast::outdated(&engine, &release),
         snapshots::list(&project.name)
     )?;
-    let mut changes = Changes {
-        outdated,
-        unfinished: snapshots
-            .iter()
-            .map(|snapshot| snapshot.service.clone())
-            .collect(),
-        removes_orphans: options.remove_orphans,
-    };
-    let named = plan
-        .containers
-        .iter()
-        .filter(|container| options.recreate.contains(&container.service));
-    changes
-        .outdated
-        .extend(named.map(|container| container.id.clone()));
+    let mut changes = changes(&release, outdated, &snapshots, options);
     let steps = release.steps(&mut changes);
 
     warn(report::warnings(&release, &changes));
@@ -252,6 +226,40 @@ async fn deploy(
         is_unconfirmed: Cell::new(false),
     };
     rollout.run(&steps).await
+}
+
+/// Refuses to remove the last instance of a service unasked, and to recreate one of another host.
+fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Failure> {
+    let abandoned = release.abandoned();
+    if !abandoned.is_empty() && !options.remove_orphans {
+        return Err(Failure::of(Exit::No, report::abandonment(&abandoned)));
+    }
+    let (local, mut named) = (&release.plan.local, options.recreate.iter());
+    if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
+        let local = some_of(local, choice_report::NAMED_MAX);
+        return Err(Failure::usage(format!(
+            "--recreate {name:?}: expected a service of this host: {local}"
+        )));
+    }
+    Ok(())
+}
+
+/// Adds the flags, and the work of a killed run, to the containers that Compose would replace.
+fn changes(
+    release: &Release<'_>,
+    mut outdated: BTreeSet<String>,
+    snapshots: &[Snapshot],
+    options: &Options,
+) -> Changes {
+    let containers = release.plan.containers.iter();
+    let named = containers.filter(|container| options.recreate.contains(&container.service));
+    outdated.extend(named.map(|container| container.id.clone()));
+    let unfinished = snapshots.iter().map(|snapshot| snapshot.service.clone());
+    Changes {
+        outdated,
+        unfinished: unfinished.collect(),
+        removes_orphans: options.remove_orphans,
+    }
 }
 
 /// Reads the project once no other deploy of it runs on this host. The lock is a socket that carries no data.

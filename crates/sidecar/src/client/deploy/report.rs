@@ -16,6 +16,10 @@ use problem::Problem;
 
 use crate::client::{compose::report::NAMED_MAX, table::Table, text::printable_message};
 
+/// The files and the built images are those of the release, whatever runs.
+pub(super) const UP_INSTALLS_IT: &str =
+    "A plain `docker compose up` would install the failed release.";
+
 /// Names some services. Stand-ins are only counted.
 pub(super) fn subject(release: &Release<'_>, services: &[&str]) -> String {
     let local = services.iter().filter(|name| release.is_local(name));

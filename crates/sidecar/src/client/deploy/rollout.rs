@@ -53,6 +53,9 @@ impl Rollout<'_, '_> {
             if let Err(failure) = self.execute(step).await {
                 let failure = self.resume_orphans(steps, self.failed(failure)).await;
                 self.show_versions().await;
+                if failure.exit == Exit::Unhealthy {
+                    self.progress.lines(&[report::UP_INSTALLS_IT.to_owned()]);
+                }
                 return Err(failure);
             }
             self.progress.end();
