@@ -1,12 +1,13 @@
 //! Claims of ServicePorts, and an index of those of all existing instances.
 //!
-//! The index tells in logarithmic time whether a claim has a rival, so that only such claims cost a visit of all records. It
-//! has an entry for each port of each service, regardless of the number of instances.
+//! The index tells in logarithmic time whether a claim has a rival, and finds the instances on which such a claim depends.
 
-use rpds::RedBlackTreeMapSync;
+use std::sync::Arc;
+
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use serde::{Deserialize, Serialize};
 
-use crate::{Port, Protocol, ProxyMode, Service};
+use crate::{Port, Protocol, ProxyMode, Service, Standing};
 
 /// Claim of a ServicePort by the instances of one service that have one mode.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -61,11 +62,27 @@ impl PortClaim {
     }
 }
 
-/// Numbers of the ports of existing instances, by claim and by mode of a service.
+/// A group of existing instances in the index.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Claimants {
+    /// Those of this service that claim any port.
+    OfService(String),
+    /// Those that hold this port, or act for its holder.
+    Holding(Protocol, u16),
+    /// Those that wait for this port.
+    Waiting(Protocol, u16),
+}
+
+/// Host and ID of an instance, shared by its entries.
+type InstanceKey = Arc<(String, String)>;
+
+/// The claims of all existing instances.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClaimIndex {
+    /// Numbers of ports, by claim and by mode of a service.
     claims: RedBlackTreeMapSync<PortClaim, usize>,
     modes: RedBlackTreeMapSync<(String, ProxyMode), usize>,
+    claimants: RedBlackTreeSetSync<(Claimants, InstanceKey)>,
 }
 
 impl ClaimIndex {
@@ -76,16 +93,39 @@ impl ClaimIndex {
         if matches!((before, now), (Some(before), Some(now)) if before.has_same_content(now)) {
             return;
         }
-        for (record, step) in [(now, 1), (before, -1)] {
+        for (record, step) in [(before, -1), (now, 1)] {
             let Some(record) = record else { continue };
-            let ports = record.port_list().iter();
-            for claim in ports.filter_map(|port| PortClaim::of(record, port)) {
+            let key = Arc::new((record.hostname.clone(), record.id.clone()));
+            for port in record.port_list() {
+                let Some(claim) = PortClaim::of(record, port) else {
+                    continue;
+                };
+                let of_port = match port.standing {
+                    Standing::Waiting => Claimants::Waiting(claim.protocol, claim.port),
+                    _ => Claimants::Holding(claim.protocol, claim.port),
+                };
+                for group in [of_port, Claimants::OfService(claim.service.clone())] {
+                    let entry = (group, key.clone());
+                    match step > 0 {
+                        true => self.claimants.insert_mut(entry),
+                        false => drop(self.claimants.remove_mut(&entry)),
+                    }
+                }
                 if let Some(mode) = claim.mode {
                     count(&mut self.modes, (claim.service.clone(), mode), step);
                 }
                 count(&mut self.claims, claim, step);
             }
         }
+    }
+
+    /// Returns the host and ID of each instance in a group.
+    pub(crate) fn claimants(&self, group: Claimants) -> impl Iterator<Item = &(String, String)> {
+        let entries = self
+            .claimants
+            .range((group.clone(), InstanceKey::default())..);
+        let entries = entries.take_while(move |(other, _)| *other == group);
+        entries.map(|(_, key)| &**key)
     }
 
     /// Whether an existing instance has a rival claim, of any standing.
@@ -114,6 +154,28 @@ fn count<Key: Ord>(counts: &mut RedBlackTreeMapSync<Key, usize>, key: Key, step:
 mod tests {
     use super::*;
     use crate::{Status, service::tests::service};
+
+    #[test]
+    fn claimant_follows_its_standing_and_its_end() {
+        let holder = service("a", "1", 1, Status::Alive);
+        let waiting = holder.clone().with_standing(Standing::Waiting);
+        let claim = PortClaim::of(&holder, &holder.port_list()[0]).unwrap();
+        let groups = [
+            Claimants::OfService(claim.service),
+            Claimants::Holding(claim.protocol, claim.port),
+            Claimants::Waiting(claim.protocol, claim.port),
+        ];
+        let mut index = ClaimIndex::default();
+        for (before, now, expected) in [
+            (None, Some(&holder), [1, 1, 0]),
+            (Some(&holder), Some(&waiting), [1, 0, 1]),
+            (Some(&waiting), None, [0, 0, 0]),
+        ] {
+            index.replace(before, now);
+            let counts = groups.clone().map(|group| index.claimants(group).count());
+            assert_eq!(counts, expected);
+        }
+    }
 
     #[test]
     fn claim_has_a_rival_while_another_service_or_mode_exists() {

@@ -39,7 +39,7 @@ mod traits;
 mod tunnel;
 
 pub use change::Change;
-pub use claims::PortClaim;
+pub use claims::{Claimants, PortClaim};
 pub use departed::{DEPARTED_LIFESPAN, DepartedHost, Departure};
 pub use digest::{
     BUCKETS, BUCKETS_BYTES, Buckets, DIGEST_BYTES, Digest, bucket_of, content_hash, decode_buckets,

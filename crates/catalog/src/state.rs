@@ -26,7 +26,7 @@ use self::{deadlines::Deadlines, host_update::HostUpdate};
 use crate::{
     Change, HostRecords, Locality, PortClaim, Service, Snapshot, Status, TOMBSTONE_LIFESPAN,
     Timestamp, TunnelHost, Upkeep,
-    claims::ClaimIndex,
+    claims::{ClaimIndex, Claimants},
     entry::{Presence, RecordEntry, Validity, lifespan},
 };
 
@@ -413,6 +413,12 @@ impl State {
     /// Whether an instance that is not gone has a rival claim, of any standing.
     pub fn has_rival(&self, claim: &PortClaim) -> bool {
         self.claims.has_rival(claim)
+    }
+
+    /// The instances in a group, as readers see them.
+    pub fn claimants(&self, group: Claimants) -> impl Iterator<Item = &Service> {
+        let keys = self.claims.claimants(group);
+        keys.filter_map(|(host, id)| self.view.service(host, id).map(Arc::as_ref))
     }
 
     fn entry(&self, hostname: &str, id: &str) -> Option<&RecordEntry> {

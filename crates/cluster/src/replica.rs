@@ -25,7 +25,7 @@ mod name_conflict;
 mod start;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     ops::Deref,
     sync::Arc,
     time::{Duration, Instant},
@@ -40,7 +40,7 @@ use routes::Tenures;
 
 pub use self::local::Commanded;
 use self::{
-    local::{LocalInstance, refresh_interval, spread},
+    local::{LocalInstance, LocalInstances, refresh_interval, spread},
     name_conflict::NameConflict,
     start::{Start, Uptime},
 };
@@ -99,7 +99,7 @@ pub struct Effects {
 pub struct Replica {
     state: State,
     hostname: String,
-    instances: BTreeMap<InstanceKey, LocalInstance>,
+    instances: LocalInstances,
     /// Next refresh of each instance that needs one, soonest first.
     refreshes: BTreeSet<(Instant, InstanceKey)>,
     drains: Drains,
@@ -165,7 +165,7 @@ impl Replica {
             outdated: BTreeSet::new(),
             never_waiting: BTreeSet::new(),
             hostname,
-            instances: BTreeMap::new(),
+            instances: LocalInstances::default(),
             refreshes: BTreeSet::new(),
             drains: Drains::new(None, now),
             sole_owner_since: now.wall,

@@ -39,7 +39,7 @@ use crate::{
 /// Interval of the observations of a member, and of any other host.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL_IN_DOUBT: Duration = Duration::from_millis(500);
-/// Time between rounds while all is reachable, and otherwise. No event tells that a failure is over.
+/// Time between rounds while all is reachable, and after a failure. No event tells that a failure is over.
 const ROUND_INTERVAL: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Peers asked after a change or a failure, and before this host detaches. One peer is enough to confirm a result.
@@ -354,6 +354,10 @@ impl Decision {
         self.pause = match (before, self.attachment) {
             (_, Member) if is_flawless => ROUND_INTERVAL,
             (_, Member) if !has_asked => Duration::ZERO,
+            // The same instances stay unreachable, and the test of each costs packets.
+            (_, Member) if round.is_routine => {
+                (2 * self.pause).clamp(RETRY_INTERVAL, ROUND_INTERVAL)
+            }
             (Member, Doubtful) if self.reached_by.is_empty() => CHECK_INTERVAL,
             _ => RETRY_INTERVAL,
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{LocalHost, Now, PortClaim, Service, Standing};
+use catalog::{Claimants, LocalHost, Now, PortClaim, Service, Standing};
 use discovery::static_file;
 use routes::{CheckResult, Contender, Program, Tenure, Tenures};
 
@@ -87,18 +87,13 @@ impl Replica {
 
     /// Decides a claim, from the facts about the instance `only` or else about all instances of the cluster.
     fn decide_claim(&mut self, claim: &PortClaim, only: Option<&InstanceKey>, now: Now) {
-        let is_concerned = |record: &Service| {
-            let mut ports = record.port_list().iter();
-            record.name == claim.service || ports.any(|port| port.service_port == claim.port)
-        };
-        let own: Vec<(&InstanceKey, &LocalInstance)> = match only {
-            Some(key) => Vec::from_iter(self.instances.get_key_value(key)),
-            None => Vec::from_iter(self.instances.iter().filter(|(_, own)| {
-                own.service.name == claim.service
-                    && own.is_shown()
-                    && claims_of(own).any(|other| other == *claim)
-            })),
-        };
+        let own: Vec<(&InstanceKey, &LocalInstance)> =
+            match only {
+                Some(key) => Vec::from_iter(self.instances.get_key_value(key)),
+                None => Vec::from_iter(self.instances.of_service(&claim.service).filter(
+                    |(_, own)| own.is_shown() && claims_of(own).any(|other| other == *claim),
+                )),
+            };
         if own.is_empty() {
             return;
         }
@@ -107,12 +102,21 @@ impl Replica {
             contender(own, announced.filter(|record| !record.is_tombstone()))
         });
         let contenders: Vec<Contender<'_>> = contenders.collect();
-        let all = only.is_none().then(|| self.state.snapshot().services());
-        let records = all.into_iter().flatten().map(|record| &**record);
-        let records = records.filter(|record| !record.is_tombstone() && is_concerned(record));
-        let records: Vec<&Service> = records.collect();
+        let mut records = Vec::new();
+        if only.is_none() {
+            let (service, protocol, port) = (claim.service.clone(), claim.protocol, claim.port);
+            records.extend(self.state.claimants(Claimants::OfService(service)));
+            records.extend(self.state.claimants(Claimants::Holding(protocol, port)));
+            // Waiting rivals count only by their existence. The record of a contender may look like one, under its former name.
+            let waiting = self.state.claimants(Claimants::Waiting(protocol, port));
+            let rivals = waiting.filter(|record| self.tenures.is_rival(record, claim));
+            records.extend(rivals.take(own.len() + 1));
+        }
         // A holder has no precedence if it has only been faster in a common start, or if it would not have waited itself.
-        let is_common_start = only.is_none() && !self.has_old_records();
+        let has_other_hosts = records
+            .iter()
+            .any(|record| record.hostname != self.hostname);
+        let is_common_start = has_other_hosts && !self.has_old_records();
         let may_be_junior = |holder: &Service| {
             is_common_start
                 || holder.hostname == self.hostname

@@ -2,6 +2,8 @@
 //! and drains.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -92,6 +94,60 @@ enum IfUnchanged {
     Skip,
     /// Publish it with a new stamp.
     Refresh,
+}
+
+/// This host's instances. The indexes keep the cost of one change independent of their number.
+#[derive(Debug, Default)]
+pub(super) struct LocalInstances {
+    all: BTreeMap<InstanceKey, LocalInstance>,
+    by_service: BTreeSet<(String, InstanceKey)>,
+    /// Those that can serve against their status, or have crashed. Only they can be the last ones of their services.
+    fallbacks: BTreeSet<InstanceKey>,
+}
+
+impl Deref for LocalInstances {
+    type Target = BTreeMap<InstanceKey, LocalInstance>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.all
+    }
+}
+
+impl LocalInstances {
+    /// The indexed fields change only by [`Self::insert`].
+    pub(super) fn get_mut(&mut self, key: &InstanceKey) -> Option<&mut LocalInstance> {
+        self.all.get_mut(key)
+    }
+
+    pub(super) fn of_service(
+        &self,
+        name: &str,
+    ) -> impl Iterator<Item = (&InstanceKey, &LocalInstance)> {
+        let entries = self
+            .by_service
+            .range((name.to_owned(), InstanceKey::default())..);
+        let entries = entries.take_while(move |(service, _)| service == name);
+        entries.map(|(_, key)| (key, &self.all[key]))
+    }
+
+    fn insert(&mut self, key: &InstanceKey, own: LocalInstance) -> Option<LocalInstance> {
+        let replaced = self.remove(key);
+        self.by_service
+            .insert((own.service.name.clone(), key.clone()));
+        if own.can_serve || own.crash.is_some() {
+            self.fallbacks.insert(key.clone());
+        }
+        self.all.insert(key.clone(), own);
+        replaced
+    }
+
+    fn remove(&mut self, key: &InstanceKey) -> Option<LocalInstance> {
+        let own = self.all.remove(key)?;
+        self.by_service
+            .remove(&(own.service.name.clone(), key.clone()));
+        self.fallbacks.remove(key);
+        Some(own)
+    }
 }
 
 impl LocalInstance {
@@ -253,7 +309,7 @@ impl Replica {
             refresh_at,
             refuted: None,
         };
-        let replaced = self.instances.insert(key.clone(), own);
+        let replaced = self.instances.insert(&key, own);
         if let Some(before) = replaced {
             self.refreshes.remove(&(before.refresh_at, key.clone()));
         }
@@ -359,7 +415,7 @@ impl Replica {
     /// can tell it from a stop.
     pub fn farewell(&mut self, now: Now) {
         self.refreshes.clear();
-        for (key, own) in std::mem::take(&mut self.instances) {
+        for (key, own) in std::mem::take(&mut self.instances).all {
             if own.crash.is_none() {
                 self.write_tombstone(&key, Timestamp::EPOCH, now);
             }
@@ -381,10 +437,9 @@ impl Replica {
         if self.effects.changes.is_empty() {
             return;
         }
-        let own = self.instances.iter();
-        let own = own.filter(|(_, own)| own.can_be_last(now));
-        let keys: Vec<InstanceKey> = own.map(|(key, _)| key.clone()).collect();
-        for key in keys {
+        let keys = self.instances.fallbacks.iter();
+        let keys = keys.filter(|key| self.instances[*key].can_be_last(now));
+        for key in Vec::from_iter(keys.cloned()) {
             self.announce(&key, now);
         }
     }

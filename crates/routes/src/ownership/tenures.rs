@@ -210,6 +210,12 @@ impl Tenures {
             || self.rival_reservations(claim, now).next().is_some()
     }
 
+    /// Whether a record has a rival of the claim that counts on this host.
+    pub fn is_rival(&self, record: &Service, claim: &PortClaim) -> bool {
+        let mut claims = self.valid_claims(record);
+        claims.any(|(other, _)| other.is_rival_of(claim))
+    }
+
     /// Takes note of the program behind an instance that ends, before the claims that this concerns are decided again.
     pub fn note_end(&mut self, record: &Service, program: Program<'_>, now: Instant) {
         for (claim, _) in Self::claims_of(record) {
