@@ -18,13 +18,6 @@ mod figures;
 #[path = "api_reads/listeners.rs"]
 mod listeners;
 #[cfg(target_os = "linux")]
-#[path = "proxies/usage.rs"]
-#[allow(
-    dead_code,
-    reason = "shared with another bench, which needs more of it"
-)]
-mod usage;
-#[cfg(target_os = "linux")]
 #[path = "proxies/wrk.rs"]
 #[allow(
     dead_code,

@@ -8,13 +8,6 @@
 #[cfg(target_os = "linux")]
 #[path = "guests/figures.rs"]
 mod figures;
-#[cfg(target_os = "linux")]
-#[path = "proxies/usage.rs"]
-#[allow(
-    dead_code,
-    reason = "shared with another bench, which needs more of it"
-)]
-mod usage;
 
 fn main() {
     #[cfg(target_os = "linux")]

@@ -18,13 +18,6 @@ mod figures;
     reason = "shared with another bench, which needs more of it"
 )]
 mod lasting;
-#[cfg(target_os = "linux")]
-#[path = "proxies/usage.rs"]
-#[allow(
-    dead_code,
-    reason = "shared with another bench, which needs more of it"
-)]
-mod usage;
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]

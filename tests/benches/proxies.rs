@@ -41,9 +41,6 @@ mod rounds;
 #[path = "proxies/sticky.rs"]
 mod sticky;
 #[cfg(target_os = "linux")]
-#[path = "proxies/usage.rs"]
-mod usage;
-#[cfg(target_os = "linux")]
 #[path = "proxies/ways.rs"]
 mod ways;
 #[cfg(target_os = "linux")]

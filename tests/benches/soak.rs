@@ -13,13 +13,6 @@ mod figures;
 #[cfg(target_os = "linux")]
 #[path = "idle/lasting.rs"]
 mod lasting;
-#[cfg(target_os = "linux")]
-#[path = "proxies/usage.rs"]
-#[allow(
-    dead_code,
-    reason = "shared with another bench, which needs more of it"
-)]
-mod usage;
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]

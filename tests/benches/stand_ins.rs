@@ -8,13 +8,6 @@
 #[path = "stand_ins/figures.rs"]
 mod figures;
 #[cfg(target_os = "linux")]
-#[path = "proxies/usage.rs"]
-#[allow(
-    dead_code,
-    reason = "shared with another bench, which needs more of it"
-)]
-mod usage;
-#[cfg(target_os = "linux")]
 #[path = "proxies/wrk.rs"]
 #[allow(
     dead_code,

@@ -47,13 +47,6 @@ mod rounds;
 #[path = "tunnels/sustained.rs"]
 mod sustained;
 #[cfg(target_os = "linux")]
-#[path = "proxies/usage.rs"]
-#[allow(
-    dead_code,
-    reason = "shared with another bench, which needs more of it"
-)]
-mod usage;
-#[cfg(target_os = "linux")]
 #[path = "proxies/ways.rs"]
 #[allow(
     dead_code,

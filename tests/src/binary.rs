@@ -28,6 +28,15 @@ pub fn sidecar() -> PathBuf {
         .clone()
 }
 
+/// The programs that a bench compares, each with its name: that under test, and the one in `SIDECAR_BIN_BEFORE`.
+pub fn builds() -> Vec<(&'static str, PathBuf)> {
+    let before = std::env::var_os("SIDECAR_BIN_BEFORE").map(|path| ("before", path.into()));
+    [("this build", sidecar())]
+        .into_iter()
+        .chain(before)
+        .collect()
+}
+
 /// Copies a program into the lab's directory without its symbols, which are a large part of a debug build. Returns the
 /// path of the copy; the next call replaces it.
 pub fn stripped(lab: &Lab, program: &Path) -> String {

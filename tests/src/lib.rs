@@ -51,10 +51,11 @@ pub mod spread;
 mod tls;
 mod tools;
 mod traffic;
+pub mod usage;
 mod wait;
 
 pub use agent::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Instance, PROXY_IP, Route, Status};
-pub use binary::{sidecar, stripped};
+pub use binary::{builds, sidecar, stripped};
 pub use browser::{Browser, Key};
 pub use compose::ProjectDirectory;
 pub use deploys::{Deploys, Round};

@@ -111,17 +111,7 @@ impl Process {
     /// # Panics
     /// When it has ended.
     pub fn processor_time(&self) -> Duration {
-        let path = format!("/proc/{}/stat", self.pid());
-        let stat = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
-        // Both fields are 11 fields after the state, which follows the command in brackets.
-        let rest = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
-        let ticks: u64 = rest
-            .split_whitespace()
-            .skip(11)
-            .take(2)
-            .filter_map(|word| word.parse::<u64>().ok())
-            .sum();
-        Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
+        crate::usage::processor(self.pid())
     }
 
     /// Its complete log, including earlier programs with this title.

@@ -1,4 +1,5 @@
-//! Resource usage of processes, from `/proc`.
+//! Resource usage of processes and hosts, from `/proc`, for benches. Each function panics if its process has ended.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc)]
 
 use std::{fs, time::Duration};
 
@@ -7,13 +8,25 @@ use rustix::{
     thread::{CpuSet, sched_setaffinity},
 };
 
-/// CPU time of a process and its threads.
-pub(crate) fn processor(pid: u32) -> Duration {
+use crate::Host;
+
+/// CPU time of a process and its threads, in the kernel's ticks.
+pub fn processor(pid: u32) -> Duration {
     ticks(&format!("/proc/{pid}/stat"), 11)
 }
 
+/// The same in nanoseconds, for an idle process or a short time. Threads that have ended are missing.
+pub fn exact_processor(pid: u32) -> Duration {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let spent = threads.flatten().filter_map(|thread| {
+        let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        text.split(' ').next()?.parse::<u64>().ok()
+    });
+    Duration::from_nanos(spent.sum())
+}
+
 /// CPU time of this program's children that have ended.
-pub(crate) fn ended_children() -> Duration {
+pub fn ended_children() -> Duration {
     ticks("/proc/self/stat", 13)
 }
 
@@ -26,19 +39,42 @@ fn ticks(path: &str, skip: usize) -> Duration {
     Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
 }
 
-pub(crate) fn resident_kib(pid: u32) -> u64 {
+/// Resident memory, including the pages of the program.
+pub fn resident_kib(pid: u32) -> u64 {
+    memory_kib(pid, "VmRSS")
+}
+
+/// A size in the status of a process, such as `VmHWM`.
+pub fn memory_kib(pid: u32, key: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
     let number = line.and_then(|line| line.trim().strip_suffix(" kB"));
     number.unwrap().parse().unwrap()
 }
 
-pub(crate) fn open_files(pid: u32) -> usize {
+/// Bytes that a host has received and sent.
+pub fn network_bytes(host: &Host) -> [u64; 2] {
+    let devices = host.output(&["cat", "/proc/net/dev"]);
+    let (_, counters) = devices.split_once("eth0:").unwrap();
+    [0, 8].map(|column| {
+        counters
+            .split_whitespace()
+            .nth(column)
+            .unwrap()
+            .parse()
+            .unwrap()
+    })
+}
+
+/// Number of file descriptors.
+pub fn open_files(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
 }
 
 /// Pins all threads of a process to one core.
-pub(crate) fn pin(pid: u32, core: usize) {
+pub fn pin(pid: u32, core: usize) {
     let mut cores = CpuSet::new();
     cores.set(core);
     for task in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{Agent, AgentBuilder, Host, Lab, Request, Response, eventually};
+use blackbox::{Agent, AgentBuilder, Host, Lab, Request, Response, eventually, usage};
 use serde_json::{Value, json};
 
-use crate::{listeners::Listeners, usage, wrk};
+use crate::{listeners::Listeners, wrk};
 
 const CONNECTIONS: u32 = 64;
 const SIZES: [usize; 3] = [30, 1_000, 10_000];

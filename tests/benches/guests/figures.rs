@@ -10,12 +10,10 @@ use std::{
 
 use blackbox::{
     Agent, AgentBuilder, GOSSIP_PORT, Host, Lab, PROXY_IP, Process, Responder, eventually,
-    haproxy_target as target, sidecar,
+    haproxy_target as target, sidecar, usage,
 };
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::usage;
 
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 const ROUNDS: u16 = 11;
@@ -178,10 +176,7 @@ fn idle(lab: &Lab, agent: &Agent) {
 }
 
 fn network_bytes(host: &Host) -> u64 {
-    let devices = host.output(&["cat", "/proc/net/dev"]);
-    let (_, counters) = devices.split_once("eth0:").unwrap();
-    let counters = counters.split_whitespace().take(9).step_by(8);
-    counters.map(|bytes| bytes.parse::<u64>().unwrap()).sum()
+    usage::network_bytes(host).iter().sum()
 }
 
 /// Passes the connections to the gossip port of `host` on. Many kernels lack `netem`.

@@ -1,13 +1,12 @@
 //! Measurements and result tables.
 
 use std::{
-    fs,
     net::Ipv4Addr,
     thread,
     time::{Duration, Instant},
 };
 
-use blackbox::{Agent, AgentBuilder, Answer, Lab, Responder, eventually};
+use blackbox::{Agent, AgentBuilder, Answer, Lab, Responder, eventually, usage};
 use serde_json::{Value, json};
 
 const COUNTS: [u16; 3] = [0, 200, 1000];
@@ -31,9 +30,9 @@ pub(crate) fn run() {
         eventually("all are alive", PATIENCE, || alive(&agent, count));
         thread::sleep(SETTLED);
         let (before, start) = (checks(&agent), Instant::now());
-        let spent = processor(&agent);
+        let spent = usage::exact_processor(agent.pid());
         thread::sleep(MEASURED);
-        let spent = processor(&agent) - spent;
+        let spent = usage::exact_processor(agent.pid()) - spent;
         let elapsed = start.elapsed();
         let checks = checks(&agent) - before;
         let share = spent.as_secs_f64() / elapsed.as_secs_f64() * 100.0;
@@ -44,7 +43,7 @@ pub(crate) fn run() {
         };
         println!(
             "| {count} | {share:.2} % | {each} | {} KiB |",
-            memory_kib(&agent)
+            usage::resident_kib(agent.pid())
         );
         agent.kill();
     }
@@ -76,24 +75,4 @@ fn alive(agent: &Agent, count: u16) -> Result<(), String> {
 fn checks(agent: &Agent) -> f64 {
     let metrics = agent.metrics("sidecar_check_results_total");
     metrics.expect("the agent responds").values().sum()
-}
-
-/// CPU time of the agent.
-fn processor(agent: &Agent) -> Duration {
-    // Nanoseconds, summed over all threads. The ticks of `stat` are too coarse for an idle process.
-    let tasks = fs::read_dir(format!("/proc/{}/task", agent.pid())).expect("it runs");
-    let spent = tasks.flatten().filter_map(|task| {
-        let text = fs::read_to_string(task.path().join("schedstat")).ok()?;
-        text.split(' ').next()?.parse::<u64>().ok()
-    });
-    Duration::from_nanos(spent.sum())
-}
-
-fn memory_kib(agent: &Agent) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", agent.pid())).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let number = line.and_then(|line| line.trim().strip_suffix(" kB"));
-    number
-        .and_then(|number| number.parse().ok())
-        .expect("a number of KiB")
 }

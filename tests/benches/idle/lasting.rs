@@ -9,13 +9,12 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Lab, PROXY_IP, Process, echo, eventually, haproxy_target, websocket_echo,
+    Agent, AgentBuilder, Lab, PROXY_IP, Process, echo, eventually, haproxy_target, usage,
+    websocket_echo,
 };
 use h2::{RecvStream, client::SendRequest};
 use hyper::{Request, Response};
 use rustix::net::RecvFlags;
-
-use crate::usage;
 
 /// Service ports, and ports of the instances.
 pub(crate) const WEB: u16 = 9001;

@@ -6,9 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, eventually, sidecar};
-
-use crate::usage;
+use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, eventually, sidecar, usage};
 
 const ROUNDS: u16 = 15;
 const CONTAINERS: usize = 100;

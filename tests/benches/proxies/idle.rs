@@ -6,13 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{Host, Lab};
+use blackbox::{Host, Lab, usage};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::{
-    usage,
-    ways::{self, Way},
-};
+use crate::ways::{self, Way};
 
 const WANTED: u64 = 10_000;
 /// Open files of a proxy besides the two per connection.

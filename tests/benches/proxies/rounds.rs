@@ -7,9 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::Lab;
+use blackbox::{Lab, usage};
 
-use crate::{usage, ways::Way, wrk};
+use crate::{ways::Way, wrk};
 
 pub(crate) const SMALL: Load = Load {
     title: "A body of 6 bytes over 64 connections, keep-alive",

@@ -9,11 +9,10 @@ use std::{
     time::Duration,
 };
 
-use blackbox::{Agent, AgentBuilder, Host, Lab, PROXY_IP, eventually, sidecar};
+use blackbox::{Agent, AgentBuilder, Host, Lab, PROXY_IP, eventually, sidecar, usage};
 
 use crate::{
     rounds::{self, Figures, Rounds, SMALL},
-    usage,
     ways::{self, Way},
 };
 

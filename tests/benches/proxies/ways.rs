@@ -6,10 +6,10 @@ use std::{
     time::Duration,
 };
 
-use blackbox::{Agent, AgentBuilder, Host, Lab, PROXY_IP, Process, eventually};
+use blackbox::{Agent, AgentBuilder, Host, Lab, PROXY_IP, Process, eventually, usage};
 use serde_json::Value;
 
-use crate::{envoy, usage};
+use crate::envoy;
 
 pub(crate) const BACKEND: &str = env!("CARGO_BIN_EXE_lab-backend");
 pub(crate) const BACKEND_PORT: u16 = 8300;

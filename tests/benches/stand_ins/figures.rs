@@ -7,9 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{Engine, Lab, PROXY_IP, ProjectDirectory, eventually, require};
+use blackbox::{Engine, Lab, PROXY_IP, ProjectDirectory, eventually, require, usage};
 
-use crate::{usage, wrk};
+use crate::wrk;
 
 const ROUNDS: usize = 31;
 const IDLE_TIME: Duration = Duration::from_secs(10);

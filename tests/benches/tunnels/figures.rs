@@ -1,11 +1,11 @@
 //! Result tables and ratios.
 
-use blackbox::{Identity, Lab};
+use blackbox::{Identity, Lab, usage};
 
 use crate::{
     pairs::{self, RECEIVER, SENDER},
     rounds::{CONNECTIONS, Figures, LARGE, Load, Rounds, SMALL, with_spread},
-    sustained, usage,
+    sustained,
     ways::{self, Way},
 };
 

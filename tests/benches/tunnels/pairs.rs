@@ -8,11 +8,11 @@ use std::{
     num::NonZeroUsize,
 };
 
-use blackbox::{Agent, AgentBuilder, GOSSIP_PORT, Lab, PROXY_IP, Process, sidecar};
+use blackbox::{Agent, AgentBuilder, GOSSIP_PORT, Lab, PROXY_IP, Process, sidecar, usage};
 use serde_json::{Value, json};
 
 use crate::{
-    envoy, relay, usage,
+    envoy, relay,
     ways::{self, Way},
 };
 
