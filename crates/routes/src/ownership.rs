@@ -13,6 +13,7 @@
 
 mod program;
 mod tenures;
+mod waits;
 
 use catalog::{ProxyMode, Service, Standing, Timestamp};
 

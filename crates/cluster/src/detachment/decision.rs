@@ -356,7 +356,7 @@ impl Decision {
             (_, Member) if !has_asked => Duration::ZERO,
             // The same instances stay unreachable, and the test of each costs packets.
             (_, Member) if round.is_routine => {
-                (2 * self.pause).clamp(RETRY_INTERVAL, ROUND_INTERVAL)
+                (3 * self.pause).clamp(RETRY_INTERVAL, ROUND_INTERVAL)
             }
             (Member, Doubtful) if self.reached_by.is_empty() => CHECK_INTERVAL,
             _ => RETRY_INTERVAL,

@@ -148,6 +148,19 @@ fn detached_host_attaches_after_a_passed_test() {
 }
 
 #[test]
+fn test_of_an_unreachable_instance_backs_off_while_its_result_stays() {
+    let mut bench = Bench::unreachable_for(1);
+    let report = r#"{"address":"10.0.0.0:7946","instances":[{"id":"1","service":"web","endpoint":"10.0.0.0:80","reason":"refused"}]}"#;
+    bench
+        .reports
+        .insert(address(1), serde_json::from_str(report).unwrap());
+    for (seconds, requests) in [(12, 2), (30, 3), (90, 4), (900, 14)] {
+        assert_eq!(bench.pass(seconds), []);
+        assert_eq!(bench.requests, requests, "after {seconds} s");
+    }
+}
+
+#[test]
 fn one_working_path_outweighs_all_failures() {
     for working in 1..=8 {
         let mut bench = Bench::unreachable_for(8);

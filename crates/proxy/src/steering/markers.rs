@@ -17,20 +17,24 @@ const PASTA: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"];
 
 /// Steered ports, each with its marker if it has one.
 #[derive(Debug, Default)]
-pub(super) struct Markers(BTreeMap<u16, Option<Socket>>);
+pub(super) struct Markers {
+    by_port: BTreeMap<u16, Option<Socket>>,
+    /// Whether some are missing for lack of file descriptors.
+    is_short: bool,
+}
 
 impl Markers {
     pub(super) fn add(&mut self, port: u16) {
-        self.0.entry(port).or_default();
+        self.by_port.entry(port).or_default();
     }
 
     pub(super) fn remove(&mut self, port: u16) {
-        self.0.remove(&port);
+        self.by_port.remove(&port);
     }
 
     /// Number of open sockets.
     pub(super) fn len(&self) -> usize {
-        self.0.values().flatten().count()
+        self.by_port.values().flatten().count()
     }
 
     /// Binds the missing markers. That fails while a server has the number, which has the same effect on pasta.
@@ -38,8 +42,20 @@ impl Markers {
         if !PASTA.iter().any(|path| Path::new(path).exists()) {
             return;
         }
-        for (port, marker) in &mut self.0 {
-            if marker.is_none() {
+        // Each port has a listener too, and clients need the rest.
+        let room = (host::descriptors::limit() / 4 * 3).saturating_sub(self.by_port.len());
+        let is_short = self.by_port.len() > room;
+        if is_short && !self.is_short {
+            tracing::warn!(
+                remedy = "raise the limit of open files",
+                "containers with pasta may reach only the lowest {room} service ports"
+            );
+        }
+        self.is_short = is_short;
+        for (index, (port, marker)) in self.by_port.iter_mut().enumerate() {
+            if index >= room {
+                *marker = None;
+            } else if marker.is_none() {
                 *marker = bind_marker(SocketAddr::new(bind, *port)).ok();
             }
         }

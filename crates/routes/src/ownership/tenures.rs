@@ -30,6 +30,7 @@ use super::{
     Rank,
     program::{Identity, Program},
     strongest,
+    waits::{Wait, Waits},
 };
 use crate::address::{is_host_only, is_loopback, target};
 
@@ -106,8 +107,9 @@ pub struct Tenures {
     hostname: String,
     host: LocalHost,
     entries: BTreeMap<PortClaim, Entry>,
-    /// Obstacles of the entries that wait.
-    waits: BTreeMap<PortClaim, Wait>,
+    /// The entries that this agent has decided to be [`Tenure::Untried`].
+    untried: BTreeSet<PortClaim>,
+    waits: Waits,
     /// Claims of all hosts whose holders have gone lately.
     reservations: BTreeMap<PortClaim, Reservation>,
     /// Programs that have given up a claim lately, with the end of the reservation that this may have caused.
@@ -124,20 +126,6 @@ struct Entry {
     is_decided: bool,
     /// Whether no instance had the claim at the last sweep.
     is_unused: bool,
-}
-
-#[derive(Debug, Clone, Default)]
-struct Wait {
-    /// Host and ID of the rival that holds.
-    holder: Option<(String, String)>,
-    /// End of the reservation for a rival.
-    until: Option<Instant>,
-    /// Whether the rival may still hold the port on a host that this one does not see.
-    is_holder_lost: bool,
-    /// Whether this host has seen the holder serve.
-    has_holder_served: bool,
-    /// Whether that holder exists without any port.
-    is_holder_portless: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -238,12 +226,11 @@ impl Tenures {
         now: Now,
     ) -> Vec<PortClaim> {
         let record = &*change.service;
-        let mut due = Vec::new();
-        for (claim, wait) in &mut self.waits {
-            if wait.is_behind(record) {
-                wait.follow_holder(claim, change, now.monotonic);
-                due.push(claim.clone());
-            }
+        let mut due = self.waits.behind(record);
+        for claim in &due {
+            self.waits.change(claim, |wait| {
+                wait.follow_holder(claim, change, now.monotonic)
+            });
         }
         for (claim, standing) in Vec::from_iter(self.valid_claims(record)) {
             if standing != Standing::Waiting {
@@ -257,16 +244,13 @@ impl Tenures {
             if has_rival(&claim) {
                 // A rival that waits matters only to a claim that has not been healthy yet. Otherwise each of many rivals
                 // would have all the others decided again.
-                let is_concerned = |own: &PortClaim, tenure| {
-                    let has_effect = standing != Standing::Waiting || tenure == Tenure::Untried;
-                    *own == claim || has_effect && own.is_rival_of(&claim)
-                };
-                let own = self
-                    .entries
-                    .iter()
-                    .filter(|(own, entry)| is_concerned(own, entry.tenure));
-                due.extend(own.map(|(own, _)| own.clone()));
-            } else if self.waits.contains_key(&claim) {
+                let is_rival = |own: &&PortClaim| own.is_rival_of(&claim);
+                match standing {
+                    Standing::Waiting => due.extend(self.untried.iter().filter(is_rival).cloned()),
+                    _ => due.extend(self.entries.keys().filter(is_rival).cloned()),
+                }
+                due.push(claim);
+            } else if self.waits.contains(&claim) {
                 due.push(claim);
             }
         }
@@ -280,17 +264,17 @@ impl Tenures {
 
     /// Returns the claims whose wait has ended by now. They have to be decided again.
     pub fn take_due(&mut self, now: Instant) -> Vec<PortClaim> {
-        let waits = self.waits.iter_mut();
-        let due = waits.filter_map(|(claim, wait)| {
-            wait.until.take_if(|until| *until <= now)?;
-            Some(claim.clone())
-        });
-        due.collect()
+        let ended = self.waits.ends().take_while(|(until, _)| *until <= now);
+        let due = Vec::from_iter(ended.map(|(_, claim)| claim.clone()));
+        for claim in &due {
+            self.waits.change(claim, |wait| wait.until = None);
+        }
+        due
     }
 
     /// Time of the next result of [`Tenures::take_due`].
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.waits.values().filter_map(|wait| wait.until).min()
+        self.waits.ends().next().map(|(until, _)| *until)
     }
 
     /// Decides a claim of these instances of this host, given all live records that concern it. Returns whether its standing
@@ -357,7 +341,7 @@ impl Tenures {
         }
         if tenure == Tenure::Waiting {
             let wait = wait.behind(survey.holder.map(|(_, holder)| holder), reservation);
-            self.waits.insert(claim.clone(), wait);
+            self.waits.insert(claim, wait);
         }
         self.set(claim, tenure);
         if let Some(entry) = self.entries.get_mut(claim) {
@@ -382,6 +366,7 @@ impl Tenures {
             let is_over = was_unused && entry.is_unused;
             if is_over {
                 self.waits.remove(claim);
+                self.untried.remove(claim);
                 self.changed.insert(claim.clone());
             }
             !is_over
@@ -419,7 +404,7 @@ impl Tenures {
                 is_holder_lost: true,
                 ..Wait::default()
             };
-            self.waits.insert(claim.clone(), wait);
+            self.waits.insert(claim, wait);
         }
         tenure
     }
@@ -556,6 +541,10 @@ impl Tenures {
     }
 
     fn set(&mut self, claim: &PortClaim, tenure: Tenure) {
+        match tenure {
+            Tenure::Untried => self.untried.insert(claim.clone()),
+            _ => self.untried.remove(claim),
+        };
         if self.tenure(claim) == Some(tenure) {
             return;
         }

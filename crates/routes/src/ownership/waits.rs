@@ -1,0 +1,89 @@
+//! The obstacles of the claims that wait. The indexes keep the cost of one change independent of their number.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
+
+use catalog::{PortClaim, Service};
+
+/// Host and ID of an instance.
+type InstanceKey = (String, String);
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Wait {
+    /// The rival that holds.
+    pub(super) holder: Option<InstanceKey>,
+    /// End of the reservation for a rival.
+    pub(super) until: Option<Instant>,
+    /// Whether the rival may still hold the port on a host that this one does not see.
+    pub(super) is_holder_lost: bool,
+    /// Whether this host has seen the holder serve.
+    pub(super) has_holder_served: bool,
+    /// Whether that holder exists without any port.
+    pub(super) is_holder_portless: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    by_claim: BTreeMap<PortClaim, Wait>,
+    /// No set is empty.
+    by_holder: BTreeMap<InstanceKey, BTreeSet<PortClaim>>,
+    by_end: BTreeSet<(Instant, PortClaim)>,
+}
+
+impl Waits {
+    pub(super) fn contains(&self, claim: &PortClaim) -> bool {
+        self.by_claim.contains_key(claim)
+    }
+
+    pub(super) fn insert(&mut self, claim: &PortClaim, wait: Wait) {
+        self.remove(claim);
+        if let Some(holder) = wait.holder.clone() {
+            self.by_holder
+                .entry(holder)
+                .or_default()
+                .insert(claim.clone());
+        }
+        if let Some(until) = wait.until {
+            self.by_end.insert((until, claim.clone()));
+        }
+        self.by_claim.insert(claim.clone(), wait);
+    }
+
+    pub(super) fn remove(&mut self, claim: &PortClaim) -> Option<Wait> {
+        let wait = self.by_claim.remove(claim)?;
+        if let Some(holder) = &wait.holder
+            && let Some(behind) = self.by_holder.get_mut(holder)
+        {
+            behind.remove(claim);
+            if behind.is_empty() {
+                self.by_holder.remove(holder);
+            }
+        }
+        if let Some(until) = wait.until {
+            self.by_end.remove(&(until, claim.clone()));
+        }
+        Some(wait)
+    }
+
+    pub(super) fn change(&mut self, claim: &PortClaim, change: impl FnOnce(&mut Wait)) {
+        if let Some(mut wait) = self.remove(claim) {
+            change(&mut wait);
+            self.insert(claim, wait);
+        }
+    }
+
+    /// Returns the claims that wait for this instance.
+    pub(super) fn behind(&self, record: &Service) -> Vec<PortClaim> {
+        let claims = self
+            .by_holder
+            .get(&(record.hostname.clone(), record.id.clone()));
+        claims.into_iter().flatten().cloned().collect()
+    }
+
+    /// Returns the claims that wait for the end of a reservation, the earliest first.
+    pub(super) fn ends(&self) -> impl Iterator<Item = &(Instant, PortClaim)> {
+        self.by_end.iter()
+    }
+}
