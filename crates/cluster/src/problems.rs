@@ -119,7 +119,7 @@ fn instance(instance: &UnreachableInstance) -> Problem {
         .about(id)
         .because(format!("{}: {}", instance.peer, instance.reason))
         .fix(format!(
-            "make the service listen on all addresses, and allow TCP port {port} in the firewall; this problem then ends within 90 s; to test, on another host"
+            "make the service listen on all addresses, and allow TCP port {port} in the firewall; this problem then ends within two minutes; to test, on another host"
         ))
         .run(format!("nc -vz {ip} {port}"))
 }

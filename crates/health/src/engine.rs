@@ -27,7 +27,6 @@ use super::{
     named_ports::NamedPorts,
     nat::NatPorts,
     probe::{Probe, ProbeFailure, ProbeSuccess},
-    schedule::Group,
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
@@ -96,7 +95,6 @@ struct HealthChecker<P> {
     /// delay.
     damped_until: BTreeMap<String, Instant>,
     generation: u64,
-    started: Instant,
     /// Checks that could not run for lack of file descriptors.
     shortage: RepeatedFailure,
     shortage_reporter: Reporter,
@@ -148,7 +146,6 @@ impl<P: Probe> HealthChecker<P> {
             listeners: BTreeMap::new(),
             damped_until: BTreeMap::new(),
             generation: 0,
-            started: Instant::now(),
             shortage: RepeatedFailure::default(),
             shortage_reporter: Reporter::default(),
             reports_tx,
@@ -408,7 +405,6 @@ impl<P: Probe> HealthChecker<P> {
         let task = CheckTask {
             id: service.id.clone(),
             generation: self.generation,
-            group: Group::of(self.generation, self.monitored.len(), self.started),
             probe: self.probe.clone(),
             ports: NamedPorts::of(service),
             reports_tx: self.reports_tx.clone(),

@@ -13,7 +13,7 @@ use crate::{
     named_ports::NamedPorts,
     policy::CheckPolicy,
     probe::{Probe, ProbeFailure, ProbeSuccess},
-    schedule::{Group, Schedule},
+    schedule::Schedule,
     trial::Verdict,
 };
 
@@ -45,7 +45,6 @@ pub(super) struct CheckOutcome {
 pub(super) struct CheckTask<P> {
     pub(super) id: String,
     pub(super) generation: u64,
-    pub(super) group: Group,
     pub(super) probe: P,
     pub(super) ports: NamedPorts,
     pub(super) reports_tx: mpsc::Sender<TaskReport>,
@@ -58,7 +57,7 @@ impl<P: Probe> CheckTask<P> {
         mut trial: Option<Trial>,
         policy: CheckPolicy,
     ) {
-        let mut schedule = Schedule::new(policy.interval, self.group);
+        let mut schedule = Schedule::new(policy.interval, &self.id);
         let mut pauses = Backoff::new(PORT_PAUSE_FIRST, PORT_PAUSE_MAX);
         // The source sends the instance again when the engine's check has a result.
         let has_result = !matches!(&check, Check::Docker { health } if health.healthy.is_none());

@@ -48,7 +48,7 @@ impl Markers {
         if is_short && !self.is_short {
             tracing::warn!(
                 remedy = "raise the limit of open files",
-                "containers with pasta may reach only the lowest {room} service ports"
+                "containers with pasta may not reach all service ports"
             );
         }
         self.is_short = is_short;
