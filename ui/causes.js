@@ -22,11 +22,11 @@ export class Causes {
   of(service) {
     const { by, present } = service.summary();
     const having = status => service.list().filter(it => it.status === status);
-    const { second_copies: copies = [], lost_home: home } = service.verdict;
+    const { second_copies: copies = [], empty_home: home } = service.verdict;
     const lost = having(DOWN).filter(it => !copies.includes(it.hostname));
     const causes = [];
     if (lost.length) causes.push(`${hostsOf(lost)} dead`);
-    else if (home && service.isDown()) causes.push(`its home ${home} is no member`);
+    else if (home && service.isDown()) causes.push(`it does not run on its home ${home}`);
     if (by.Unhealthy) causes.push(`${whole(by.Unhealthy)} unhealthy${by.Unhealthy > 1 ? ", the first" : ""} ${this.failure(having("Unhealthy")[0])}`);
     if (by.Unknown) causes.push(`${whole(by.Unknown)} not checked yet`);
     if (by.Draining) causes.push(`${whole(by.Draining)} draining`);

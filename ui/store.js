@@ -196,7 +196,7 @@ export class Store {
   }
 
   setConditions(document) {
-    this.verdicts = new Map(document.services.map(({ name, condition, second_copies, lost_home }) => [name, { condition, second_copies, lost_home }]));
+    this.verdicts = new Map(document.services.map(({ name, condition, second_copies, empty_home }) => [name, { condition, second_copies, empty_home }]));
     for (const service of this.services.values()) {
       const verdict = this.verdicts.get(service.name) ?? {};
       if (JSON.stringify(service.verdict) === JSON.stringify(verdict)) continue;

@@ -313,8 +313,7 @@ impl Joiner {
     /// Publishes the state of each seed, and its problem. One joined seed is enough: the problems of the others are
     /// warnings then. This host counts as one only if it has peers.
     async fn publish_status(&mut self) {
-        let lost = self.gossip.lost().await;
-        let has_lost_members = lost.iter().any(|member| !member.has_left);
+        let has_lost_members = !self.gossip.lost().await.is_empty();
         let seeds = self.seeds.list.iter().map(|seed| {
             let problem = self.seed_errors.get(seed);
             if problem.is_none() {

@@ -171,14 +171,13 @@ impl Seeds {
         }
     }
 
-    /// Returns the problem of a host without peers whose only seed is itself. `has_lost_members` if it had some, and still tries
-    /// to reach them.
+    /// Returns the problem of a host without peers whose only seed is itself. `has_lost_members` if it had some.
     pub(crate) fn alone(&self, has_lost_members: bool) -> Problem {
         let problem = Problem::failed("seeds", "this host is alone");
         if has_lost_members {
             return problem
-                .because("its other members are dead, or it is cut off from them")
-                .fix("start their agents or restore the network, and they join again by themselves; to list them")
+                .because("its other members have left or died, or it is cut off from them")
+                .fix("start their agents or restore the network, and they join again by themselves; if they are gone for good, add another host; to list them")
                 .run("sidecar members");
         }
         let Some(line) = self.line else {

@@ -123,7 +123,9 @@ impl Recorder {
     fn event_of(&self, change: &Change) -> Event {
         let service = &change.service;
         let is_own = service.hostname == *self.views_rx.borrow().catalog.hostname;
-        let has_failed = is_own && service.status == Status::Unhealthy;
+        // An instance that crashes beside others of its service ends at once. One that was removed has no check any more.
+        let may_have_crashed = service.is_tombstone() && change.previous != Status::Unhealthy;
+        let has_failed = is_own && (service.status == Status::Unhealthy || may_have_crashed);
         let reason = has_failed.then(|| failure(&self.checks_rx.borrow(), &service.id));
         let mut event = Event::of_instance(service, change.previous, reason.flatten(), now());
         if change.derived {

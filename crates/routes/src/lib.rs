@@ -48,7 +48,7 @@ mod view;
 pub use address::{announced_address, is_loopback};
 pub use balancing::{Balancing, instance_token};
 pub use datagrams::udp_endpoints;
-pub use homes::DATA_PART;
+pub use homes::{DATA_PART, restore_advice};
 pub use named::{Availability, NamedService, NamedServices};
 pub use offer::addresses_of;
 pub use ownership::{CheckResult, Contender, Program, RESERVED_FOR, Tenure, Tenures};

@@ -10,7 +10,11 @@ use catalog::{LocalHost, Snapshot};
 use problem::Reporter;
 use tokio::sync::watch;
 
-use super::{Exclusion, Router, Routes, homes::divided_callers, only_backups, projects};
+use super::{
+    Exclusion, Router, Routes,
+    homes::{departed_homes, divided_callers},
+    only_backups, projects,
+};
 
 /// State shared by all readers. Its version is that of the catalog.
 #[derive(Debug, Clone)]
@@ -95,6 +99,7 @@ impl RouteDeriver {
         let newest = self.router.follow(snapshot);
         let mut problems = divided_callers(&newest.named, host);
         problems.extend(projects::problems(host, &newest.named, snapshot));
+        problems.extend(departed_homes(&newest.named, host, snapshot));
         self.projects.set(problems);
         let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.

@@ -204,7 +204,10 @@ fn record(instance: &Instance, world: &World) -> Finding {
 fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
     let cause = match world.host(&instance.hostname).map(|host| &*host.state) {
         Some("alive") => {
-            let start = format!("docker start {}", shell_word(&instance.id));
+            let start = match instance.project {
+                Some(_) => project::UP.to_owned(),
+                None => format!("docker start {}", shell_word(&instance.id)),
+            };
             return record
                 .because("it was stopped or removed; it stays listed for 3 h")
                 .run(kubectl_get("pods", instance).unwrap_or(start));
@@ -236,7 +239,8 @@ fn host(instance: &Instance, world: &World) -> Finding {
         };
     };
     let address = host.address.as_deref().unwrap_or("an unknown address");
-    let mut what = format!("{name} at {address} is {}", host.state);
+    let verb = if host.state == "left" { "has" } else { "is" };
+    let mut what = format!("{name} at {address} {verb} {}", host.state);
     if host.state == "alive" {
         return match world.unreachable_address() {
             Some(problem) if world.is_own(instance) => as_step("host", Mark::Warning, problem),

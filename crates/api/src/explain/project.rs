@@ -1,14 +1,17 @@
 //! Steps for an instance of a Compose project: its named ports, and the way from this host's stand-in to it.
 
 use host::text::{counted, some_of, to_millis};
-use problem::{Finding, Mark, Problem, shell_word};
-use routes::DATA_PART;
+use problem::{Finding, Mark, Problem};
+use routes::{DATA_PART, restore_advice};
 
 use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way};
 use crate::{
     durations::age,
     schema::{Endpoint, Instance, Port},
 };
+
+/// Starts a service of a project, whether its container still exists or not.
+pub(super) const UP: &str = "docker compose up -d";
 
 /// Reports the ports at which the other services of its project reach an instance.
 pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
@@ -41,9 +44,23 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
             age(&home.since, &world.overview.now),
             home.reason.explanation()
         );
-        steps.push(match home.is_member {
-            true => Finding::ok("home", what),
-            false => lost_home(service, what).into(),
+        let mut instances = world.instances.iter();
+        let runs_there = instances.any(|instance| {
+            instance.name == service && instance.hostname == home.host && !instance.is_gone()
+        });
+        // Only a warning: a forced copy may serve, and the other steps tell whether one does.
+        let fault = Problem::warning("home", &what);
+        steps.push(match (home.is_member, runs_there) {
+            (true, true) => Finding::ok("home", what),
+            (true, false) => fault
+                .because("the service does not run there")
+                .fix(format!("in the project's directory on {}", home.host))
+                .run(UP)
+                .into(),
+            (false, _) => fault
+                .because("that host is no member")
+                .fix(restore_advice(service))
+                .into(),
         });
         steps.extend(world.problems((DATA_PART, ""), "data", Mark::Warning));
     }
@@ -61,17 +78,6 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
     steps.extend(world.problems((DATA_PART, service), "data", state));
     steps.extend(world.problems(("compose", service), "data", Mark::Warning));
     steps
-}
-
-/// Only a warning: a forced copy may serve, and the other steps tell whether one does.
-fn lost_home(service: &str, what: String) -> Problem {
-    let (_, name) = service.rsplit_once('/').unwrap_or_default();
-    let restore = format!("sidecar compose --force SERVICE… {}", shell_word(name));
-    Problem::warning("home", what)
-        .because("that host is no member")
-        .fix(format!(
-            "start its agent; or, if its data is lost, add the service to those of another host with `{restore}`, and load a backup"
-        ))
 }
 
 /// Whether a named port leads to an instance whose check has not passed.

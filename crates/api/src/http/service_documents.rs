@@ -95,9 +95,9 @@ pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> 
         });
         let copies = existing().chain(down());
         let second_copies = copies.filter(|record| homes.excludes(record));
-        let lost_home = homes
+        let empty_home = homes
             .host_of(name)
-            .filter(|home| !snapshot.members.contains_key(*home));
+            .filter(|home| existing().all(|record| record.hostname != *home));
         let tcp_hosts = routes.named.get(name).map(|service| &service.tcp_hosts);
         ServiceSummary {
             name: name.to_owned(),
@@ -109,7 +109,7 @@ pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> 
             second_copies: second_copies
                 .map(|record| record.hostname.clone())
                 .collect(),
-            lost_home: lost_home.map(str::to_owned),
+            empty_home: empty_home.map(str::to_owned),
             tcp_hosts: tcp_hosts.cloned().unwrap_or_default(),
             service_ports: service_ports.filter(|port| *port > 0).collect(),
             named_ports: named_ports.map(|port| port.port).collect(),
@@ -247,11 +247,11 @@ mod tests {
     }
 
     #[test]
-    fn summary_names_second_copies_and_a_lost_home() {
+    fn summary_names_second_copies_and_an_empty_home() {
         let mut services = services();
         services.retain(|service| !service.second_copies.is_empty());
         let seen = services.iter().map(|service| {
-            let (name, copies, home) = (&service.name, &service.second_copies, &service.lost_home);
+            let (name, copies, home) = (&service.name, &service.second_copies, &service.empty_home);
             format!("{name} {copies:?} {home:?}")
         });
         assert_eq!(

@@ -132,9 +132,9 @@ pub struct ServiceSummary {
     /// are none.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub second_copies: BTreeSet<String>,
-    /// The home of its data, if that host is no member; otherwise missing.
+    /// The home of its data, if no instance is there; otherwise missing.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub lost_home: Option<String>,
+    pub empty_home: Option<String>,
     /// Hosts that keep it in mode `tcp`, although others have the mode `http`; missing if there are none.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub tcp_hosts: BTreeSet<String>,

@@ -57,6 +57,26 @@ fn uncovered_container_is_a_failure_if_it_has_data() {
 }
 
 #[test]
+fn called_service_without_a_record_names_its_departed_home() {
+    let mut host = LocalHost::default();
+    let occasion = catalog::Occasion {
+        reason: catalog::HomeReason::FirstStart,
+        now: catalog::Timestamp::EPOCH,
+        members: 2,
+    };
+    host.homes
+        .decide("shop/db", Some("gone"), occasion)
+        .unwrap();
+    let found = |host: &LocalHost, services: &[Service]| {
+        crate::homes::departed_homes(&routes(services).named, host, &snapshot(services))
+    };
+    assert_eq!(found(&host, &[]), [], "nothing calls it here");
+    host.projects.stand_ins.insert("shop/db".into());
+    assert_eq!(found(&host, &[])[0].cause, "its home gone is no member");
+    assert_eq!(found(&host, &[database("shop/db", "db")]), []);
+}
+
+#[test]
 fn awaited_service_names_a_project_with_the_same_services() {
     let local = LocalProjects {
         awaited: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),

@@ -71,8 +71,19 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             "no answer from {hosts}; the other hosts' events are complete"
         ));
     }
-    let is_empty = history.events.is_empty() && options.service.is_some();
-    Ok(if is_empty { Exit::No } else { Exit::Ok })
+    match options
+        .service
+        .as_ref()
+        .filter(|_| history.events.is_empty())
+    {
+        Some(word) => {
+            tell(&format!(
+                "no service or project named {word:?} has an event in this time"
+            ));
+            Ok(Exit::No)
+        }
+        None => Ok(Exit::Ok),
+    }
 }
 
 /// Adds the events of one more service, in the order of time. Those of a host come with each of its services.

@@ -173,6 +173,11 @@ impl Listing<'_> {
         listed.retain(|instance| self.options.all || status.is_some() || !instance.is_removed());
         if listed.is_empty() {
             self.tell_of_gone(count)?;
+            tell_of_outages(
+                agent,
+                &Vec::from_iter(all.iter().filter(|instance| is_wanted(instance))),
+            )
+            .await?;
         } else {
             let (mut failures, failing) =
                 tokio::join!(agent.failures(&listed), Failing::glance(agent));
@@ -255,6 +260,22 @@ impl Listing<'_> {
         }
         self.output.json(&staleness::marked(&text, self.overview))
     }
+}
+
+/// Names those services of removed instances that are down.
+async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), Failure> {
+    let Services { services, .. } = agent.read("/api/v2/services").await?;
+    for service in services.iter().filter(|service| service.is_down()) {
+        let name = &service.name;
+        if instances.iter().any(|instance| instance.name == *name) {
+            let causes = causes(service, None, &Failing::default());
+            tell(&format!(
+                "{name} is down: {causes}; run `sidecar explain {}`",
+                shell_word(name)
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the reason for each of the instances that gets no callers, because its service has another home.
@@ -380,10 +401,10 @@ pub(super) fn causes(
     let (counts, calls) = (service.instances, failing.of_service(&service.name));
     let mut causes = Vec::new();
     let (dead_hosts, copies) = (&service.dead_hosts, &service.second_copies);
-    let lost_home = service.lost_home.as_ref().filter(|_| service.is_down());
+    let empty_home = service.empty_home.as_ref().filter(|_| service.is_down());
     causes.extend(
         match Vec::from_iter(dead_hosts.difference(copies)).as_slice() {
-            [] => lost_home.map(|home| format!("its home {home} is no member")),
+            [] => empty_home.map(|home| format!("it does not run on its home {home}")),
             [host] => Some(format!("host {host} is dead")),
             hosts => Some(format!("host {} are dead", some_of(hosts, 1))),
         },
@@ -630,7 +651,7 @@ mod tests {
         let services = r#"{"services":[
             {"name":"a/api","project":"a","condition":"up","instances":{"alive":2},"tcp_hosts":["y"]},
             {"name":"a/doubled","project":"a","condition":"up","instances":{"alive":2},"second_copies":["y"]},
-            {"name":"a/lost","project":"a","condition":"down","instances":{"tombstone":1},"lost_home":"x"},
+            {"name":"a/lost","project":"a","condition":"down","instances":{"tombstone":1},"empty_home":"x"},
             {"name":"a/restored","project":"a","condition":"up","instances":{"alive":1,"tombstone":1,"down":1},
              "dead_hosts":["x"],"second_copies":["x"]},
             {"name":"b/web","project":"b","condition":"idle","instances":{"tombstone":1}}]}"#;

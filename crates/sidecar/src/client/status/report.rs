@@ -116,11 +116,19 @@ fn hosts_by_project(documents: &Documents) -> BTreeMap<&str, BTreeMap<&str, BTre
             .entry(name)
             .or_default();
     }
-    for instance in documents
-        .instances
-        .iter()
-        .filter(|instance| !instance.is_removed())
-    {
+    let mut copies = BTreeSet::new();
+    for service in &documents.services {
+        copies.extend(
+            service
+                .second_copies
+                .iter()
+                .map(|host| (&*service.name, &**host)),
+        );
+    }
+    let is_shown = |instance: &&Instance| {
+        !instance.is_removed() && !copies.contains(&(&*instance.name, &*instance.hostname))
+    };
+    for instance in documents.instances.iter().filter(is_shown) {
         if let Some((project, name)) = instance.project.as_ref().zip(instance.short_name()) {
             let services = projects.entry(&*project.name).or_default();
             services
