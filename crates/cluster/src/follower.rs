@@ -7,6 +7,8 @@
 //! | Go Sidecar, or a seed of unknown kind | the whole state | [`WHOLE_STATE_INTERVAL`] |
 //!
 //! Each reply makes the catalog current for a limited time. Times are those since the boot, which include a suspend.
+//!
+//! A host that no peer reaches is ready only while replies arrive.
 
 pub mod choice;
 

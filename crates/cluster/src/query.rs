@@ -2,6 +2,8 @@
 //! history, the traffic, departed hosts, homes, locks, or the gossip keys. All answers are JSON.
 //!
 //! Confirmations of routes are no such questions: their answer comes later, see [`super::route_ack`].
+//!
+//! A member that does not know a question is not asked.
 
 use std::{fmt, net::SocketAddr, sync::OnceLock, time::Duration};
 

@@ -1,4 +1,6 @@
 //! Notes on the differences from one host that follow from having several, as far as the Compose file shows them. Pure.
+//!
+//! They refuse nothing.
 
 use catalog::Protocol;
 use host::text::some_of;

@@ -1,5 +1,7 @@
 //! The copy of a host's choice in the engine, which outlives the project's directory. `discovery::docker::choice` has the
 //! format.
+//!
+//! Storing a choice changes no container.
 
 use std::{collections::BTreeSet, path::Path};
 

@@ -1,4 +1,6 @@
 //! The key pair, gossip keys and roster with which a host starts, by its state directory and its join line.
+//!
+//! Stored keys stay until the cluster of a new line has admitted the host. An expelled host gossips with a key of its own.
 
 use std::{io, net::IpAddr};
 

@@ -1,5 +1,7 @@
 //! Test whether a container still has its address: see [`Residence`]. It needs no privilege, no engine and no agent, takes
 //! two system calls, and waits for no lock of the kernel.
+//!
+//! It has to pass after each connect to a private port, and before each datagram to one.
 
 use std::{
     io::{self, ErrorKind},

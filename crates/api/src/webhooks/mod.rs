@@ -3,6 +3,8 @@
 //! Listeners are configured by `LISTENERS_URLS`, by the label `SidecarListener` of a container on this host, or by
 //! `ListenPort` in the static file. The latter two exist as long as their instances. Each listener has a worker and a
 //! cursor in the writer's journal of changes, so that no listener delays another or the writer.
+//!
+//! A slow listener misses old changes, never the last state.
 
 mod cookies;
 mod delivery;

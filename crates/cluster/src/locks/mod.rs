@@ -13,6 +13,8 @@
 //!
 //! Two timers remain, where nothing can be observed: for a job that Compose never starts, and for a holder whose machine is
 //! silent. The agent cannot stop a container, so a job that runs without its lock is a problem that it reports.
+//!
+//! The lock of a running job ends only when its host has left, or its machine is silent.
 
 mod demand;
 mod grantor;

@@ -1,4 +1,4 @@
-//! The drain of the whole host.
+//! The drain of the whole host, including the instances that start later.
 //!
 //! It leaves out instances that this agent announces under the names of other hosts: these keep running, and other agents
 //! may announce them, too.

@@ -5,6 +5,8 @@
 //! `snapshots` brings back containers that Compose has removed. `sidecar/client/deploy/` carries out the steps.
 //!
 //! A run stores no progress. Each one derives its steps from the containers that exist, and so repairs a killed one.
+//!
+//! Each of its drains ends by itself.
 
 pub mod engine;
 pub mod forecast;

@@ -3,6 +3,8 @@
 //! No event reports a new port, so the container is polled. A poll reads the counters of its sockets, and the costly tables
 //! only if those have changed. Equal counters hide one port that replaces another; connection tests and [`Turns`]
 //! cover that.
+//!
+//! An observed port displaces no declared one.
 
 use std::{net::SocketAddr, ops::RangeInclusive, sync::LazyLock, time::Duration};
 

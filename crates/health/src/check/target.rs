@@ -2,6 +2,8 @@
 //!
 //! A check runs on the host. Its address is often copied from a place where it means the container: `localhost` from a
 //! HEALTHCHECK, the container's name from a Compose file. Or it is the address that clients use.
+//!
+//! These findings explain a result, and never decide it. Neither do those of `listening`.
 
 use std::{net::IpAddr, ops::Range};
 

@@ -6,6 +6,8 @@
 //! `conntrack` reads and deletes the translations that the kernel remembers.
 //!
 //! Numbers in attributes are in network byte order, those in message headers in host byte order.
+//!
+//! A kept table is made anew after a change by another program.
 
 pub mod batch;
 pub mod chains;

@@ -6,6 +6,8 @@
 //! at once.
 //!
 //! [`rules`] decides, [`topology`] keeps the kernel's answers for a moment, and a [`Gate`] has the state of one port.
+//!
+//! If the kernel cannot be asked, the client is refused.
 
 mod gate;
 mod named;

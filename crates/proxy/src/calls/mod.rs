@@ -2,6 +2,8 @@
 //!
 //! A call is a request, a connection in mode tcp, or a UDP session. The data plane of the client's host counts it, once:
 //! retries and the receiver of a tunnel add nothing.
+//!
+//! A call is one error at most. A data plane names the errors that it cannot see.
 
 mod histogram;
 mod unseen;

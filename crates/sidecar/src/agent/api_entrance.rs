@@ -1,5 +1,7 @@
 //! Views for the data planes, in which routes and tunnels to this agent's API lead to its [entrance](net::api_entrance).
 //! DNS and the API's own documents keep the announced address.
+//!
+//! So a client of a data plane never looks local to the API.
 
 use std::{net::SocketAddr, sync::Arc};
 

@@ -1,4 +1,6 @@
 //! The result of this host's attempts to join, for readiness, the log and the service manager.
+//!
+//! Only a refusal or an expulsion takes readiness away.
 
 use std::sync::Arc;
 
