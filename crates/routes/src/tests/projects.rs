@@ -61,14 +61,14 @@ fn called_service_without_a_record_names_its_departed_home() {
     let mut host = LocalHost::default();
     let occasion = catalog::Occasion {
         reason: catalog::HomeReason::FirstStart,
-        now: catalog::Timestamp::EPOCH,
+        now: Timestamp::EPOCH,
         members: 2,
     };
-    host.homes
+    Arc::make_mut(&mut host.homes)
         .decide("shop/db", Some("gone"), occasion)
         .unwrap();
     let found = |host: &LocalHost, services: &[Service]| {
-        crate::homes::departed_homes(&routes(services).named, host, &snapshot(services))
+        homes::departed_homes(&routes(services).named, host, &snapshot(services))
     };
     assert_eq!(found(&host, &[]), [], "nothing calls it here");
     host.projects.stand_ins.insert("shop/db".into());
