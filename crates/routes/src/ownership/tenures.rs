@@ -229,7 +229,7 @@ impl Tenures {
         let mut due = self.waits.behind(record);
         for claim in &due {
             self.waits.change(claim, |wait| {
-                wait.follow_holder(claim, change, now.monotonic)
+                wait.follow_holder(claim, change, now.monotonic);
             });
         }
         for (claim, standing) in Vec::from_iter(self.valid_claims(record)) {
