@@ -321,7 +321,7 @@ pub(super) async fn failed_checks<'a>(
         let mut failure = failures.remove(&(host.clone(), id.clone()))?;
         // It may name a command that works only there.
         if *host != overview.hostname {
-            failure = format!("on {host}: {failure}");
+            failure = format!("{failure} (on {host})");
         }
         Some((instance.name.clone(), failure))
     });
@@ -573,7 +573,7 @@ mod tests {
         expect![[r#"
             SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
             orders-db  1      0          0        0         0     1      10432        tcp   -
-            web        0      1          0        0         0     2      10080,10443  http  down: on web-02: exited with code 1: docker logs web
+            web        0      1          0        0         0     2      10080,10443  http  down: exited with code 1: docker logs web (on web-02)
             SERVICE  HOST    ID            VERSION  STATUS     AGE     PORTS                                    REASON
             web      web-01  0123456789ab  1.2      Alive      60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
             web      web-02  b             -        Unhealthy  10 s    -                                        exited with code 1: docker logs web
@@ -662,7 +662,16 @@ mod tests {
         text += &printed(script(copy).v2("services", services), &["a/doubled"])
             .await
             .unwrap();
-        expect![[r#""#]].assert_eq(&text);
+        expect![[r#"
+            SERVICE     ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
+            a/api       2      0          0        0         0     0      -      -     --http is missing on y
+            a/doubled   2      0          0        0         0     0      -      -     a second copy on y gets no callers
+            a/lost      0      0          0        0         1     0      -      -     down: it does not run on its home x
+            a/restored  1      0          0        0         1     0      -      -     -
+            1 gone; --all shows them
+            SERVICE    HOST  ID  VERSION  STATUS  AGE  PORTS  REASON
+            a/doubled  y     c   -        Alive   -    -      a second copy, which gets no callers
+        "#]].assert_eq(&text);
     }
 
     #[tokio::test]
