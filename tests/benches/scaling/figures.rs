@@ -79,7 +79,7 @@ fn containers(count: u16) -> Vec<Cost> {
     let engine = Engine::start(&lab, lab.host(0), "page");
     for number in 0..count {
         let labels = format!(
-            "-l ServiceName=s{number} -l ServicePort_80={}",
+            "-l ServiceName=s{number} -l HealthCheck=Tcp -l ServicePort_80={}",
             FIRST_PORT + number
         );
         engine.run(&format!("s{number}"), &labels);
