@@ -124,8 +124,7 @@ impl Recorder {
         let service = &change.service;
         let is_own = service.hostname == *self.views_rx.borrow().catalog.hostname;
         // An instance that crashes beside others of its service ends at once. One that was removed has no check any more.
-        let may_have_crashed = service.is_tombstone() && change.previous != Status::Unhealthy;
-        let has_failed = is_own && (service.status == Status::Unhealthy || may_have_crashed);
+        let has_failed = is_own && matches!(service.status, Status::Unhealthy | Status::Tombstone);
         let reason = has_failed.then(|| failure(&self.checks_rx.borrow(), &service.id));
         let mut event = Event::of_instance(service, change.previous, reason.flatten(), now());
         if change.derived {

@@ -17,7 +17,7 @@ use super::{
     traffic::Failing,
 };
 use api::schema::{
-    Counts, Failures, Instance, Instances, Overview, Port, ServiceSummary, Services,
+    Counts, Failures, Home, Homes, Instance, Instances, Overview, Port, ServiceSummary, Services,
 };
 use api::selection::similar;
 use problem::shell_word;
@@ -239,6 +239,7 @@ impl Listing<'_> {
                 tell(&format!("{name} is down: {STILL_CALLED}"));
             }
         }
+        tell_of_unlisted_homes(agent, &listed, all).await;
         failing.tell_gap();
         Ok(())
     }
@@ -259,6 +260,36 @@ impl Listing<'_> {
             text = value.to_string();
         }
         self.output.json(&staleness::marked(&text, self.overview))
+    }
+}
+
+/// Names the services of the listed projects that have no record any more, since their homes have gone.
+async fn tell_of_unlisted_homes(agent: &Agent, listed: &[&ServiceSummary], all: &[ServiceSummary]) {
+    let shown_projects = Vec::from_iter(
+        listed
+            .iter()
+            .filter_map(|service| service.project.as_deref()),
+    );
+    if shown_projects.is_empty() {
+        return;
+    }
+    // The table is complete without this document.
+    let Homes { homes, .. } = agent.read("/api/v2/homes").await.unwrap_or_default();
+    for Home {
+        service: name,
+        host,
+        ..
+    } in homes.iter().filter(|home| !home.is_member)
+    {
+        let is_in_shown_project = name
+            .rsplit_once('/')
+            .is_some_and(|(project, _)| shown_projects.contains(&project));
+        if is_in_shown_project && all.iter().all(|service| service.name != *name) {
+            tell(&format!(
+                "no host runs {name}: its home {host} is no member; run `sidecar explain {}`",
+                shell_word(name)
+            ));
+        }
     }
 }
 
