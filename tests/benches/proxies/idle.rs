@@ -12,8 +12,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::ways::{self, Way};
 
 const WANTED: u64 = 10_000;
-/// Open files of a proxy besides the two per connection.
-const SPARE_FILES: u64 = 600;
+/// A connection takes two files, and the built-in proxy reserves a share of its limit for other uses.
+const FILES_PER_CONNECTION: u64 = 3;
 /// Connections of the readiness probes.
 const FORMER_FILES: usize = 8;
 /// A proxy may release buffers of clients that are idle for a while.
@@ -58,11 +58,11 @@ fn with_lab(act: impl FnOnce(&Lab)) {
     act(&lab);
 }
 
-/// Number of connections that the limit of open files allows, with two files per connection in the proxy. Raises the
-/// limit for this process and its children as far as possible.
+/// Number of connections that the limit of open files allows. Raises the limit for this process and its children as far
+/// as possible.
 fn connections() -> usize {
     let mut limit = getrlimit(Resource::Nofile);
-    let wanted = 2 * WANTED + SPARE_FILES;
+    let wanted = WANTED * FILES_PER_CONNECTION;
     if limit.maximum.is_some_and(|maximum| maximum < wanted) {
         let higher = Rlimit {
             current: Some(wanted),
@@ -74,7 +74,7 @@ fn connections() -> usize {
     limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).unwrap();
-    let possible = (limit.maximum.unwrap_or(u64::MAX) - SPARE_FILES) / 2;
+    let possible = limit.maximum.unwrap_or(u64::MAX) / FILES_PER_CONNECTION;
     if possible < WANTED {
         println!(
             "no process may have more than {} open files",
