@@ -188,7 +188,7 @@ fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Objection> {
     ));
     let problem = match plan.has_working_copy(name) {
         true => problem.fix("to move it, stop it there and copy its data; if the data may differ, give it the label SidecarData=false"),
-        false => problem.fix("it does not work there; if its data is lost, insist, which makes this host its home, and then restore a backup"),
+        false => problem.fix("that copy does not work; if its data is lost, insist, which makes this host its home, and then restore a backup"),
     };
     let subjects = [qualified].into_iter().chain(hosts);
     Some(Objection::new(Code::SecondCopy, subjects, problem))

@@ -114,10 +114,14 @@ fn outdated_database_gets_no_caller_after_a_restore() {
         "shop/db",
         "old",
     );
-    assert_says(
-        &new.types("sidecar compose --force web db && docker compose up -d"),
-        &["The home of shop/db is new", "sidecar home shop/db old"],
-    );
+    let report = new.types("sidecar compose --force web db 2>&1 && docker compose up -d");
+    let outcome = [
+        "! compose",
+        "The home of shop/db is new",
+        "sidecar home shop/db old",
+    ];
+    assert_says(&report, &outcome);
+    assert!(!report.contains("insist"), "{report}");
     store(new, "restored");
     wait_reads(front, "restored");
 

@@ -19,7 +19,7 @@ use compose::{
 };
 use discovery::SourceName;
 use host::draft::Draft;
-use problem::Problem;
+use problem::{Finding, Problem};
 
 use super::options::ProjectOptions;
 use crate::{
@@ -233,13 +233,19 @@ fn weigh_objections(
     let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
     let new = Vec::from_iter(objections.iter().filter(is_new));
     for objection in &new {
-        let problem = if is_forced {
-            objection.problem.clone().demoted()
+        let problem = objection.problem.clone();
+        let finding = if is_forced {
+            // The user has decided, and a remedy would read like a refusal.
+            Finding {
+                fix: None,
+                command: None,
+                ..problem.demoted().into()
+            }
         } else {
-            objection.problem.clone()
+            problem.into()
         };
         let mut errors = Output::stderr();
-        errors.lines(&[finding::line(&problem.into(), &errors)])?;
+        errors.lines(&[finding::line(&finding, &errors)])?;
     }
     if !new.is_empty() && !is_forced {
         return Err(Failure::no("nothing was changed; to insist, add --force"));

@@ -211,7 +211,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
     // Only its image may show that one is a server.
     if !plan.tools.is_empty() {
         notes.push(format!(
-            "Taken for tools of `docker compose run`: {}. If one is a server, name it on its host, and then repeat this command here.",
+            "These services start only with `docker compose run`: {}. If one should keep running, name it on its host, and then repeat this command here.",
             some_of(&plan.tools, NAMED_MAX)
         ));
     }
@@ -370,7 +370,7 @@ pub(super) fn after_removal(
     } else {
         &[]
     };
-    lines.push("This starts ALL services here, without the data of other hosts:".to_owned());
+    lines.push("To run ALL services here, without the data of other hosts:".to_owned());
     lines.push(format!(
         "  {} up -d --remove-orphans",
         compose.command_line(flagged)
