@@ -42,7 +42,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "README.md",
-        "sudo docker run -d -l ServiceName=hello -l ServicePort_80=9500 -l HealthCheck=Tcp traefik/whoami",
+        "sudo docker run -d --name whoami -l ServiceName=hello -l ServicePort_80=9500 -l HealthCheck=Tcp traefik/whoami",
         "documentation.rs::readme_sets_up_private_cluster_in_four_commands",
     ),
     (
