@@ -246,17 +246,25 @@ fn abandoned_data(
     {
         return None;
     }
+    let problem = Problem::failed(PART, format!("{name} has data on this host"));
+    let anonymous_volume = container.and_then(|container| container.anonymous_volume.as_ref());
     // The callers have gone to the new home already. Compose would lose track of an anonymous volume, though.
-    let is_anonymous = container.is_some_and(|container| container.anonymous_volume.is_some());
-    if plan.home_elsewhere(name).is_some() && !plan.previous.copies.contains(name) && !is_anonymous
+    if let Some(home) = plan.home_elsewhere(name)
+        && !plan.previous.copies.contains(name)
     {
-        return None;
+        let (host, id) = (&home.host, anonymous_volume?);
+        let problem = problem
+            .because(format!(
+                "its home is {host} now, and Compose will not use the anonymous volume {id} again"
+            ))
+            .fix("save what you still need from that volume, and then insist");
+        return Some(Objection::new(Code::AbandonedData, [name], problem));
     }
     // `docker compose down` removes the container and keeps the data.
     let has_run = |mount: &&Mount| {
         container.is_some() || (mount.is_filled && plan.previous.services.contains(name))
     };
-    let place = match container.and_then(|container| container.anonymous_volume.as_ref()) {
+    let place = match anonymous_volume {
         Some(id) => format!("the anonymous volume {id}, which Compose will not use again"),
         None => match service.data_mount().filter(has_run) {
             Some(mount) => mount.title(),
@@ -265,7 +273,7 @@ fn abandoned_data(
                 .map(|_| "its container".to_owned())?,
         },
     };
-    let problem = Problem::failed(PART, format!("{name} has data on this host")).because(format!(
+    let problem = problem.because(format!(
         "its callers would no longer see the data in {place}"
     ));
     let problem = problem.fix(format!(

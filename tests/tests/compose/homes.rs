@@ -106,6 +106,9 @@ fn outdated_database_gets_no_caller_after_a_restore() {
         &["its home is old since", "it first ran there"],
     );
 
+    let refusal = old.attempts("sidecar drain --host").unwrap_err();
+    assert_says(&refusal, &["move the services with data"]);
+
     // The host is lost, with its database running.
     lab.cable(OLD, false);
     // The restore does not wait until the others have noticed that.

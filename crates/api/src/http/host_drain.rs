@@ -156,9 +156,18 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
     }
     let names = some_of(&services, SERVICES_NAMED_MAX);
     let host = &view.catalog.hostname;
+    // A second instance of a database would start without the data.
+    let has_data = instances
+        .iter()
+        .any(|record| record.traits.has_data() && services.contains(record.name.as_str()));
+    let remedy = if has_data {
+        "move the services with data as docs/data.md shows"
+    } else {
+        "start one there that is reachable and has the same ServicePorts"
+    };
     let message = format!(
-        "{host} is not drained: no other host has a healthy instance of {names}; start one there that is reachable and has \
-         the same ServicePorts, or accept the outage with --force (in the API, force=true)"
+        "{host} is not drained: no other host has a healthy instance of {names}; {remedy}, or accept the outage with \
+         --force (in the API, force=true)"
     );
     reject(StatusCode::CONFLICT, message)
 }

@@ -102,6 +102,38 @@ fn repeated_choice_of_a_former_home_never_gets_the_callers_back() {
 }
 
 #[test]
+fn former_home_is_not_advised_to_keep_a_copy_with_an_anonymous_volume() {
+    let (project, cluster) = (shop(true), with_home("there", Some("Alive"), |_| {}));
+    let previous = Choice {
+        project: "shop".into(),
+        services: names("web db"),
+        ..Choice::default()
+    };
+    let containers = [LocalContainer {
+        service: "db".into(),
+        anonymous_volume: Some("68536657".into()),
+        ..LocalContainer::default()
+    }];
+    let plan = Plan::new(
+        &project,
+        names("web"),
+        Some(&previous),
+        &cluster,
+        &containers,
+    );
+    let objections = guards::objections(&plan, &containers);
+    let [objection] = &objections[..] else {
+        panic!("{objections:?}");
+    };
+    let problem = &objection.problem;
+    assert!(
+        problem.cause.starts_with("its home is there now"),
+        "{problem:?}"
+    );
+    assert!(problem.remedy.ends_with("and then insist"), "{problem:?}");
+}
+
+#[test]
 fn volume_of_a_former_home_is_no_evidence_of_a_copy() {
     for (is_member, reason) in [(true, HomeReason::Move), (false, HomeReason::Restore)] {
         let cluster = with_home("there", None, |home| {
