@@ -463,12 +463,13 @@ pub(crate) fn text(value: &Value) -> &str {
 
 /// Returns the failure of a call of `docker` or Compose, whose message is the `cause`.
 pub(crate) fn failure(what: &str, cause: &str) -> Failure {
-    let problem = Problem::failed("compose", what).because(cause);
+    let problem = Problem::failed("compose", what);
+    // That message quotes the whole request, which would hide the remedy.
     if cause.to_lowercase().contains(SOCKET_DENIED) {
-        let remedy = "this user may not use Docker's socket: repeat the command with sudo";
-        return Failure::of(problem.fix(remedy));
+        let problem = problem.because("this user has no permission to use Docker's socket");
+        return Failure::of(problem.fix("repeat the command with sudo"));
     }
-    Failure::of(problem)
+    Failure::of(problem.because(cause))
 }
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ async fn forget(
         return Ok(Exit::Ok);
     }
     let mut lines = vec![format!(
-        "{name} and its instances are forgotten; it is a member again if it returns"
+        "{name} and its instances are forgotten; it is a member again if it returns, unless it was expelled"
     )];
     if !unconfirmed.is_empty() {
         let hosts = unconfirmed.join(", ");
