@@ -4,7 +4,7 @@ use blackbox::{Image, Page, require};
 
 use super::*;
 
-const SHOP: &str = "volumes: { rows: {} }
+const SHOP: &str = "volumes: { orders: {} }
 services:
   web:
     image: postgres
@@ -17,7 +17,7 @@ services:
     command: [/start]
     stop_signal: SIGINT
     expose: ['5432']
-    volumes: ['rows:/var/lib/postgresql/data']
+    volumes: ['orders:/var/lib/postgresql/data']
 ";
 
 /// Sends a statement to `server` from a container of this host.
