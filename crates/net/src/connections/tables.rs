@@ -36,7 +36,7 @@ pub(super) enum Filter {
     Container(u32),
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Socket {
     local: SocketAddr,
     peer: SocketAddr,
@@ -171,7 +171,14 @@ fn read(process: &str) -> Option<Vec<Socket>> {
     let mut tables = fs::read_to_string(format!("/proc/{process}/net/tcp")).ok()?;
     // A kernel without IPv6 has no second table.
     tables.extend(fs::read_to_string(format!("/proc/{process}/net/tcp6")));
-    Some(tables.lines().filter_map(socket).collect())
+    Some(distinct_sockets(&tables))
+}
+
+/// The kernel writes a table in pieces, and repeats lines if sockets are opened between two of them.
+fn distinct_sockets(tables: &str) -> Vec<Socket> {
+    let mut seen = BTreeSet::new();
+    let sockets = tables.lines().filter_map(socket);
+    sockets.filter(|socket| seen.insert(*socket)).collect()
 }
 
 /// Parses a line: columns 2 and 3 are the addresses, 4 the state, 10 the inode.
@@ -220,6 +227,16 @@ mod tests {
         let _client = TcpStream::connect(ports[0].address).unwrap();
         let _server = listener.accept().unwrap();
         assert_eq!(counts(), [Some(1), Some(1), None]);
+    }
+
+    #[test]
+    fn repeated_line_is_one_socket() {
+        let table = "\
+            7: 0100007F:0050 0100007F:9C40 01 00000000:00000000 00:00000000 00000000 0 0 41
+            8: 0100007F:0050 0100007F:9C41 01 00000000:00000000 00:00000000 00000000 0 0 42
+            9: 0100007F:0050 0100007F:9C40 01 00000000:00000000 00:00000000 00000000 0 0 41";
+        let sockets = distinct_sockets(table).into_iter();
+        assert_eq!(Vec::from_iter(sockets.map(|socket| socket.inode)), [41, 42]);
     }
 
     #[test]
