@@ -1,7 +1,7 @@
 //! A project in `status`, `services`, `top` and `explain`.
 
 use super::*;
-use crate::cluster_fixtures::{run, run_until};
+use crate::fixtures::cluster::{run, run_until};
 
 fn file(label: &str) -> String {
     let service = format!("image: {IMAGE}, stop_signal: SIGKILL, labels: [{label}]");

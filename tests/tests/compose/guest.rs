@@ -1,7 +1,7 @@
 //! A developer's laptop runs one service of a project against the cluster's others.
 
 use super::*;
-use crate::{cluster_fixtures::Run, guests::as_user, invitations::invite};
+use crate::{fixtures::cluster::Run, guests::as_user, keys::invitations::invite};
 
 /// `web` writes to its source directory, waits for a migration, and is called by `worker`.
 fn services() -> String {

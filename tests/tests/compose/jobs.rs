@@ -5,7 +5,7 @@ use std::time::Duration;
 use blackbox::{eventually, throughout};
 
 use super::*;
-use crate::agent_fixtures::stop_for_restart;
+use crate::fixtures::agent::stop_for_restart;
 
 /// Time after which the lock of a silent host ends, with a margin.
 const LEASE: Duration = Duration::from_secs(35);

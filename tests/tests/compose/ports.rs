@@ -10,9 +10,11 @@ use rustix::process::Signal;
 
 use super::{agents, assert_says};
 use crate::{
-    agent_fixtures::{document, stop},
-    check::*,
-    plane_fixtures::*,
+    fixtures::{
+        agent::{document, stop},
+        check::*,
+        plane::*,
+    },
     upgrade::replace,
 };
 

@@ -5,9 +5,9 @@ use std::{collections::BTreeSet, fs, thread, time::Duration};
 use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, Prometheus, eventually, project, sidecar};
 
 use super::{agents, assert_says};
-use crate::{
+use crate::fixtures::{
     check::*,
-    plane_fixtures::{contains, spawn},
+    plane::{contains, spawn},
 };
 
 /// Prometheus takes new targets only every 5 s, and a busy machine notices a death late.

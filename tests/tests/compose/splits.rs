@@ -68,7 +68,7 @@ fn lost_override_file_is_a_failure_that_a_bare_call_repairs() {
     replace(&mut agents[0], &sidecar());
     front.types("docker compose up -d; docker exec shop-db-1 /bin/busybox touch /data/order");
     doctor_fails_soon(&front, "a second shop/db runs on this host");
-    let local = crate::agent_fixtures::document(&agents[0], "/api/v2/local").unwrap();
+    let local = crate::fixtures::agent::document(&agents[0], "/api/v2/local").unwrap();
     let first = &local["problems"][0];
     assert_eq!([&first["part"], &first["severity"]], ["data", "failed"]);
     assert_says(&front.types(repair), &["stays in the volume rows"]);

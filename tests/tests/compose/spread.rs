@@ -55,7 +55,7 @@ services:
     assert_says(&output, &["recreates web"]);
     assert_eq!(engines[0].inspect("shop-clerk-1")["Id"], clerk);
     wait("the removed service is no longer announced", || {
-        let all = crate::agent_fixtures::document(&agents[0], "/api/v2/instances")?;
+        let all = crate::fixtures::agent::document(&agents[0], "/api/v2/instances")?;
         let mut instances = all["instances"].as_array().into_iter().flatten();
         let clerk = instances
             .find(|instance| instance["name"] == "shop/clerk")

@@ -135,7 +135,7 @@ fn blocks_match_their_language() {
 
 #[test]
 fn every_command_is_tested_or_exempt() {
-    let here = fs::read_to_string(project().join("tests/tests/documentation.rs")).unwrap();
+    let here = fs::read_to_string(project().join("tests/tests/documentation/mod.rs")).unwrap();
     // Calls with a page's name follow the list `ASIDE`.
     let calls = here
         .split("ASIDE: &")

@@ -3,7 +3,7 @@
 use blackbox::{PROXY_IP, Release};
 
 use super::*;
-use crate::{plane_fixtures::start_again, upgrade::replace};
+use crate::{fixtures::plane::start_again, upgrade::replace};
 
 /// Starts private members on all hosts but the laptop. The first has a database, and runs `program`.
 fn cluster(lab: &Lab, program: &std::path::Path) -> Vec<Agent> {

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::Site;
-use crate::cluster_fixtures::service;
+use crate::fixtures::cluster::service;
 
 /// Mean of the channels of the page's background, from 0 to 255.
 const BRIGHTNESS: &str = "getComputedStyle(document.body).backgroundColor.match(/\\d+/g).reduce((sum, channel) => sum + channel / 3, 0)";

@@ -4,9 +4,9 @@ use blackbox::{AgentBuilder, GOSSIP_PORT, Key, eventually};
 use serde_json::{Value, json};
 
 use super::Site;
-use crate::{
+use crate::fixtures::{
     check::{SETTLED, ensure},
-    cluster_fixtures::{checked_service, items, run},
+    cluster::{checked_service, items, run},
 };
 
 /// Waits until the explanation below `root` has this text, and returns its steps as pairs of state and name.

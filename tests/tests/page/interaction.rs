@@ -3,10 +3,10 @@
 use blackbox::{AgentBuilder, Answer, Key, Status, eventually};
 
 use super::{NAMES, Site, services};
-use crate::{
-    agent_fixtures::write_services,
+use crate::fixtures::{
+    agent::write_services,
     check::SETTLED,
-    cluster_fixtures::{checked_service, on_all, run},
+    cluster::{checked_service, on_all, run},
 };
 
 /// Waits until the row of a host's instance of `shared` has this word.

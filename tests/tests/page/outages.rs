@@ -19,9 +19,9 @@ use blackbox::{
 };
 
 use super::{RENDERED, Site};
-use crate::{
+use crate::fixtures::{
     check::{Check, ensure, serves},
-    cluster_fixtures::{PORT, checked_service, on_all, run},
+    cluster::{PORT, checked_service, on_all, run},
     dock::{PAGE, SERVE_UNTIL_EXIT},
 };
 

@@ -6,9 +6,9 @@ use blackbox::{AgentBuilder, Engine, IMAGE, eventually};
 use serde_json::Value;
 
 use super::Site;
-use crate::{
+use crate::fixtures::{
     check::{SETTLED, ensure},
-    cluster_fixtures::{items, run},
+    cluster::{items, run},
 };
 
 #[test]

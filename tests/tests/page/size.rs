@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::Site;
-use crate::cluster_fixtures::service;
+use crate::fixtures::cluster::service;
 
 const PAGE_BYTES: u64 = 260 * 1024;
 

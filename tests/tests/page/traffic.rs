@@ -4,7 +4,7 @@ use blackbox::{AgentBuilder, Answer, GOSSIP_PORT, Key, PROXY_IP, Traffic};
 use serde_json::{Value, json};
 
 use super::{Site, appearance::assert_readable};
-use crate::cluster_fixtures::{checked_service, service};
+use crate::fixtures::cluster::{checked_service, service};
 
 /// Expression for the names in the list of services.
 const ORDER: &str = "all('#services .opener').map(name => name.textContent).join()";

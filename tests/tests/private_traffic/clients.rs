@@ -12,10 +12,12 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    agent_fixtures::{cli, document, stop, succeeds},
-    check::*,
-    join_token::{join_token, private},
-    plane_fixtures::*,
+    fixtures::{
+        agent::{cli, document, stop, succeeds},
+        check::*,
+        plane::*,
+    },
+    keys::join_token::{join_token, private},
 };
 
 const SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";

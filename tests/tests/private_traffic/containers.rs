@@ -14,7 +14,7 @@ use blackbox::{
 use rustix::{net::sockopt::set_socket_linger, process::Signal};
 
 use super::*;
-use crate::{agent_fixtures::succeeds, join_token::private, upgrade::replace};
+use crate::{fixtures::agent::succeeds, keys::join_token::private, upgrade::replace};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 /// Host of the database and the other protocols.

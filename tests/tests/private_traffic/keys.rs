@@ -6,7 +6,7 @@ use blackbox::{GOSSIP_PORT, LegacyPeer, Route, Timing};
 use rustix::process::Signal;
 
 use super::*;
-use crate::join_token::private;
+use crate::keys::join_token::private;
 
 fn use_all_protocols(client: &Host, server: usize) {
     for protocol in Protocol::ALL {

@@ -3,7 +3,7 @@
 use blackbox::{Agent, GOSSIP_PORT, PROXY_IP};
 
 use super::*;
-use crate::join_token::private;
+use crate::keys::join_token::private;
 
 /// Size of the range of ports on the server's host.
 const PORTS: u16 = 400;

@@ -8,7 +8,7 @@ use super::{
     HELLO, NO_TEXT, PLAIN_TEXTS, SETTLED, Sessions, cli, connections_open_at_once, contains, hello,
     serve, served_by, start_again, stop, succeeds, targets,
 };
-use crate::join_token::{join_token, private};
+use crate::keys::join_token::{join_token, private};
 
 /// Hosts by their data plane. `runtime` and `classic` are the modes of HAProxy.
 const PLANES: [&str; 6] = ["builtin", "kernel", "runtime", "classic", "envoy", "none"];

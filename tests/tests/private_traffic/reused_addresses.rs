@@ -22,7 +22,7 @@ impl Shop {
         let lab = Lab::new(&["server", "client"]);
         let [engine] = engines(&lab);
         let token = join_token(&lab, lab.host(SERVER), "").token();
-        let agent = |host| crate::join_token::private(&lab, host, &token);
+        let agent = |host| crate::keys::join_token::private(&lab, host, &token);
         let agents = [
             with_docker(agent(SERVER), &engine).start(),
             agent(1).start(),

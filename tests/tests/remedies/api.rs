@@ -4,10 +4,14 @@ use blackbox::{API_PORT, Lab, Profile, eventually};
 
 use super::Shell;
 use crate::{
-    check::{SETTLED, equals},
-    cluster_fixtures::assert_contains,
-    invitations::operate,
-    join_token::{join_token, private},
+    fixtures::{
+        check::{SETTLED, equals},
+        cluster::assert_contains,
+    },
+    keys::{
+        invitations::operate,
+        join_token::{join_token, private},
+    },
 };
 
 const WARNING: &str = "the API answers at the public address 203.0.113.1:7777 without a token";

@@ -6,10 +6,10 @@ use super::{
     SETTLED, Shell,
     sources::{await_service, expect_no_problems},
 };
-use crate::{
+use crate::fixtures::{
     check::ensure,
     dock::{Dock, PAGE},
-    source_fixtures::local,
+    source::local,
 };
 
 const SHOP: &str = "-l ServiceName=shop -l ServicePort_80=9500 --stop-timeout 0";

@@ -1,9 +1,9 @@
 //! Mistakes that leave a service without a route, and the remedies of `explain`.
 
 use super::Shell;
-use crate::{
+use crate::fixtures::{
     dock::{Dock, WEB},
-    source_fixtures::assert_parts,
+    source::assert_parts,
 };
 
 const EXPLAIN: &str = "explain web";

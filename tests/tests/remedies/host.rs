@@ -8,10 +8,10 @@ use blackbox::{
 };
 
 use super::{SETTLED, Shell, without_capabilities};
-use crate::{
-    agent_fixtures::document,
-    plane_fixtures::{self, NO_BPF},
-    source_fixtures::{assert_parts, local},
+use crate::fixtures::{
+    agent::document,
+    plane::{self, NO_BPF},
+    source::{assert_parts, local},
 };
 
 const PORT: u16 = 8300;
@@ -84,7 +84,7 @@ fn service_port_of_another_program() {
     );
     let mut bystander = lab.program(0, "bystander", &["python3", "-c", &script]);
     eventually("the bystander has its port", SETTLED, || {
-        plane_fixtures::contains(bystander.log(), "bound")
+        plane::contains(bystander.log(), "bound")
     });
     let address = anywhere(SERVICE_PORT).to_string();
     let backend = env!("CARGO_BIN_EXE_lab-backend");
@@ -93,7 +93,7 @@ fn service_port_of_another_program() {
         let connection = lab.host(0).connect((lab.host(0).ip, SERVICE_PORT).into());
         connection.map_err(|error| error.to_string())
     });
-    let _agent = plane_fixtures::without_capabilities(&lab, with_service(&lab), NO_BPF).start();
+    let _agent = plane::without_capabilities(&lab, with_service(&lab), NO_BPF).start();
     Shell::new(&lab, 0).corrects("doctor", "web: cannot listen");
     expect_served(&lab);
     assert_eq!(bystander.exit(), None);
@@ -121,7 +121,7 @@ fn api_port_of_a_web_server() {
     let _server = Responder::start(lab.host(0), anywhere(API_PORT));
     let problems = Shell::new(&lab, 0).problems("doctor").unwrap();
     let owner = format!("(pid {}) holds it", std::process::id());
-    plane_fixtures::contains(format!("{problems:?}"), &owner).unwrap();
+    plane::contains(format!("{problems:?}"), &owner).unwrap();
 }
 
 #[test]
@@ -182,14 +182,14 @@ fn proxy_process_that_hangs() {
     let agent = with_service(&lab).start();
     let worker = eventually("the proxy runs", SETTLED, || {
         agent.expect_ready()?;
-        let workers = plane_fixtures::workers(&agent.host);
+        let workers = plane::workers(&agent.host);
         workers
             .first()
             .copied()
             .ok_or_else(|| "it does not".to_owned())
     });
     let shell = Shell::new(&lab, 0);
-    let frozen = plane_fixtures::Frozen::new(worker);
+    let frozen = plane::Frozen::new(worker);
     // The printed command would end the proxies of all tests on this machine.
     shell.remedy("doctor", "the proxy process hangs");
     drop(frozen);

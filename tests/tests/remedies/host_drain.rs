@@ -6,10 +6,10 @@ use blackbox::{AgentBuilder, Lab, PROXY_IP, Responder, Status};
 use rustix::process::Signal;
 
 use super::Shell;
-use crate::{
-    agent_fixtures::{stop_for_restart, write_services},
+use crate::fixtures::{
+    agent::{stop_for_restart, write_services},
     check::{SETTLED, ensure, serves, wait},
-    cluster_fixtures::{PORT, expect_endpoints, on_all, run, run_until, service},
+    cluster::{PORT, expect_endpoints, on_all, run, run_until, service},
     dock::Dock,
 };
 
@@ -117,12 +117,12 @@ fn drain_of_a_host_waits_for_the_requests_in_its_containers() {
     );
     dock.await_served(9500);
     wait("the private port is served", || {
-        serves(host, 9501, crate::dock::PAGE)
+        serves(host, 9501, crate::fixtures::dock::PAGE)
     });
     let requests = [begin_request(&dock, 1, 9500), begin_request(&dock, 0, 9501)];
     // A later request has passed each proxy, so the earlier one has its connection.
     dock.await_served(9500);
-    serves(host, 9501, crate::dock::PAGE).unwrap();
+    serves(host, 9501, crate::fixtures::dock::PAGE).unwrap();
 
     let public = format!(
         "of public still has 1 open connection after 1s, from {}",

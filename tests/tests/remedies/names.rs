@@ -5,7 +5,7 @@ use std::path::Path;
 use blackbox::{Engine, Lab, PROXY_IP, require};
 
 use super::Shell;
-use crate::dock::PAGE;
+use crate::fixtures::dock::PAGE;
 
 /// A program that succeeds if all its arguments have an address.
 const LOOKUP: &str = "#include <netdb.h>

@@ -4,9 +4,11 @@ use blackbox::{AgentBuilder, Engine, IMAGE, Lab, PROXY_IP, eventually, sidecar};
 
 use super::{SETTLED, Shell, sources::expect_no_problems};
 use crate::{
-    check::serves,
-    dock::{Dock, PAGE},
-    unpublished_ports::with_visible_processes,
+    discovery::unpublished_ports::with_visible_processes,
+    fixtures::{
+        check::serves,
+        dock::{Dock, PAGE},
+    },
 };
 
 const SHOP: &str = "-l ServiceName=shop -l ServicePort_80=9500 -l HealthCheck=Tcp";

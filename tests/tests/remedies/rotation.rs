@@ -7,10 +7,12 @@ use serde_json::Value;
 
 use super::Shell;
 use crate::{
-    agent_fixtures::stop_for_restart,
-    check::{equals, metric, wait},
-    cluster_fixtures::{Run, on_all},
-    join_token::private,
+    fixtures::{
+        agent::stop_for_restart,
+        check::{equals, metric, wait},
+        cluster::{Run, on_all},
+    },
+    keys::join_token::private,
 };
 
 const OLD_KEY: &str = "an old key is still valid";

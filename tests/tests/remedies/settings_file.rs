@@ -6,10 +6,10 @@ use blackbox::{AgentBuilder, Lab, ServiceManager, sidecar};
 use serde_json::Value;
 
 use super::mentions;
-use crate::{
+use crate::fixtures::{
     check::{ensure, wait},
-    cluster_fixtures::{assert_contains, items},
-    source_fixtures::eventually_by_command,
+    cluster::{assert_contains, items},
+    source::eventually_by_command,
 };
 
 const FILE: &str = "/etc/default/sidecar";

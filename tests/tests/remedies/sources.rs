@@ -11,11 +11,11 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use super::{SETTLED, Shell, mentions};
-use crate::{
-    agent_fixtures::document,
+use crate::fixtures::{
+    agent::document,
     check::ensure,
     dock::{Dock, PAGE, SERVE_UNTIL_EXIT, WEB},
-    source_fixtures::{eventually_by_command, has_parts, local},
+    source::{eventually_by_command, has_parts, local},
 };
 
 /// Options of containers with one mistake each, and a part of the problem. Placeholders:

@@ -11,9 +11,8 @@ use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, Release, sidecar};
 
 use super::{before, replace};
 use crate::{
-    check::*,
-    join_token::{join_token, private},
-    plane_fixtures::*,
+    fixtures::{check::*, plane::*},
+    keys::join_token::{join_token, private},
 };
 
 const CALL_PAUSE: Duration = Duration::from_millis(20);

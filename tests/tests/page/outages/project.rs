@@ -5,8 +5,10 @@ use blackbox::{IMAGE, ProjectDirectory};
 use super::*;
 use crate::{
     guests::connect,
-    invitations::{invite, operate},
-    join_token::{join_token, private},
+    keys::{
+        invitations::{invite, operate},
+        join_token::{join_token, private},
+    },
     page::appearance::assert_readable,
 };
 

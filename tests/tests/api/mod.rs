@@ -1,0 +1,8 @@
+//! The HTTP API and the webhooks.
+
+mod access;
+mod go_clients;
+mod listeners;
+mod secrets;
+mod shapes;
+mod v2;

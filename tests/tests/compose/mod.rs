@@ -1,0 +1,215 @@
+//! One Compose file on several hosts.
+
+mod commands;
+mod database;
+mod example;
+mod files;
+mod guest;
+mod homes;
+mod jobs;
+mod ports;
+mod releases;
+mod scrapes;
+mod splits;
+mod spread;
+mod tutorial;
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    thread,
+};
+
+use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, sidecar};
+use rustix::process::Signal;
+
+use crate::{
+    fixtures::{agent::stop, check::*, plane::*},
+    keys::join_token::{join_token, private},
+    upgrade::{before, replace},
+};
+
+/// Starts a cluster with a key on the first hosts.
+fn agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
+    let token = join_token(lab, lab.host(0), "").token();
+    let start = |(host, engine): (usize, &Engine)| {
+        let agent = private(lab, host, &token).env("SIDECAR_DISCOVERY", "docker");
+        agent.env("DOCKER_URL", &engine.url()).start()
+    };
+    let agents = Vec::from_iter(engines.iter().enumerate().map(start));
+    agents.iter().for_each(wait_ready);
+    agents
+}
+
+#[track_caller]
+fn assert_says(output: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(output.contains(part), "no {part:?} in:\n{output}");
+    }
+}
+
+/// `db` has its port only from its image, and `web` listens at one that nothing declares.
+fn two_services() -> String {
+    format!(
+        "services:
+  web:
+    image: {IMAGE}
+    command: [/bin/busybox, httpd, -f, -p, '3000']
+    stop_signal: SIGKILL
+    depends_on: {{ db: {{ condition: service_healthy }} }}
+  db:
+    image: {IMAGE}
+    stop_signal: SIGKILL
+    environment: {{ PASSWORD: hunter2, VIRTUAL_HOST: db.example }}
+    labels: {{ note: costs $$5 }}
+    volumes: [/data]
+    expose: ['79']
+"
+    )
+}
+
+/// Asserts that a refusal names the copy on a host that was just lost, whether or not the others have noticed the loss.
+fn assert_names_lost_copy(refusal: &str, service: &str, host: &str) {
+    let unnoticed = format!("{service} already runs on {host}");
+    let noticed = format!("the data of {service} was last on {host}, which is dead");
+    assert!(
+        refusal.contains(&unnoticed) || refusal.contains(&noticed),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn stand_in_keeps_its_clients_while_agent_and_proxy_are_away() {
+    let lab = Lab::new(&["front", "back"]);
+    let engines = [
+        Engine::start_newest(&lab, lab.host(0), "front"),
+        Engine::start(&lab, lab.host(1), "back"),
+    ];
+    let mut agents = agents(&lab, &engines);
+    let [front, back] =
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    for project in [&front, &back] {
+        project.write("compose.yaml", &two_services());
+    }
+    assert_says(
+        &front.types("sidecar compose web"),
+        &["No host runs db yet"],
+    );
+    thread::scope(|scope| {
+        scope.spawn(|| front.types("docker compose up -d"));
+        wait("the stand-in waits", || {
+            contains(front.attempts("docker ps")?, "health: starting")
+        });
+        back.types("sidecar compose db && docker compose up -d --wait");
+    });
+    let call = "docker exec shop-web-1 /bin/busybox wget -qO- http://db/";
+    assert_eq!(front.types(call), "back");
+    let stand_in = engines[0].inspect("shop-db-1");
+    assert_says(
+        &stand_in["Config"].to_string(),
+        &["VIRTUAL_HOST=db.example", "costs $5"],
+    );
+    assert!(!stand_in.to_string().contains("hunter2"));
+    assert_says(
+        &front.types("sidecar explain shop/db"),
+        &["db:80 leads to", "through a tunnel"],
+    );
+    wait("the caller is named", || {
+        contains(
+            front.attempts("sidecar explain shop/db")?,
+            "service shop/web",
+        )
+    });
+
+    replace(&mut agents[0], &sidecar());
+    assert_eq!(front.types(call), "back");
+
+    // As after a reboot: the stand-in starts first, and has to remember its port.
+    stop(&mut agents[0], Signal::TERM);
+    front.types("docker restart shop-db-1");
+    let networks = &engines[0].inspect("shop-db-1")["NetworkSettings"]["Networks"];
+    let ip: IpAddr = networks["shop_default"]["IPAddress"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
+    let mut client = wait("the port is open", || {
+        lab.host(0)
+            .connect(SocketAddr::new(ip, 80))
+            .map_err(describe)
+    });
+    std::io::Write::write_all(&mut client, b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    agents[0].set("SIDECAR_PROXY", "none");
+    start_again(&mut agents[0]);
+    client.set_read_timeout(Some(SETTLED)).unwrap();
+    assert!(std::io::read_to_string(client).unwrap().ends_with("back"));
+
+    second_database_is_refused_or_reported(&front, &back);
+}
+
+fn second_database_is_refused_or_reported(
+    front: &ProjectDirectory<'_>,
+    back: &ProjectDirectory<'_>,
+) {
+    let refusal = front.attempts("sidecar compose web db").unwrap_err();
+    assert_says(&refusal, &["shop/db already runs on back", "--force"]);
+    assert_says(
+        &back.attempts("sidecar compose web").unwrap_err(),
+        &["db has data on this host"],
+    );
+    let reports = |text| {
+        wait(text, || {
+            contains(front.types("sidecar doctor || true"), text)
+        });
+    };
+    front.types("sidecar compose --force db && sidecar compose && docker compose up -d");
+    reports("shop/db stores data on several hosts");
+    front.types("sidecar compose --off && docker compose up -d db");
+    reports("a second shop/db runs on this host");
+}
+
+#[test]
+fn earlier_build_relays_a_project_and_opens_no_port() {
+    let lab = Lab::new(&["dock", "earlier", "late"]);
+    let engine = Engine::start(&lab, lab.host(0), "dock");
+    let key = crate::fixtures::agent::succeeds(lab.host(0), "keygen");
+    let agent = |host, program: &Path| {
+        let agent = blackbox::AgentBuilder::new(&lab, host).program(program);
+        agent
+            .env("SIDECAR_GOSSIP_KEY", key.trim())
+            .env("SIDECAR_SEEDS", &lab.host(1).ip.to_string())
+    };
+    let earlier = agent(1, &before()).start();
+    let _dock = agent(0, &sidecar())
+        .env("SIDECAR_DISCOVERY", "docker")
+        .env("DOCKER_URL", &engine.url())
+        .start();
+    engine.run(
+        "db",
+        "-v /data -l SidecarCompose=shop/db -l SidecarComposeServices=db,web",
+    );
+    let document = crate::fixtures::agent::document;
+    wait("the earlier build has the instance", || {
+        contains(document(&earlier, "/api/v2/instances")?, "Alive")
+    });
+    let routes = document(&earlier, "/api/v2/routes").unwrap();
+    assert_eq!(
+        [&routes["routes"], &routes["excluded"]].map(ToString::to_string),
+        ["[]"; 2]
+    );
+
+    // The late host can get the record only from the earlier build.
+    let rule = format!(
+        "table inet apart {{ chain input {{ type filter hook input priority 0; ip saddr {} drop; }}; }}",
+        lab.host(0).ip
+    );
+    lab.host(2).output(&["nft", &rule]);
+    let late = agent(2, &sidecar()).start();
+    let project = serde_json::json!({ "name": "shop", "services": ["db", "web"], "data": true });
+    wait("the late host knows the project", || {
+        equals(
+            &document(&late, "/api/v2/instances")?["instances"][0]["project"],
+            &project,
+        )
+    });
+}

@@ -1,0 +1,61 @@
+//! Docker engines over TCP, with and without TLS, configured by the variables of the Docker CLI.
+
+use blackbox::{Engine, Identity, Lab, Relay, Status, eventually};
+
+use crate::fixtures::{
+    check::SETTLED,
+    dock::{PAGE, WEB},
+    source::{has_parts, local, with_variables},
+};
+
+const TLS_URL: &str = "tcp://10.88.0.1:2376";
+/// Creates the files of a client in the directory `$0`, beside those of an [`Identity`].
+const CLIENT_FILES: &str = "cd \"$0\" && cp ca.crt ca.pem && openssl req -x509 -days 2 -CA ca.crt -CAkey ca.key \
+    -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=agent -keyout key.pem -out cert.pem \
+    -addext extendedKeyUsage=clientAuth -addext basicConstraints=critical,CA:FALSE";
+
+#[test]
+fn reaches_the_engine_by_socket_tcp_and_tls() {
+    let lab = Lab::new(&["dock"]);
+    let (host, directory) = (lab.host(0), lab.dir().display().to_string());
+    Identity::make(lab.dir(), "10.88.0.1");
+    host.output(&["sh", "-c", CLIENT_FILES, &directory]);
+    // The engine runs in the lab's directory.
+    let files = "--tlscacert=ca.crt --tlscert=server.crt --tlskey=server.key".split(' ');
+    let options = Vec::from_iter(files.chain(["--tlsverify", "--host", TLS_URL]));
+    let engine = Engine::start_with(&lab, host, PAGE, &options);
+    // The plain port is a relay, because an engine uses TLS on all of its TCP ports or on none.
+    Relay::start(
+        host,
+        (host.ip, 2375).into(),
+        &engine.socket().display().to_string(),
+    );
+    engine.run("web", WEB);
+    let start = |url: &str, variables: &[(&str, &str)]| {
+        let agent = engine.agent(&lab, 0).env("SIDECAR_PROXY", "none");
+        with_variables(agent.env("DOCKER_URL", url), variables).start()
+    };
+
+    let verify = ("DOCKER_TLS_VERIFY", "1");
+    let certificates = ("DOCKER_CERT_PATH", directory.as_str());
+    for (url, variables) in [
+        (engine.url().as_str(), &[][..]),
+        ("tcp://10.88.0.1:2375", &[]),
+        ("", &[("DOCKER_HOST", TLS_URL), verify, certificates]),
+        ("https://10.88.0.1:2376", &[certificates]),
+    ] {
+        let agent = start(url, variables);
+        eventually(&format!("{url:?} leads to the container"), SETTLED, || {
+            agent.expect_instances("web", &[("dock", Status::Alive)])
+        });
+    }
+    for (variables, reason) in [
+        (&[][..], "unreachable … DOCKER_TLS_VERIFY"),
+        (&[verify], "unreachable … ca.pem: there is no such file"),
+    ] {
+        let agent = start(TLS_URL, variables);
+        eventually("the reason is shown", SETTLED, || {
+            has_parts(local(&agent), reason)
+        });
+    }
+}

@@ -1,0 +1,472 @@
+//! Tests of the documentation: they run its commands literally, on hosts as described there, and check that all names
+//! exist.
+
+mod limits;
+mod text;
+
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use blackbox::{
+    Engine, IMAGE, Lab, LegacyPeer, Page, Reader, Responder, Timing, eventually, require, sidecar,
+    stripped,
+};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::fixtures::{
+    check::{SETTLED, ensure},
+    cluster::{PORT, contains},
+};
+
+/// Command blocks that these tests do not run: page, first line, and reason. If the reason names a test, that test
+/// covers the command.
+const ASIDE: &[(&str, &str, &str)] = &[
+    (
+        "README.md",
+        "cargo run --profile demo -- demo",
+        "demo.rs::printed_commands_work_and_no_process_remains",
+    ),
+    ("README.md", "cargo test", "it is a part of the suite"),
+    (
+        "README.md",
+        "packaging/pack deb",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+    ),
+    (
+        "README.md",
+        "sudo apt-get install ~/sidecar_0.5.0_amd64.deb",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+    ),
+    (
+        "README.md",
+        "sudo docker run -d --name whoami -l ServiceName=hello -l ServicePort_80=9500 -l HealthCheck=Tcp traefik/whoami",
+        "documentation.rs::readme_sets_up_private_cluster_in_four_commands",
+    ),
+    (
+        "README.md",
+        "curl -s http://192.168.168.168:9500/ http://192.168.168.168:9500/ | grep Hostname",
+        "documentation.rs::readme_sets_up_private_cluster_in_four_commands",
+    ),
+    (
+        "README.md",
+        "SIDECAR_JOIN=… sidecar connect 15432:shop/db:5432",
+        "compose/tutorial.rs::commands_print_what_the_tutorial_shows",
+    ),
+    (
+        "docs/tutorial.md",
+        "sudo apt-get purge sidecar",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+    ),
+    (
+        "docs/install.md",
+        "sudo apt-get install ./sidecar_0.5.0_amd64.deb",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+    ),
+    (
+        "docs/install.md",
+        "cargo install --locked --path crates/sidecar",
+        "it builds the program once more",
+    ),
+    (
+        "docs/install.md",
+        "sudo apt-get purge sidecar",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+    ),
+    (
+        "docs/compose.md",
+        "sidecar compose db redis && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
+    (
+        "docs/compose.md",
+        "sidecar compose web api worker && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
+    (
+        "docs/data.md",
+        "docker compose exec -T db pg_dump -U postgres > backup.sql",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "docker compose stop db",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar compose web db && docker compose up -d",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar compose web && docker compose up -d",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar compose --force web db && docker compose up -d db",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/data.md",
+        "sidecar home shop/db db-02",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/kubernetes.md",
+        "kubectl apply -f docs/kubernetes/rbac.yaml",
+        "there is no Kubernetes to apply them to",
+    ),
+    (
+        "docs/kubernetes.md",
+        "curl http://192.168.168.168:10020/",
+        "kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
+    ),
+    (
+        "docs/kubernetes.md",
+        "psql -h 192.168.168.168 -p 10432",
+        "kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
+    ),
+    (
+        "docs/deploys.md",
+        "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
+        "schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
+    ),
+    (
+        "docs/releases.md",
+        "git pull && sidecar deploy",
+        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
+    ),
+    (
+        "docs/releases.md",
+        "for host in db-01 web-01 web-02; do",
+        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
+    ),
+    (
+        "docs/deploys.md",
+        "deploy.sh nginx:1.28",
+        "schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
+    ),
+    (
+        "docs/hosts.md",
+        "sidecar drain --host",
+        "documentation.rs::reboot_and_retirement_work_as_shown",
+    ),
+    (
+        "docs/hosts.md",
+        "sidecar undrain --host",
+        "documentation.rs::reboot_and_retirement_work_as_shown",
+    ),
+    (
+        "docs/hosts.md",
+        "sudo sidecar expel web-02",
+        "documentation.rs::reboot_and_retirement_work_as_shown",
+    ),
+    (
+        "docs/metrics.md",
+        "go tool pprof -top cpu.pb.gz",
+        "it takes Go",
+    ),
+];
+
+/// Hosts with the addresses in the pages.
+fn hosts(names: &[&str]) -> Lab {
+    require("curl");
+    Lab::in_subnet([10, 0, 0], names)
+}
+
+fn follow(reader: &mut Reader<'_>, page: &str) {
+    let aside = ASIDE.iter().filter(|(name, ..)| *name == page);
+    let aside: Vec<&str> = aside.map(|(_, line, _)| *line).collect();
+    reader.follows(page, &aside);
+}
+
+fn service(name: &str, image: &str, service_port: u16) -> Value {
+    let port = json!({ "Port": PORT, "ServicePort": service_port });
+    json!({
+        "Service": { "Name": name, "Image": image, "Ports": [port] },
+        "Check": { "Type": "HttpGet", "Args": format!("http://{{{{ host }}}}:{PORT}/") },
+    })
+}
+
+/// Prints a join line on the first host, which the pages presuppose.
+fn private_cluster(lab: &Lab) -> Reader<'_> {
+    let reader = Reader::new(lab);
+    let printed = reader.types(0, "sidecar join-token", 0);
+    printed.expect("the line is printed");
+    reader
+}
+
+/// Starts an engine on each host. Its image replaces those in the pages, and returns the name of the host.
+fn engines(lab: &Lab, reader: &Reader<'_>) -> Vec<Engine> {
+    Vec::from_iter(lab.hosts().iter().enumerate().map(|(number, host)| {
+        let engine = Engine::start(lab, host, &format!("Hostname: {}\n", host.name));
+        for name in ["nginx", "traefik/whoami"] {
+            engine.docker(&["tag", IMAGE, name]);
+        }
+        reader.has_engine(number, &engine);
+        engine
+    }))
+}
+
+/// Repeats a script on a host until its output has a text this many times.
+fn await_output(reader: &Reader<'_>, host: usize, script: &str, part: &str, count: usize) {
+    eventually(script, SETTLED, || {
+        let output = reader.types(host, script, 0)?;
+        ensure(output.matches(part).count() == count, output)
+    });
+}
+
+/// An agent of the private cluster with these services and variables, which the pages presuppose.
+fn agent(reader: &mut Reader<'_>, host: usize, services: &[Value], variables: &str) {
+    let file = format!("services-{host}.json");
+    reader.puts(host, &file, &Value::from(services.to_vec()).to_string());
+    let script = format!("SIDECAR_JOIN=… {variables} STATIC_CONFIG_FILE={file} sidecar");
+    reader.starts(host, &script);
+}
+
+#[test]
+fn docker_pages_work_as_shown() {
+    require("sysctl");
+    let lab = hosts(&["web-01", "web-02"]);
+    let mut reader = Reader::new(&lab);
+    let engines = engines(&lab, &reader);
+    let changes = [r#"ENTRYPOINT ["sidecar"]"#, "LABEL SidecarDiscover=false"];
+    let program = stripped(&lab, &sidecar());
+    let files = [(Path::new(&program), "usr/local/bin/sidecar")];
+    engines[1].import_files(&lab, "sidecar", &files, &changes);
+    for part in ["## Firewall", "## Other distributions", "## Containers"] {
+        reader.follows_part("docs/install.md", part);
+    }
+    reader.follows_part("README.md", "## Without Compose");
+    // The invitation is used up.
+    let printed = reader.types(0, "sidecar join-token", 0);
+    printed.expect("the line is printed");
+    for page in ["docs/labels.md", "docs/docker.md", "docs/operation.md"] {
+        follow(&mut reader, page);
+    }
+    for part in [
+        "## From Registrator and Consul",
+        "## From one Traefik per host",
+    ] {
+        reader.follows_part("docs/migration.md", part);
+    }
+    replace_agent_by_compose(&reader);
+}
+
+/// Replaces the second host's agent with that of the annotated Compose file, whose service the first host then reaches.
+fn replace_agent_by_compose(reader: &Reader<'_>) {
+    require("docker-compose");
+    let blocks = Page::read("docs/install.md").part("## The agent in a Compose file");
+    let [file, commands, ..] = &blocks[..] else {
+        panic!("{blocks:#?}");
+    };
+    reader.puts(1, "compose.yaml", &file.text);
+    // Debian has Compose as a program, not as a plug-in.
+    let commands = commands.text.replace("docker compose", "docker-compose");
+    let script = format!("docker stop sidecar\ndocker rm sidecar\n{commands}");
+    reader.types(1, &script, 0).expect("Compose starts both");
+    eventually("the other host reaches the service", SETTLED, || {
+        reader.types(0, "curl -f http://192.168.168.168:10088/", 0)
+    });
+}
+
+#[test]
+fn operation_pages_work_as_shown() {
+    require("openssl");
+    // The third host has no agent.
+    let lab = hosts(&["web-01", "web-02", "web-03"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut reader = private_cluster(&lab);
+    reader.puts(0, "token", "0123456789abcdef0123456789abcdef\n");
+    let variables = "SIDECAR_API_TOKEN_FILE=token SIDECAR_PROFILER=true";
+    let database = service("orders-db", "postgres 16.2", 10432);
+    let mut failing = service("billing", "billing:3", 10090);
+    failing["Check"] = json!({ "Type": "External", "Args": "false" });
+    let first = [service("web", "web:1.2", 10080), database, failing];
+    agent(&mut reader, 0, &first, variables);
+    let second = [service("web", "web:1.1", 10080)];
+    agent(&mut reader, 1, &second, variables);
+    let list = "curl -f localhost:7777/ready && sidecar services web";
+    await_output(&reader, 0, list, " Alive ", 2);
+    for page in [
+        "docs/command-line.md",
+        "docs/deploys.md",
+        "docs/security.md",
+        "docs/troubleshooting.md",
+        "docs/watching.md",
+        "docs/api.md",
+        "docs/metrics.md",
+        "docs/configuration.md",
+        "docs/static-file.md",
+        "docs/measured.md",
+        "docs/private-traffic.md",
+        "docs/hosts.md",
+        "docs/keys.md",
+    ] {
+        follow(&mut reader, page);
+    }
+}
+
+#[test]
+fn reboot_and_retirement_work_as_shown() {
+    let lab = hosts(&["web-01", "web-02"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut reader = private_cluster(&lab);
+    for host in 0..2 {
+        agent(&mut reader, host, &[service("web", "web:1.2", 10080)], "");
+    }
+    await_output(&reader, 1, "sidecar services web", " Alive ", 2);
+    let page = Page::read("docs/hosts.md");
+    let [drain, undrain] = &page.part("## Rebooting a host")[..] else {
+        panic!("expected two blocks");
+    };
+    let expel = &page.part("## Retiring a host")[0];
+    reader.follows_block(&page, drain);
+    reader.restarts(1, Signal::TERM);
+    await_output(&reader, 0, "sidecar services web", " Draining ", 1);
+    reader.follows_block(&page, undrain);
+    reader.follows_block(&page, drain);
+    reader.stops(1);
+    reader.follows_block(&page, expel);
+}
+
+#[test]
+fn laptop_page_works_as_shown() {
+    require("psql");
+    let lab = hosts(&["web-01", "laptop"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut reader = private_cluster(&lab);
+    let engine = Engine::start(&lab, lab.host(0), "");
+    let image = blackbox::Image::of_postgres(&lab);
+    engine.import(
+        &image,
+        "postgres",
+        &[
+            "EXPOSE 5432",
+            "VOLUME /var/lib/postgresql/data",
+            r#"CMD ["/start"]"#,
+        ],
+    );
+    engine.cli("run -d -l SidecarCompose=shop/db postgres");
+    reader.has_engine(0, &engine);
+    agent(
+        &mut reader,
+        0,
+        &[service("mail", "mail:1", 10025)],
+        "SIDECAR_DISCOVERY=docker,static",
+    );
+    await_output(&reader, 0, "sidecar services shop/db", " Alive ", 1);
+    follow(&mut reader, "docs/laptop.md");
+    await_output(&reader, 1, "curl -sf 127.0.0.1:10025", "web-01", 1);
+    await_output(&reader, 0, "sidecar expel guest-ana", "is expelled", 1);
+}
+
+#[test]
+fn dns_page_works_as_shown() {
+    for program in ["dig", "python3"] {
+        require(program);
+    }
+    let lab = hosts(&["web-01", "web-02"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut reader = private_cluster(&lab);
+    let service = service("awesome-svc", "web:1.2", 10080);
+    agent(&mut reader, 1, &[service], "");
+    // The page queries the host's resolver before it describes its configuration.
+    reader.puts(0, "/etc/resolv.conf", "nameserver 192.168.168.168\n");
+    follow(&mut reader, "docs/dns.md");
+}
+
+#[test]
+fn envoy_page_works_as_shown() {
+    require("envoy");
+    let lab = hosts(&["web-01", "web-02"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut reader = private_cluster(&lab);
+    agent(&mut reader, 1, &[service("web", "web:1.2", 10080)], "");
+    follow(&mut reader, "docs/envoy.md");
+}
+
+#[test]
+fn kernel_and_haproxy_pages_work_as_shown() {
+    for program in ["nft", "haproxy"] {
+        require(program);
+    }
+    let lab = hosts(&["web-01", "web-02", "web-03"]);
+    let mut reader = private_cluster(&lab);
+    for page in ["docs/kernel.md", "docs/haproxy.md"] {
+        follow(&mut reader, page);
+    }
+    await_output(&reader, 0, "sidecar members", " alive ", 2);
+}
+
+#[test]
+fn migration_from_go_sidecar_works_as_shown() {
+    require("haproxy");
+    let lab = hosts(&["web-01", "web-02"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut go = LegacyPeer::start(lab.host(0).clone(), "default", Timing::GO);
+    go.offer_routed("3f2a9c0d77e1", "web", PORT, 10080);
+    let mut reader = Reader::new(&lab);
+    // Remains of Go Sidecar after its end: its address, and a running HAProxy.
+    let left = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 1m\n    timeout server 1m\n\
+                listen web-10080\n    bind 192.168.168.168:10080\n    server web 10.0.0.1:8300\n";
+    reader.puts(1, "/etc/haproxy.cfg", left);
+    let leave = "ip address add 192.168.168.168/32 dev lo\n\
+                 haproxy -D -f /etc/haproxy.cfg -p /var/run/haproxy.pid";
+    reader.types(1, leave, 0).expect("HAProxy starts");
+    reader.follows_part("docs/migration.md", "## From Go Sidecar");
+    // The agent's own proxy adds this field.
+    let request = "curl -i http://192.168.168.168:10080/ | tr A-Z a-z";
+    await_output(&reader, 1, request, "\nvia: ", 1);
+}
+
+/// The README leads from two hosts with Docker to balanced answers with at most four commands in a minute.
+#[test]
+fn readme_sets_up_private_cluster_in_four_commands() {
+    let lab = hosts(&["web-01", "web-02"]);
+    let mut reader = Reader::new(&lab);
+    let _engines = engines(&lab, &reader);
+    // Each host accepts only its own packets and responses, until the documented rules open the one port.
+    let closed = "iptables -A INPUT -i lo -j ACCEPT\n\
+                  iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT\n\
+                  iptables -A INPUT -j DROP";
+    let opened = &Page::read("docs/install.md").part("## Firewall")[0].text;
+    for host in 0..2 {
+        for rules in [closed, opened.as_str()] {
+            reader.types(host, rules, 0).expect("the rules are valid");
+        }
+    }
+    let page = Page::read("README.md");
+    let parts = ["## Join two hosts", "## Without Compose"];
+    let blocks = parts.into_iter().flat_map(|part| page.part(part));
+    let commands: Vec<String> = blocks.filter_map(|block| block.script()).collect();
+    let [invite, join, _members, container, requests] = &commands[..] else {
+        panic!("{commands:#?}");
+    };
+    let begun = Instant::now();
+    for host in 0..2 {
+        reader.starts(host, "sidecar");
+        await_output(&reader, host, "sidecar members", " alive ", 1);
+    }
+    reader.types(0, invite, 0).expect("the line is printed");
+    reader.types(1, join, 0).expect("the host joins");
+    for host in 0..2 {
+        reader
+            .types(host, container, 0)
+            .expect("the container starts");
+    }
+    for host in 0..2 {
+        eventually("both containers answer", SETTLED, || {
+            contains(&reader.types(host, requests, 0)?, &["web-01", "web-02"])
+        });
+        let overview = "curl -s localhost:7777/api/v2/overview";
+        let overview = reader.types(host, overview, 0).expect("the API responds");
+        assert!(overview.contains(r#""encrypted":true"#), "{overview}");
+    }
+    let took = begun.elapsed();
+    assert!(took < Duration::from_secs(60), "{took:?}");
+}

@@ -1,0 +1,5 @@
+//! Health checks.
+
+mod checks;
+mod databases;
+mod many;

@@ -1,0 +1,126 @@
+//! The built-in proxy compared with HAProxy: the same requests byte by byte, and the reason for each difference.
+
+mod cases;
+mod client;
+mod message;
+mod origin;
+
+use std::{collections::BTreeMap, fs};
+
+use blackbox::Lab;
+
+use crate::fixtures::{check::*, plane::*};
+
+const ORIGIN: u16 = 8300;
+const PORT: u16 = 10_001;
+
+/// Differences by their reason in `docs/haproxy.md`, with the affected cases.
+const REASONS: &[(&str, &[&str])] = &[
+    (
+        "HTTP/1.0 is passed on as HTTP/1.1",
+        &["HTTP/1.0", "HTTP/1.0 kept", "HTTP/1.0 without Host"],
+    ),
+    (
+        "HTTP/1.0 clients get no 1xx responses",
+        &["HTTP/1.0 /hints"],
+    ),
+    (
+        "hop-by-hop headers are not forwarded",
+        &[
+            "GET /fields",
+            "HEAD /fields",
+            "HTTP/1.0 /fields",
+            "field Connection: Close, x-hop\\r\\nX-Hop: a",
+            "field Connection: x-hop\\r\\nX-Hop: a",
+            "field Keep-Alive: timeout=5",
+            "field Proxy-Connection: keep-alive",
+            "field Upgrade: h2c\\r\\nConnection: upgrade, http2-settings\\r\\nHTTP2-Settings: AAMAAABk",
+            "field Upgrade: x",
+        ],
+    ),
+    (
+        "ambiguous or malformed requests are rejected",
+        &[
+            "HTTP/1.0 with chunks",
+            "HTTP/1.1 without Host",
+            "HTTP/1.2",
+            "HTTP/3.0",
+            "field Content-Length: 0, 0",
+            "field Host: w",
+            "field X-Fold: a\\r\\n b",
+            "field X-Null: a\\0b",
+            "target /a\u{7f}b",
+            "target http://u:p@w/",
+            "two blanks",
+        ],
+    ),
+    (
+        "an absolute URL is split into a path and a `Host` header",
+        &[
+            "target HTTP://W/x",
+            "target http://other:81/x?y",
+            "target http://w",
+            "target http://w/x",
+            "target https://w/x",
+        ],
+    ),
+    (
+        "non-ASCII characters in URLs are forwarded, and fragments are removed",
+        &[
+            "target /?a#b",
+            "target /?ü",
+            "target /a#b",
+            "target /ümlaut",
+        ],
+    ),
+    (
+        "a response delimited by connection close is forwarded with explicit framing",
+        &["GET /old", "GET /until-end"],
+    ),
+    (
+        "`Max-Forwards` is decremented",
+        &["Max-Forwards", "Max-Forwards at its end"],
+    ),
+    (
+        "`CONNECT` and `GET *` are refused",
+        &["a tunnel", "target *"],
+    ),
+];
+
+#[test]
+fn built_in_proxy_differs_from_haproxy_only_as_documented() {
+    let lab = Lab::new(&["builtin", "haproxy"]);
+    let proxies = [Plane::Builtin.on(&lab, 0), Plane::Runtime.on(&lab, 1)];
+    let _agents = [0, 1].map(|host| {
+        origin::start(lab.host(host), ORIGIN);
+        let agent = proxies[host].agent(&[target("origin", "http", ORIGIN, PORT)]);
+        let agent = agent.without("SIDECAR_SEEDS").start();
+        wait("the origin is served", || agent.host.answers(PORT, 1));
+        agent
+    });
+    let cases = cases::all();
+    assert!(cases.len() > 200, "only {} requests", cases.len());
+    let mut differences = BTreeMap::new();
+    for (name, request) in &cases {
+        let [built_in, haproxy] = [0, 1].map(|host| client::send(lab.host(host), PORT, request));
+        if built_in != haproxy {
+            differences.insert(name.as_str(), [built_in, haproxy]);
+        }
+    }
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/haproxy.md");
+    let manual = fs::read_to_string(manual).unwrap();
+    for (reason, names) in REASONS {
+        assert!(manual.contains(reason), "docs/haproxy.md lacks {reason:?}");
+        for name in *names {
+            let differs = differences.remove(name).is_some();
+            assert!(
+                differs,
+                "{name} is the same now; check {reason:?} in docs/haproxy.md"
+            );
+        }
+    }
+    assert!(
+        differences.is_empty(),
+        "built-in proxy and HAProxy: {differences:#?}"
+    );
+}

@@ -1,0 +1,16 @@
+//! The way from a client to an instance: names, ports and data planes.
+
+mod datagrams;
+mod dns;
+mod envoy;
+mod grpc;
+mod kernel_plane;
+mod like_haproxy;
+mod near_instances;
+mod open_connections;
+mod planes_agree;
+mod proxy_outlives_agents;
+mod published_ports;
+mod service_ports;
+mod sessions;
+mod weights;
