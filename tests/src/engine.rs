@@ -77,7 +77,7 @@ impl Engine {
         Self::launch(lab, host, options).with_page(lab, page)
     }
 
-    /// Starts the engine of `tests/newest-docker`, which is Docker 28 or later.
+    /// Starts the engine of `tests/scripts/newest-docker`, which is Docker 28 or later.
     ///
     /// # Panics
     /// As [`Engine::start`], and when that engine cannot be fetched.
@@ -490,10 +490,10 @@ fn storage_driver(dir: &Path) -> &'static str {
     }
 }
 
-/// Fetches the programs of `tests/newest-docker`, and returns their directory.
+/// Fetches the programs of `tests/scripts/newest-docker`, and returns their directory.
 pub(crate) fn newest_programs() -> PathBuf {
     let programs = std::env::temp_dir().join("sidecar-tests/docker");
-    let script = crate::project().join("tests/newest-docker");
+    let script = crate::project().join("tests/scripts/newest-docker");
     tools::run(&[
         "env",
         &script.display().to_string(),

@@ -21,7 +21,7 @@ impl Release {
         lines.map(|(commit, version)| Self { commit, version })
     }
 
-    /// The latest release, or the one whose commit `tests/compatibility` names in `SIDECAR_COMMIT_BEFORE`.
+    /// The latest release, or the one whose commit `tests/scripts/compatibility` names in `SIDECAR_COMMIT_BEFORE`.
     ///
     /// # Panics
     /// When that commit is no release.
@@ -42,7 +42,7 @@ impl Release {
         place(self.version) < Some(place(version).expect("the version is in tests/releases"))
     }
 
-    /// Its program, as `tests/released-program` has built it.
+    /// Its program, as `tests/scripts/released-program` has built it.
     ///
     /// # Panics
     /// When it is not built, with the command that builds it.
@@ -51,7 +51,7 @@ impl Release {
         let path = std::env::temp_dir().join(format!("sidecar-tests/released/{commit}/sidecar"));
         assert!(
             path.is_file(),
-            "this test upgrades from version {version}, and {} is missing: tests/released-program {commit}",
+            "this test upgrades from version {version}, and {} is missing: tests/scripts/released-program {commit}",
             path.display()
         );
         path

@@ -110,7 +110,7 @@ impl ServiceManager {
         // `tests/run` has installed it there; otherwise the first test does.
         let root = std::env::temp_dir().join("sidecar-tests/debian");
         let root = root.display().to_string();
-        let installer = project().join("tests/debian-root");
+        let installer = project().join("tests/scripts/debian-root");
         tools::run(&[&installer.display().to_string(), &root]);
         Self::boot(lab, host, DEBIAN, &root)
     }

@@ -1,4 +1,4 @@
-//! A cluster of two processor architectures. `tests/platforms` sets `SIDECAR_BIN_FOREIGN` to a program that runs under
+//! A cluster of two processor architectures. `tests/scripts/platforms` sets `SIDECAR_BIN_FOREIGN` to a program that runs under
 //! emulation. Otherwise both programs are the same.
 
 use std::path::PathBuf;

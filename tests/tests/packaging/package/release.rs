@@ -1,4 +1,4 @@
-//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler, cargo-deny and `tests/platforms`; all packing
+//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler, cargo-deny and `tests/scripts/platforms`; all packing
 //! is real.
 
 use std::{fs, path::Path, process::Command};
@@ -9,7 +9,7 @@ use serde_json::Value;
 /// Makes a repository of the sources, small static programs, and the stand-ins. The program for the other architecture
 /// differs in the machine of its ELF header.
 const PREPARE: &str = r#"
-mkdir sources bin library
+mkdir -p sources/tests/scripts bin library
 (cd "$1" && tar -c .cargo .gitignore Cargo.* LICENSE *.md crates docker docs examples packaging \
     tests/Cargo.toml tests/src tests/tests tests/benches) | tar -x -C sources
 echo 'int puts(const char *); int main() { return puts("sidecar 1.2.3 (0a1b2c3d)") < 0; }' | cc -static -s -x c -o x86_64 -
@@ -25,8 +25,8 @@ cat > bin/rustc <<END
 [ "\$2" = target-libdir ] && echo $PWD/library/\$4 || exec $(command -v rustc) "\$@"
 END
 printf '#!/bin/sh\n! grep -qsx -- "$2" %s/denied\n' "$PWD" > bin/cargo-deny
-printf '#!/bin/sh\n! grep -sx "platform fails" %s/denied\n' "$PWD" > sources/tests/platforms
-chmod +x bin/* sources/tests/platforms
+printf '#!/bin/sh\n! grep -sx "platform fails" %s/denied\n' "$PWD" > sources/tests/scripts/platforms
+chmod +x bin/* sources/tests/scripts/platforms
 cd sources
 git init --quiet
 git config core.compression 0

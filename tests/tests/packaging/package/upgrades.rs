@@ -16,7 +16,7 @@ use crate::{
 /// Makes [`EARLIER_PACKAGE`] with the packaging of this commit.
 fn pack_earlier(lab: &Lab, commit: &str) {
     let script = project()
-        .join("tests/earlier-package")
+        .join("tests/scripts/earlier-package")
         .display()
         .to_string();
     let file = lab.dir().join("earlier.deb").display().to_string();
