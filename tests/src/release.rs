@@ -33,6 +33,19 @@ impl Release {
         release.unwrap_or_else(|| panic!("SIDECAR_COMMIT_BEFORE={commit} is not in tests/releases"))
     }
 
+    /// The selected release, but none after this version: for a test of what later ones no longer do.
+    ///
+    /// # Panics
+    /// When there is no such release.
+    pub fn up_to(version: &str) -> Self {
+        let selected = Self::selected();
+        if selected.is_before(version) {
+            return selected;
+        }
+        let release = Self::all().find(|release| release.version == version);
+        release.expect("the version is in tests/releases")
+    }
+
     /// Whether it is older than the release with this version.
     ///
     /// # Panics

@@ -241,9 +241,7 @@ fn agent_of_a_release_is_named_and_reaches_no_outdated_copy() {
         ));
     }
     store(&old, "first");
-    let last_without_homes = Release::all()
-        .find(|release| release.version == "0.4.0")
-        .unwrap();
+    let last_without_homes = Release::up_to("0.4.0");
     replace(&mut agents[FRONT], &last_without_homes.program());
     wait_reads(&front, "first");
     wait("doctor names the agent", || {

@@ -37,7 +37,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "README.md",
-        "sudo apt-get install ~/sidecar_0.5.0_amd64.deb",
+        "sudo apt-get install ~/sidecar_0.6.0_amd64.deb",
         "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
@@ -62,7 +62,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/install.md",
-        "sudo apt-get install ./sidecar_0.5.0_amd64.deb",
+        "sudo apt-get install ./sidecar_0.6.0_amd64.deb",
         "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (

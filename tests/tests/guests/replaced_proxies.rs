@@ -68,7 +68,7 @@ fn released_proxy_ends_with_a_guest_that_it_may_serve() {
         return;
     }
     let lab = Lab::new(&["home", "laptop"]);
-    let mut agents = cluster(&lab, &before());
+    let mut agents = cluster(&lab, &Release::up_to("0.4.0").program());
     let (_ana, of_ana) = guest(&lab, "ana", 7001);
     replace(&mut agents[0], &sidecar());
     restart(&mut agents[0], "1");

@@ -5,22 +5,19 @@ use blackbox::{
 };
 
 use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, SETTLED, System, web};
-use crate::{
-    fixtures::{
-        agent::succeeds,
-        cluster::{assert_contains, contains},
-    },
-    upgrade::before,
+use crate::fixtures::{
+    agent::succeeds,
+    cluster::{assert_contains, contains},
 };
 
-/// Makes [`EARLIER_PACKAGE`] with the packaging of this commit.
-fn pack_earlier(lab: &Lab, commit: &str) {
+/// Makes [`EARLIER_PACKAGE`] with the packaging of this commit, around the program of a release.
+fn pack_earlier(lab: &Lab, commit: &str, release: Release) {
     let script = project()
         .join("tests/scripts/earlier-package")
         .display()
         .to_string();
     let file = lab.dir().join("earlier.deb").display().to_string();
-    let program = stripped(lab, &before());
+    let program = stripped(lab, &release.program());
     lab.host(0).output(&[&script, commit, &program, &file]);
 }
 
@@ -29,7 +26,7 @@ fn upgrade_from(commit: &str) {
     let lab = Lab::new(&["packaged", "other"]);
     let _services = Responder::on_each(&lab, PORT);
     let system = System::start(&lab);
-    pack_earlier(&lab, commit);
+    pack_earlier(&lab, commit, Release::selected());
     system.apt(&format!("install {EARLIER_PACKAGE}"));
     let settings = system.configure("SIDECAR_CLUSTER_NAME=lab", &[web()]);
     let _other = AgentBuilder::new(&lab, 1).start();
@@ -75,7 +72,7 @@ fn downgrade_of_a_host_with_tunnels_asks_nothing_and_keeps_it_in_the_cluster() {
     let lab = Lab::new(&["packaged", "other"]);
     let _services = Responder::on_each(&lab, PORT);
     let system = System::start(&lab);
-    pack_earlier(&lab, "first");
+    pack_earlier(&lab, "first", Release::selected());
     system.apt(&format!("install {PACKAGE}"));
     let key = succeeds(lab.host(0), "keygen");
     let variables = format!(
@@ -126,9 +123,9 @@ fn two_commands_join_two_packages_and_a_downgrade_keeps_the_cluster() {
     );
 
     // Older releases need the steps in `docs/operation.md` first.
-    let release = Release::selected();
+    let release = Release::up_to("0.4.0");
     if !release.is_before("0.4.0") {
-        pack_earlier(&lab, release.commit);
+        pack_earlier(&lab, release.commit, release);
         let output = second.run(&format!("dpkg --install {EARLIER_PACKAGE} 2>&1"));
         assert_contains(&output, &["the join line is now in /etc/default/sidecar"]);
         eventually("the earlier agent is a member", SETTLED, || {
