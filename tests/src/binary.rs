@@ -72,8 +72,6 @@ fn build() -> PathBuf {
     if profile_dir.ends_with("release") {
         command.arg("--release");
     }
-    // This variable, which `tests/program` sets, changes the build of libraries.
-    command.env_remove("RUSTC_BOOTSTRAP");
     // Variables that cargo sets for a running test. A change of them would run build scripts of libraries again.
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy();
