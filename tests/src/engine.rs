@@ -121,7 +121,7 @@ impl Engine {
         let url = format!("unix://{}", socket.display());
         let down = dir.join("down");
         let (data, exec, pid) = (at("data"), at("exec"), at("pid"));
-        let (group, driver) = (format!("/{}", lab.tag()), storage_driver(&dir));
+        let group = format!("/{}", lab.tag());
         let supervisor = ["sh", "-c", SUPERVISE, "sh", &at("down"), &at("docker.sock")];
         let files = [
             "--data-root",
@@ -135,7 +135,7 @@ impl Engine {
             "--host",
             &url,
             "--storage-driver",
-            driver,
+            "overlay2",
             "--cgroup-parent",
             &group,
         ];
@@ -476,18 +476,6 @@ pub(crate) fn request(socket: &Path, line: &str, body: &str) -> Result<String, S
 /// Directory of the files of a host's engine.
 fn directory(lab: &Lab, host: &Host) -> PathBuf {
     lab.dir().join(format!("engine-{}", host.name))
-}
-
-/// Storage driver for a directory. The file system of a container is usually an overlay, which cannot hold another
-/// overlay.
-fn storage_driver(dir: &Path) -> &'static str {
-    let dir = dir.display().to_string();
-    let kind = tools::run(&["stat", "--file-system", "--format", "%T", &dir]);
-    if kind.trim() == "overlayfs" {
-        "vfs"
-    } else {
-        "overlay2"
-    }
 }
 
 /// Fetches the programs of `tests/scripts/newest-docker`, and returns their directory.

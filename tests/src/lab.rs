@@ -4,15 +4,14 @@ use std::{
     fs::{self, File},
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
-    sync::{
-        Arc, Once,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tempfile::TempDir;
+use rustix::{
+    mount::{MountFlags, mount},
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+};
 
 use crate::{
     host::Host,
@@ -39,7 +38,7 @@ pub struct Lab {
     hosts: Vec<Arc<Host>>,
     /// Bridge-side interfaces of each host.
     ports: Vec<Vec<String>>,
-    dir: TempDir,
+    dir: PathBuf,
     tag: String,
     /// Namespace of these interfaces and of the bridge that connects them.
     bridge: String,
@@ -85,23 +84,16 @@ impl Lab {
     }
 
     fn build(lock: File, profile: Profile, names: &[&str]) -> Self {
-        static LABS: AtomicUsize = AtomicUsize::new(0);
-        static RAISED: Once = Once::new();
-        RAISED.call_once(|| {
-            raise_file_limit();
-            // Agents would do that as well, but several at a time would hide each other's files.
-            tools::run(&["sh", "-c", MOUNT_BPF]);
-        });
         tools::require_root();
         for program in ["ip", "nsenter", "unshare", "setpriv"] {
             tools::require(program);
         }
+        raise_file_limit();
+        // Agents would do that as well, but several at a time would hide each other's files.
+        tools::run(&["flock", "/sys/fs", "sh", "-c", MOUNT_BPF]);
         leftovers::remove();
-        let tag = leftovers::tag(LABS.fetch_add(1, Ordering::Relaxed));
-        let dir = tempfile::Builder::new()
-            .prefix(&format!("{tag}-"))
-            .tempdir()
-            .expect("a directory can be made in the system's temporary directory");
+        let tag = leftovers::new_tag();
+        let dir = directory_in_memory(&tag);
         let bridge = format!("{tag}-bridge");
         tools::run(&["ip", "netns", "add", &bridge]);
         ip(&bridge, "link add br0 up type bridge");
@@ -131,7 +123,7 @@ impl Lab {
 
     /// The lab's directory. It has the logs, as `<title>.log`.
     pub fn dir(&self) -> &Path {
-        self.dir.path()
+        &self.dir
     }
 
     /// Common prefix of the names of this lab's namespaces and directories.
@@ -144,7 +136,7 @@ impl Lab {
     /// # Panics
     /// When writing fails.
     pub fn write(&self, name: &str, text: &str) -> PathBuf {
-        let path = self.dir.path().join(name);
+        let path = self.dir.join(name);
         // Programs that watch the file read the old or the new text, never a part.
         let fresh = path.with_extension("fresh");
         fs::write(&fresh, text)
@@ -166,7 +158,7 @@ impl Lab {
             .write(&format!("{name}.draft"), text)
             .display()
             .to_string();
-        let script = self.dir.path().join(name);
+        let script = self.dir.join(name);
         let target = script.display().to_string();
         tools::run(&["install", "--mode=755", &draft, &target]);
         script
@@ -394,11 +386,7 @@ impl Lab {
     /// Logs of all programs, each below its file name.
     pub fn logs(&self) -> String {
         let mut logs = String::new();
-        for entry in fs::read_dir(self.dir.path())
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.extension().is_some_and(|extension| extension == "log") {
                 let text = fs::read(&path).unwrap_or_default();
@@ -427,6 +415,23 @@ impl Drop for Lab {
             panic!("a program of the lab has panicked: {line}");
         }
     }
+}
+
+/// Makes the directory of a lab. On a disk, each `fsync` of an agent or engine would wait for the writes of all other tests.
+fn directory_in_memory(tag: &str) -> PathBuf {
+    let dir = std::env::temp_dir().join(format!("{tag}-lab"));
+    fs::create_dir(&dir)
+        .and_then(|()| {
+            Ok(mount(
+                "lab",
+                &dir,
+                "tmpfs",
+                MountFlags::empty(),
+                c"mode=755",
+            )?)
+        })
+        .unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+    dir
 }
 
 /// Runs `ip` in a namespace, with these arguments separated by blanks.

@@ -6,23 +6,34 @@
 
 use std::{
     fs,
+    hash::{BuildHasher as _, RandomState},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::{
+    mount::{UnmountFlags, unmount},
+    process::{Pid, Signal, kill_process},
+};
 
 use crate::{control_group, tools};
 
 const PREFIX: &str = "bb";
 
-pub(crate) fn tag(number: usize) -> String {
+/// The number is random, since process IDs repeat within one run of the suite, and a control group may outlast its lab.
+pub(crate) fn new_tag() -> String {
+    let number = RandomState::new().hash_one(()) % 1_000_000;
     format!("{PREFIX}{}x{number}", std::process::id())
 }
 
 /// Removes the remains of runs that are over.
 pub(crate) fn remove() {
-    for tag in names("/run/netns").chain(names(&std::env::temp_dir())) {
+    let places = [PathBuf::from("/run/netns"), std::env::temp_dir()];
+    for tag in places
+        .into_iter()
+        .chain(control_group::mount_point())
+        .flat_map(names)
+    {
         if let Some(process) = owner(&tag)
             && !Path::new(&format!("/proc/{process}")).exists()
         {
@@ -46,8 +57,10 @@ pub(crate) fn remove_tagged(tag: &str) {
         remove_groups(&root.join(hierarchy).join(tag));
     }
     for dir in names(&std::env::temp_dir()).filter(|name| belongs(name, tag)) {
-        // An engine's mounts may vanish a moment after its processes. The next run tries again.
-        let _ = fs::remove_dir_all(std::env::temp_dir().join(dir));
+        let dir = std::env::temp_dir().join(dir);
+        // Another process may have removed it already.
+        let _ = unmount(&dir, UnmountFlags::DETACH);
+        let _ = fs::remove_dir_all(dir);
     }
 }
 
