@@ -12,7 +12,9 @@ use std::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{Exit, Json, Lab, Process, Response, binary, host::Host, tools, wait::eventually};
+use crate::{
+    Exit, Json, Lab, Process, Response, SETTLED, binary, host::Host, tools, wait::eventually,
+};
 
 /// Port of every agent's API.
 pub const API_PORT: u16 = 7777;
@@ -20,9 +22,6 @@ pub const API_PORT: u16 = 7777;
 pub const GOSSIP_PORT: u16 = 7946;
 /// Address at which clients on every host reach all services.
 pub const PROXY_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 168, 168);
-
-/// Timeout for the first response after the start. The machine may be busy.
-const START: Duration = Duration::from_secs(10);
 
 /// Values of an instance's `Status`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +78,7 @@ fn is_no_instance_error(body: &str) -> bool {
 impl Host {
     /// Requests `/` at a service port, as a client on this host does.
     pub fn route(&self, service_port: u16) -> Route {
-        match self.get((PROXY_IP, service_port).into(), "/") {
+        match self.get_patiently((PROXY_IP, service_port).into(), "/", crate::PATIENCE) {
             Ok(Response {
                 status: 200, body, ..
             }) => Route::Answer(body.trim_end().to_owned()),
@@ -297,7 +296,7 @@ impl Agent {
     /// When the agent ends or does not respond in time.
     pub fn wait_for_api(&mut self) {
         let what = format!("the API of {} answers", self.host.name);
-        eventually(&what, START, || {
+        eventually(&what, SETTLED, || {
             if let Some(exit) = self.process.exit() {
                 panic!(
                     "the agent of {} ended with {exit:?}:\n{}",

@@ -13,8 +13,8 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    Agent, AgentBuilder, Engine, Exit, Failure, Lab, PROXY_IP, Report, Route, Status, Traffic,
-    eventually,
+    Agent, AgentBuilder, Engine, Exit, Failure, Lab, PROXY_IP, Report, Route, SETTLED, Status,
+    Traffic, eventually,
 };
 
 const IMAGE: &str = "lab/backend:1.0";
@@ -22,7 +22,6 @@ const SERVICE: &str = "web";
 const SERVICE_PORT: u16 = 9500;
 /// Linger time of a container after SIGTERM. It must exceed the time that hosts need to receive the change.
 const LINGER_MS: &str = "3000";
-const STARTED: Duration = Duration::from_secs(30);
 const STOPPED: Duration = Duration::from_secs(15);
 /// Containers that are started or stopped in parallel.
 const AT_ONCE: usize = 4;
@@ -84,7 +83,7 @@ impl<'lab> Deploys<'lab> {
         };
         deploys.scale(2);
         deploys.await_ready();
-        eventually("they are reached", STARTED, || {
+        eventually("they are reached", SETTLED, || {
             match deploys.agent.host.route(SERVICE_PORT) {
                 Route::Answer(_) => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -160,7 +159,7 @@ impl<'lab> Deploys<'lab> {
              -l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{{{ host }}}}:{{{{ tcp {SERVICE_PORT} }}}}/' \
              {IMAGE} /lab-backend 0.0.0.0:80 {name} {LINGER_MS}"
         ));
-        eventually(&format!("{name} is healthy"), STARTED, || {
+        eventually(&format!("{name} is healthy"), SETTLED, || {
             let instances = self.agent.instances(SERVICE)?;
             let new = instances
                 .iter()
@@ -199,7 +198,7 @@ impl<'lab> Deploys<'lab> {
     }
 
     fn await_ready(&self) {
-        eventually("the agent is ready", STARTED, || self.agent.expect_ready());
+        eventually("the agent is ready", SETTLED, || self.agent.expect_ready());
     }
 
     /// Failures that a deploy must not cause. Allowed are only those of non-idempotent requests that were in flight

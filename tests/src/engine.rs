@@ -18,17 +18,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::{
-    AgentBuilder, Lab, control_group, host::Host, image::Image, process::Process, tools,
+    AgentBuilder, Lab, SETTLED, control_group, host::Host, image::Image, process::Process, tools,
     wait::eventually,
 };
 
 /// The image that [`Engine::start`] creates: `httpd` on port 80, serving `/www`.
 pub const IMAGE: &str = "lab/httpd:1.0";
-
-/// Start timeout. The engine loads no image and starts no container.
-const START: Duration = Duration::from_secs(30);
-/// Stop timeout. A stopping engine gives its containers ten seconds.
-const STOP: Duration = Duration::from_secs(30);
 
 /// Mounts the control groups where the machine has none, and puts the socket at the usual path for containers that use
 /// the engine. Then restarts the engine whenever it ends, unless the file of the first argument exists.
@@ -178,7 +173,7 @@ impl Engine {
     /// # Panics
     /// When it does not.
     pub fn wait(&self) {
-        self.wait_within(START);
+        self.wait_within(SETTLED);
     }
 
     /// The same with another timeout, for an engine that has containers to start.
@@ -360,13 +355,13 @@ impl Engine {
     /// # Panics
     /// When it does not end.
     pub fn stop(&self) {
-        self.end(Signal::TERM, STOP);
+        self.end(Signal::TERM, SETTLED);
     }
 
     /// Kills dockerd and prevents its restart. Its containers lose their network: after a crash, Docker 20.10 may leave
     /// the interface of a container in place and give its address to another one.
     pub(crate) fn crash(&self, host: &Host) {
-        self.end(Signal::KILL, STOP);
+        self.end(Signal::KILL, SETTLED);
         host.delete_links("master docker0");
     }
 
@@ -386,7 +381,7 @@ impl Engine {
     /// # Panics
     /// When it does not start.
     pub fn start_again(&self) {
-        self.start_again_within(START);
+        self.start_again_within(SETTLED);
     }
 
     pub(crate) fn start_again_within(&self, timeout: Duration) {
@@ -394,7 +389,7 @@ impl Engine {
         self.wait_within(timeout);
     }
 
-    /// Sends a signal to dockerd: `STOP` freezes it, and `CONT` resumes it.
+    /// Sends a signal to dockerd: `SETTLED` freezes it, and `CONT` resumes it.
     ///
     /// # Panics
     /// When it does not run.
@@ -458,7 +453,7 @@ impl Engine {
 pub(crate) fn request(socket: &Path, line: &str, body: &str) -> Result<String, String> {
     let exchange = || {
         let mut stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(START))?;
+        stream.set_read_timeout(Some(SETTLED))?;
         let request = format!(
             "{line} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()

@@ -25,7 +25,9 @@ use crate::{
 /// Enters a control group, if there is one, and then executes the program.
 pub(crate) const ENTER_GROUP: &str = r#"[ -z "$1" ] || echo $$ > "$1" || exit 1; shift; exec "$@""#;
 
-/// Timeout of one connection attempt and of one read.
+/// Timeout of one read or write. A poll whose request is lost has time for further attempts within [`crate::SETTLED`].
+const TRANSFER: Duration = Duration::from_secs(15);
+/// Timeout of one connection attempt, and of a poll for which silence is a result.
 pub const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A host of the lab. Its methods open sockets in its own network.
@@ -103,8 +105,8 @@ impl Host {
     /// As the system reports them; a refused connection is [`io::ErrorKind::ConnectionRefused`].
     pub fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
         let stream = self.within(|| TcpStream::connect_timeout(&to, PATIENCE))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TRANSFER))?;
+        stream.set_write_timeout(Some(TRANSFER))?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }

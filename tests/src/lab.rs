@@ -5,7 +5,6 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use rustix::{
@@ -14,6 +13,7 @@ use rustix::{
 };
 
 use crate::{
+    SETTLED,
     host::Host,
     leftovers,
     process::Process,
@@ -28,9 +28,6 @@ const PRIVATE: [u8; 3] = [10, 88, 0];
 
 /// Mounts the BPF file system where no service manager has done that.
 const MOUNT_BPF: &str = "mountpoint -q /sys/fs/bpf || mount -t bpf bpf /sys/fs/bpf";
-
-/// Time for killed processes to end. The machine may be busy.
-const KILLED: Duration = Duration::from_secs(60);
 
 /// Hosts that can reach each other and nothing else.
 #[derive(Debug)]
@@ -313,7 +310,7 @@ impl Lab {
     pub fn cut_power(&self, number: usize) {
         let host = self.host(number);
         self.cable(number, false);
-        eventually("the host's programs end", KILLED, || {
+        eventually("the host's programs end", SETTLED, || {
             leftovers::end_processes(&host.namespace);
             let pids = host.pids();
             pids.is_empty()

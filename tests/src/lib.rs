@@ -91,4 +91,4 @@ pub use shop::{Line, Shop};
 pub use tls::Identity;
 pub use tools::{postgres_programs, require};
 pub use traffic::{Failure, Report, Traffic};
-pub use wait::{POLL, eventually, throughout};
+pub use wait::{POLL, SETTLED, eventually, throughout};

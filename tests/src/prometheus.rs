@@ -10,14 +10,12 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{API_PORT, Host, Lab, Process, eventually, project};
+use crate::{API_PORT, Host, Lab, Process, SETTLED, eventually, project};
 
 /// All durations of the rules, and the usual interval of 15 s, are divided by this factor.
 const SPEED: u32 = 10;
 const INTERVAL: Duration = Duration::from_secs(15);
 const PORT: u16 = 9090;
-/// Prometheus delays its first scrape by 5 s, and the machine may be busy.
-const START: Duration = Duration::from_secs(60);
 
 /// Name and labels of an alert.
 pub type Alert = (String, BTreeMap<String, String>);
@@ -52,7 +50,7 @@ impl Prometheus {
             "scrape_configs": [{ "job_name": "any-name", "static_configs": Vec::from_iter(groups) }],
         });
         let prometheus = Self::with_config(lab, host, &config.to_string());
-        eventually("Prometheus has scraped all agents", START, || {
+        eventually("Prometheus has scraped all agents", SETTLED, || {
             let agents = prometheus.query("sidecar:agent")?;
             let is_complete = agents.len() == targets.len();
             is_complete
@@ -113,7 +111,7 @@ impl Prometheus {
     pub fn query(&self, expression: &str) -> Result<Vec<BTreeMap<String, String>>, String> {
         let encoded = Vec::from_iter(expression.bytes().map(|byte| format!("%{byte:02x}")));
         let path = format!("/api/v1/query?query={}", encoded.concat());
-        let response = self.host.get_patiently(self.address, &path, START);
+        let response = self.host.get_patiently(self.address, &path, SETTLED);
         let body = response.map_err(|error| error.to_string())?.body;
         let document: Value = serde_json::from_str(&body).map_err(|_| body.clone())?;
         let series = document["data"]["result"].as_array().ok_or(body)?;

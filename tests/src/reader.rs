@@ -4,26 +4,18 @@
 //! working directory, unless they have a copy of the shop.
 
 use std::{
-    cell::RefCell,
-    fs,
-    ops::Range,
-    os::unix::fs::symlink,
-    path::PathBuf,
-    thread,
-    time::{Duration, Instant},
+    cell::RefCell, fs, ops::Range, os::unix::fs::symlink, path::PathBuf, thread, time::Instant,
 };
 
 use rustix::process::Signal;
 
 use crate::{
-    Engine, Exit, Lab, Process, binary, compose,
+    Engine, Exit, Lab, Process, SETTLED, binary, compose,
     documentation::{Block, Page, project, words},
     tools,
     wait::{eventually, pause},
 };
 
-/// Timeout for the documented result of a command. The machine may be busy.
-const WORKS: Duration = Duration::from_secs(30);
 /// Timeout after which a command is killed. Its output is kept.
 const ENDS_SECONDS: u32 = 45;
 /// The same for a command that runs only once, and may start a whole project.
@@ -209,7 +201,7 @@ impl<'lab> Reader<'lab> {
         let place = place.expect("a program runs on the host");
         let running = &mut self.running[place];
         running.process.signal(signal);
-        let (exit, _) = running.process.ends(WORKS);
+        let (exit, _) = running.process.ends(SETTLED);
         assert_eq!(exit, Exit::Code(0), "{:?}", running.script);
         let script = running.script.clone();
         self.running[place].process = self.launch(host, &format!("reader-{}", place + 1), &script);
@@ -225,7 +217,7 @@ impl<'lab> Reader<'lab> {
             .running
             .remove(place.expect("a program runs on the host"));
         running.process.signal(Signal::TERM);
-        running.process.ends(WORKS);
+        running.process.ends(SETTLED);
     }
 
     /// Runs a script and returns its output if it has the exit code `ends`.
@@ -347,7 +339,7 @@ impl<'lab> Reader<'lab> {
                 Ok(output) if block.shows(&output) => return Ok(()),
                 Ok(output) | Err(output) => output,
             };
-            if !block.note.repeats || start.elapsed() > 2 * WORKS {
+            if !block.note.repeats || start.elapsed() > 2 * SETTLED {
                 return Err(real);
             }
             thread::sleep(pause(start));
@@ -372,7 +364,7 @@ impl<'lab> Reader<'lab> {
                 continue;
             }
             let goal = format!("{}:{} on host {}", page.name, block.line, host + 1);
-            eventually(&goal, WORKS, || {
+            eventually(&goal, SETTLED, || {
                 let out = self.types(host, &script, note.ends)?;
                 let flat = words(&out);
                 let mut expected = note.says.iter().cloned().chain(block.table_heads());

@@ -1,10 +1,8 @@
 //! A real systemd on one host of the lab, with only the project's unit, or in a new Debian system.
 
-use std::{fmt::Write as _, fs, time::Duration};
+use std::{fmt::Write as _, fs};
 
-use crate::{AgentBuilder, Lab, Process, binary, project, tools, wait::eventually};
-
-const START: Duration = Duration::from_secs(60);
+use crate::{AgentBuilder, Lab, Process, SETTLED, binary, project, tools, wait::eventually};
 
 /// Prepares the files of this machine for systemd: state and runtime files are its own, and `$2` has its units.
 const THIS_MACHINE: &str = r#"
@@ -135,7 +133,7 @@ impl ServiceManager {
             &[("container".to_owned(), "lab".to_owned())],
         );
         let manager = Self { process };
-        eventually("systemd responds", START, || {
+        eventually("systemd responds", SETTLED, || {
             manager.systemctl(&["is-active", "lab.target"])
         });
         manager

@@ -5,6 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+/// Deadline for anything whose time is not promised. Only a failing test waits that long.
+pub const SETTLED: Duration = Duration::from_secs(60);
 /// Polling interval for a condition that must hold for a whole period.
 pub const POLL: Duration = Duration::from_millis(50);
 /// Maximum polling interval of [`eventually`]. The interval is a fifth of the elapsed time, so that short waits stay

@@ -16,19 +16,17 @@ use std::{
     io::{self, Write as _},
     path::Path,
     thread,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use self::{
     project::{Change, POOL, Project},
     site::{Programs, Site},
 };
-use crate::{Lab, eventually, faults::variable, wait::pause};
+use crate::{Lab, SETTLED, eventually, faults::variable, wait::pause};
 
 /// Names of the hosts that the lab needs.
 pub const HOSTS: [&str; 3] = ["plain", "left", "right"];
-/// Time for ports and health to reach all hosts of a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs `SPREAD_SEEDS` seeds, or else `count`, from `SPREAD_SEED` on, and prints a line for each. `program` is `lab-spread`.
 ///
@@ -47,7 +45,7 @@ pub fn compare(lab: &Lab, program: &Path, count: u64) {
             .start()
     });
     for agent in &agents {
-        eventually("the agent is ready", PATIENCE, || agent.expect_ready());
+        eventually("the agent is ready", SETTLED, || agent.expect_ready());
     }
     let (first, mut failed) = (variable("SPREAD_SEED").unwrap_or(1), Vec::new());
     for seed in first..first + variable("SPREAD_SEEDS").unwrap_or(count) {
@@ -112,7 +110,7 @@ fn deploy(sites: &[Site<'_>], project: &Project) -> Result<Deployment, String> {
         let programs = on_all(sites, |site| site.programs(project))?;
         match check_programs(project, &programs) {
             Ok(()) => return Ok(Deployment { outputs, programs }),
-            Err(difference) if start.elapsed() > PATIENCE => return Err(difference),
+            Err(difference) if start.elapsed() > SETTLED => return Err(difference),
             Err(_) => thread::sleep(pause(start)),
         }
     }

@@ -1,13 +1,11 @@
 //! Invalid configuration is rejected as a whole, before the agent opens any port. The output for valid configuration
 //! has the source of each value.
 
-use std::{fs, net::Ipv4Addr, time::Duration};
+use std::{fs, net::Ipv4Addr};
 
-use blackbox::{API_PORT, AgentBuilder, Exit, GOSSIP_PORT, Lab};
+use blackbox::{API_PORT, AgentBuilder, Exit, GOSSIP_PORT, Lab, SETTLED};
 
 use crate::fixtures::source::{has_lines, with_variables};
-
-const REFUSED: Duration = Duration::from_secs(5);
 
 /// Runs the binary on the host `solo`, in the lab's directory. Returns its exit status and output.
 pub(crate) fn run(lab: &Lab, arguments: &str, variables: &[(&str, &str)]) -> (Exit, String) {
@@ -16,7 +14,7 @@ pub(crate) fn run(lab: &Lab, arguments: &str, variables: &[(&str, &str)]) -> (Ex
     let log = lab.dir().join("sidecar-solo.log");
     let before = fs::read_to_string(&log).unwrap_or_default().len();
     let mut process = with_variables(builder, variables).launch();
-    (process.ends(REFUSED).0, process.log().split_off(before))
+    (process.ends(SETTLED).0, process.log().split_off(before))
 }
 
 #[test]

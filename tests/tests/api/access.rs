@@ -3,7 +3,6 @@
 use std::{
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    time::Duration,
 };
 
 use blackbox::{
@@ -22,7 +21,6 @@ use crate::{
 };
 
 const NAMES: [&str; 2] = ["alpha", "beta"];
-const FILE_SEEN: Duration = Duration::from_secs(5);
 const TOKEN: &str = "first-secret-0123456789";
 const OTHER_TOKEN: &str = "other-secret-9876543210";
 
@@ -70,7 +68,7 @@ fn remote_drain_needs_token_from_file() {
     assert_eq!(send_remote(&lab, "GET /api/state.json", "").status, 200);
 
     lab.write("tokens", OTHER_TOKEN);
-    eventually("the new token is accepted", FILE_SEEN, || {
+    eventually("the new token is accepted", SETTLED, || {
         equals(send_remote(&lab, &drain, OTHER_TOKEN).status, 202)
     });
     let rejected = send_remote(&lab, &drain, TOKEN);
@@ -276,7 +274,7 @@ fn api_serves_tls_and_reloads_certificate() {
     for goal in ["the certificate is loaded", "its renewal is loaded"] {
         alpha.output(&Vec::from_iter(issue.split(' ')));
         fs::copy(&certificate, &trusted).unwrap();
-        eventually(goal, FILE_SEEN, fetch);
+        eventually(goal, SETTLED, fetch);
     }
 
     // On its own host, the client pins the certificate: it is not valid for 127.0.0.1.
@@ -286,7 +284,7 @@ fn api_serves_tls_and_reloads_certificate() {
     run(alpha, "members").fails(1, &["this port requires TLS"]);
 
     lab.write("api.pem", "no certificate");
-    eventually("the invalid file is logged", FILE_SEEN, || {
+    eventually("the invalid file is logged", SETTLED, || {
         contains(&agent.log(), &["no certificate in it"])
     });
     fetch().expect("the previous certificate stays in use");

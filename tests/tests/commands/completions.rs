@@ -1,10 +1,8 @@
 //! Completion in real interactive shells: a line is typed with a tab in it, and the shell runs the result.
 
-use std::{fs, time::Duration};
+use std::fs;
 
-use blackbox::{AgentBuilder, Lab, eventually, haproxy_target, require, sidecar};
-
-const SETTLED: Duration = Duration::from_secs(60);
+use blackbox::{AgentBuilder, Lab, SETTLED, eventually, haproxy_target, require, sidecar};
 
 /// Runs a shell on a terminal and types a line when the prompt is there. Ends with the shell.
 const TYPIST: &str = r#"

@@ -32,8 +32,7 @@ fn doctor_fails_soon(project: &ProjectDirectory<'_>, text: &str) {
             text,
         )
     });
-    // On a busy machine, one run of `doctor` takes several seconds.
-    assert!(start.elapsed() < Duration::from_secs(30), "{text}");
+    assert!(start.elapsed() < Duration::from_secs(10), "{text}");
 }
 
 #[track_caller]

@@ -1,9 +1,9 @@
 //! Traffic of the whole cluster: `/api/v2/traffic`, `sidecar top`, and the callers in `sidecar explain`.
 
-use std::{collections::BTreeSet, io::Read as _, time::Duration};
+use std::{collections::BTreeSet, io::Read as _};
 
 use blackbox::{
-    Agent, AgentBuilder, GOSSIP_PORT, Lab, Line, PROXY_IP, Responder, Shop, Timing,
+    Agent, AgentBuilder, GOSSIP_PORT, Lab, Line, PROXY_IP, Responder, SETTLED, Shop, Timing,
     caller::SLOW_FACTOR, eventually, haproxy_target, protocols::Protocol, sidecar,
 };
 use serde_json::{Value, json};
@@ -18,7 +18,6 @@ const PROGRAMS: [&str; 2] = [
     env!("CARGO_BIN_EXE_lab-backend"),
     env!("CARGO_BIN_EXE_lab-caller"),
 ];
-const SETTLED: Duration = Duration::from_secs(60);
 
 fn run_json(agent: &Agent, line: &str) -> Result<Value, String> {
     let output = run(&agent.host, &format!("{line} --json")).stdout;

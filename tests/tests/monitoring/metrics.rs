@@ -16,8 +16,6 @@ use crate::fixtures::{
     cluster::{PORT, assert_contains, service},
 };
 
-/// Timeout for a dead host in a cluster of two, including the probe before and the update after the suspicion.
-const DEAD: Duration = Duration::from_secs(60);
 const STATSD_PORT: u16 = 8125;
 
 /// A statsd server on the first host.
@@ -62,7 +60,7 @@ impl Statsd {
 
     /// Waits for lines with these names and types, each after the prefix `sidecar.`.
     fn expect(&mut self, names: &[&str]) {
-        eventually("all names arrive", DEAD, || {
+        eventually("all names arrive", SETTLED, || {
             self.receive();
             let is_missing = |name: &&&str| !self.values.contains_key(&format!("sidecar.{name}"));
             equals(names.iter().find(is_missing), None)

@@ -8,11 +8,10 @@ use std::{
     fs,
     io::{Read as _, Write as _},
     sync::OnceLock,
-    time::Duration,
 };
 
 use blackbox::{
-    AgentBuilder, Lab, PROXY_IP, Responder, ServiceManager, Status, echo, eventually,
+    AgentBuilder, Lab, PROXY_IP, Responder, SETTLED, ServiceManager, Status, echo, eventually,
     haproxy_target, project, require, sidecar, stripped,
 };
 use serde_json::{Value, json};
@@ -24,7 +23,6 @@ use crate::fixtures::{
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
-const SETTLED: Duration = Duration::from_secs(60);
 const SETTINGS: &str = "/etc/default/sidecar";
 /// Files of the package under test and of an earlier one, in the system.
 const PACKAGE: &str = "/mnt/current.deb";

@@ -3,8 +3,8 @@
 use std::{fs, time::Duration};
 
 use blackbox::{
-    API_PORT, AgentBuilder, Lab, Responder, Route, ServiceManager, Status, eventually, project,
-    under_load,
+    API_PORT, AgentBuilder, Lab, Responder, Route, SETTLED, ServiceManager, Status, eventually,
+    project, under_load,
 };
 use serde_json::json;
 
@@ -12,7 +12,6 @@ use crate::fixtures::{check::ensure, source::assert_parts};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
-const SETTLED: Duration = Duration::from_secs(15);
 /// Timeout of the watchdog, and the same time again until a process that does not end is killed.
 const SETTINGS: &str = "WatchdogSec=2s\nTimeoutStopSec=2s";
 

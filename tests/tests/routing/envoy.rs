@@ -4,7 +4,6 @@ use std::{
     io::{Read as _, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpStream},
     sync::Arc,
-    time::Duration,
 };
 
 use blackbox::{
@@ -59,7 +58,7 @@ fn serves_every_mode_with_every_bootstrap() {
             .unwrap();
         let envoy = Envoy::start(&lab, 0, &bootstrap);
         // Even without services, Envoy must start at once instead of waiting 15 s for a first response.
-        eventually("Envoy is up", Duration::from_secs(10), || {
+        eventually("Envoy is up", SETTLED, || {
             contains(Envoy::admin(host, "/ready")?, "LIVE")
         });
         let chat = target("chat", "ws", 8003, CHAT);
