@@ -10,6 +10,9 @@
 //! A client is local if both ends of its connection are addresses of this host, unless it comes through a data plane:
 //! those connect to the [entrance](net::api_entrance). A token is accepted under any name of the host, as no page can
 //! have a token.
+//!
+//! The clients of a reverse proxy on this host count as local, since released scripts may drain through one. If a header shows
+//! such a proxy, they cannot change a home or take a lock without a token.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -21,6 +24,7 @@ use axum::{
     http::{HeaderMap, Method, StatusCode, header, request::Parts},
     response::Response,
 };
+use problem::{Problem, Reporter};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -31,6 +35,8 @@ use net::{api_entrance::is_entrance, public_address::is_public};
 
 /// Interval between log lines about wrong tokens from one address.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for which a forwarded request that counted as local is a problem.
+const FORWARDED_SHOWN: Duration = Duration::from_secs(3600);
 /// Longest part of a foreign `Host` that an error message repeats.
 const HOST_CHARS_MAX: usize = 64;
 
@@ -69,6 +75,8 @@ pub struct Access {
     closed_to_public: bool,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
+    /// The last forwarded request that counted as local. The problem ends with its reporter.
+    forwarded: Mutex<Option<(Instant, Reporter)>>,
 }
 
 /// Permission that a request needs.
@@ -116,6 +124,8 @@ pub(super) enum AccessError {
     PublicWithoutToken,
     /// The request has no token.
     NoToken,
+    /// A reverse proxy has passed on a request about a home or lock, without a token.
+    Forwarded,
     /// The token is invalid.
     WrongToken,
 }
@@ -134,6 +144,7 @@ impl Access {
             closed_to_public: false,
             names,
             warnings: Mutex::new(LogLimiter::new(WARN_INTERVAL)),
+            forwarded: Mutex::default(),
         }
     }
 
@@ -155,6 +166,7 @@ impl Access {
     /// extensions; a request without them is treated as remote.
     pub(super) fn reject(&self, head: &Parts) -> Option<Response> {
         let client = head.extensions.get::<ClientAddresses>().copied();
+        self.note_forwarding(client, &head.headers, Instant::now());
         let refused = self.authorize(client, head).err()?;
         if refused == AccessError::WrongToken {
             self.log_wrong_token(client);
@@ -163,7 +175,10 @@ impl Access {
         Some(match refused {
             AccessError::Misdirected(_) => error(StatusCode::MISDIRECTED_REQUEST, &message),
             // The header tells the page that a token would help (RFC 6750, section 3).
-            AccessError::PublicWithoutToken | AccessError::NoToken | AccessError::WrongToken => {
+            AccessError::PublicWithoutToken
+            | AccessError::Forwarded
+            | AccessError::NoToken
+            | AccessError::WrongToken => {
                 let response = error(StatusCode::FORBIDDEN, &message);
                 with_header(response, header::WWW_AUTHENTICATE, "Bearer")
             }
@@ -171,6 +186,21 @@ impl Access {
                 error(StatusCode::FORBIDDEN, &message)
             }
         })
+    }
+
+    /// Each reader of the problems makes a request, so an old problem needs no timer to end.
+    fn note_forwarding(&self, client: Option<ClientAddresses>, headers: &HeaderMap, now: Instant) {
+        let mut forwarded = host::lock(&self.forwarded);
+        forwarded.take_if(|(last, _)| *last + FORWARDED_SHOWN < now);
+        if is_forwarded(headers) && client.is_some_and(ClientAddresses::is_local) {
+            let (last, reporter) = forwarded.get_or_insert_with(|| (now, Reporter::default()));
+            *last = now;
+            reporter.set([
+                Problem::warning("api", "the clients of a reverse proxy count as local, and need no token")
+                    .because("a request of the last hour came from this host, with Forwarded or X-Forwarded-For")
+                    .fix("give that proxy a password, or point it at an address that is never local: see docs/security.md"),
+            ]);
+        }
     }
 
     /// Returns the reader of the answer to a permitted request.
@@ -245,6 +275,12 @@ impl Access {
         if !needs_token || has_good_token {
             return Ok(());
         }
+        if permission == Permission::Change
+            && concerns_data(head.uri.path())
+            && is_forwarded(&head.headers)
+        {
+            return Err(token.map_or(AccessError::Forwarded, |_| AccessError::WrongToken));
+        }
         let is_for_address = permission != Permission::Change && !self.token_reads;
         match (self.without_token(client), token) {
             (CommandAccess::Allowed, _) => Ok(()),
@@ -307,6 +343,10 @@ impl Access {
                 "clients with public addresses need a token, as do clients of a service port: send one from the \
                  agent's SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE as Authorization: Bearer TOKEN"
             }
+            AccessError::Forwarded => {
+                "a request with Forwarded or X-Forwarded-For needs a token to change a home or a lock: send one \
+                 from the agent's SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE as Authorization: Bearer TOKEN"
+            }
             AccessError::Origin => "a web page of another origin may not change the state",
             AccessError::NotLocal => {
                 "only allowed from this host itself (127.0.0.1); for access from other hosts or through a \
@@ -325,6 +365,16 @@ impl Access {
         };
         text.to_owned()
     }
+}
+
+/// Returns `true` if a reverse proxy has passed the request on.
+fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.contains_key(header::FORWARDED) || headers.contains_key("x-forwarded-for")
+}
+
+/// Returns `true` for the paths of homes and locks.
+fn concerns_data(path: &str) -> bool {
+    path.starts_with("/api/v2/homes/") || path.starts_with("/api/v2/turns/")
 }
 
 /// Returns the bearer token of a request.

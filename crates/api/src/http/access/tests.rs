@@ -185,3 +185,54 @@ fn rejections_name_the_remedy() {
     check(NoToken, &["SIDECAR_API_TOKEN", "127.0.0.1"]);
     check(WrongToken, &["SIDECAR_API_TOKEN_FILE"]);
 }
+
+const THIS_HOST: Option<ClientAddresses> = {
+    let address = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7777);
+    Some(ClientAddresses {
+        peer: address,
+        local: address,
+    })
+};
+
+fn command_with(path: &str, header: &str) -> Parts {
+    let request = axum::http::Request::post(path).header(header, "192.0.2.1");
+    request.body(()).unwrap().into_parts().0
+}
+
+#[test]
+fn forwarded_request_needs_a_token_for_homes_and_locks_only() {
+    let access = Access::new(None, false, Vec::new());
+    let outcome = |path, header| access.authorize(THIS_HOST, &command_with(path, header));
+    for header in ["Forwarded", "X-Forwarded-For"] {
+        for path in [
+            "/api/v2/homes/db",
+            "/api/v2/homes/db/forget",
+            "/api/v2/turns/db/take",
+        ] {
+            assert_eq!(outcome(path, header), Err(AccessError::Forwarded));
+            assert_eq!(outcome(path, "X-Other"), Ok(()));
+        }
+        assert_eq!(outcome("/api/v2/host/drain", header), Ok(()));
+    }
+}
+
+#[test]
+fn forwarded_request_that_counts_as_local_is_a_problem_for_a_while() {
+    let (access, start) = (Access::new(None, false, Vec::new()), Instant::now());
+    let has_problem_after = |client, header, now| {
+        access.note_forwarding(client, &command_with("/", header).headers, now);
+        host::lock(&access.forwarded).is_some()
+    };
+    assert!(!has_problem_after(None, "Forwarded", start));
+    assert!(has_problem_after(THIS_HOST, "Forwarded", start));
+    assert!(has_problem_after(
+        THIS_HOST,
+        "X-Other",
+        start + FORWARDED_SHOWN
+    ));
+    assert!(!has_problem_after(
+        THIS_HOST,
+        "X-Other",
+        start + 2 * FORWARDED_SHOWN
+    ));
+}
