@@ -6,6 +6,7 @@ import { shownStatus } from "./store.js";
 
 const ROWS = 100;
 const HOST_STATES = { alive: "host joined", dead: "host died", left: "host left" };
+const KINDS = { home: "home changed" };
 const ROSTER_ACTIONS = {
   invited: "invitation made", admitted: "host admitted", expelled: "host expelled", guest_invited: "guest invited", guest_expelled: "guest expelled",
 };
@@ -34,7 +35,9 @@ export class ServiceHistory {
     this.loading = true;
     const { revision } = this;
     try {
-      const { events, hosts, unanswered } = await ask(`/api/v2/history?service=${encodeURIComponent(this.name)}`);
+      const { events, homes = [], hosts, unanswered } = await ask(`/api/v2/history?service=${encodeURIComponent(this.name)}`);
+      events.push(...homes);
+      events.sort((one, other) => Date.parse(one.at) - Date.parse(other.at));
       place(this.list, events.slice(-ROWS).reverse().map(row));
       const silent = unanswered.length ? `; no answer from ${unanswered.join(", ")}` : "";
       this.note.textContent = `${plural(events.length, "event")}, from ${plural(hosts.length, "host")}${silent}`;
@@ -50,7 +53,7 @@ function row(event) {
   const { reached } = event;
   const known = reached?.hosts > 1 ? `known to ${reached.hosts} hosts after ${lasting(reached.delay_us / 1000)}` : "";
   const change = event.kind !== "instance"
-    ? [make("span", { text: HOST_STATES[event.state] || ROSTER_ACTIONS[event.action] || event.state || event.kind })]
+    ? [make("span", { text: HOST_STATES[event.state] || ROSTER_ACTIONS[event.action] || KINDS[event.kind] || event.state || event.kind })]
     : [make("span", { class: "faint", text: shownStatus(event.previous) }), make("span", { class: "arrow", "aria-hidden": "true", text: "→" }), statusWord(shownStatus(event.status))];
   return make("li", {},
     make("time", { datetime: event.at, title: event.at, text: clock(Date.parse(event.at)) }),

@@ -61,6 +61,9 @@ pub struct HomeDecision {
     /// Whether a later decision was made in knowledge of this one.
     #[serde(default)]
     pub is_replaced: bool,
+    /// The deciding host, and the client if that was on another machine. For display only; agents before 0.6.0 drop it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub by: String,
 }
 
 /// The latest decisions for one service: the valid one first, never empty.
@@ -74,7 +77,9 @@ pub struct Homes(BTreeMap<String, Home>);
 
 /// The situation in which a host decides.
 #[derive(Debug, Clone, Copy)]
-pub struct Occasion {
+pub struct Occasion<'a> {
+    /// See [`HomeDecision::by`].
+    pub by: &'a str,
     /// See [`HomeDecision::reason`].
     pub reason: HomeReason,
     /// See [`HomeDecision::since`].
@@ -115,6 +120,18 @@ impl HomeReason {
 }
 
 impl HomeDecision {
+    /// Its reason and origin, for operators.
+    pub fn describe(&self) -> String {
+        let reason = match self.host {
+            Some(_) => self.reason.explanation(),
+            None => "an operator had it forgotten",
+        };
+        match self.by.as_str() {
+            "" => reason.to_owned(),
+            by => format!("by {by}: {reason}"),
+        }
+    }
+
     /// Hosts that choose the same home in the same generation have made one decision.
     fn is_same(&self, other: &Self) -> bool {
         (self.generation, &self.host) == (other.generation, &other.host)
@@ -132,7 +149,7 @@ impl HomeDecision {
 
     fn absorb(&mut self, same: &Self) {
         // One of the two applies as a whole, so that the rank is that of a real decision.
-        let order = |one: &Self| (one.rank(), one.reason, Reverse(one.since));
+        let order = |one: &Self| (one.rank(), one.reason, Reverse(one.since), one.by.clone());
         let is_replaced = self.is_replaced || same.is_replaced;
         if order(same) > order(self) {
             self.clone_from(same);
@@ -145,6 +162,11 @@ impl Home {
     /// The decision that applies.
     pub fn decision(&self) -> &HomeDecision {
         &self.0[0]
+    }
+
+    /// The decisions that are kept, the latest first.
+    pub fn decisions(&self) -> &[HomeDecision] {
+        &self.0
     }
 
     /// The home, unless it is forgotten.
@@ -235,8 +257,13 @@ impl Homes {
 
     /// A hash by which two agents see that their tables are equal.
     pub fn digest(&self) -> u64 {
+        // Otherwise the table of an agent before 0.6.0 would differ for ever.
+        let mut common = self.clone();
+        for decision in common.0.values_mut().flat_map(|home| &mut home.0) {
+            decision.by.clear();
+        }
         // Plain values can always be encoded.
-        xxh3_64(&serde_json::to_vec(self).unwrap_or_default())
+        xxh3_64(&serde_json::to_vec(&common).unwrap_or_default())
     }
 
     /// Makes `host` the home of a service, or forgets the home. A repetition changes nothing.
@@ -247,7 +274,7 @@ impl Homes {
         &mut self,
         service: &str,
         host: Option<&str>,
-        occasion: Occasion,
+        occasion: Occasion<'_>,
     ) -> Result<(), HomeError> {
         let mut names = [service].into_iter().chain(host);
         if let Some(name) = names.find(|name| !is_name(name)) {
@@ -269,6 +296,7 @@ impl Homes {
             since: occasion.now,
             members: occasion.members,
             is_replaced: false,
+            by: occasion.by.to_owned(),
         });
         self.add(service, &decisions)
     }
@@ -317,6 +345,12 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
         for (service, mut decisions) in table {
             decisions.truncate(DECISIONS_MAX);
             decisions.retain(|decision| decision.host.as_deref().is_none_or(is_name));
+            for decision in decisions
+                .iter_mut()
+                .filter(|decision| !is_name(&decision.by))
+            {
+                decision.by.clear();
+            }
             if is_name(&service) && !decisions.is_empty() {
                 // No agent writes more than the table holds.
                 let _ = homes.add(&service, &decisions);

@@ -57,6 +57,13 @@ pub enum Incident {
         /// Keys of the admitted or expelled host.
         fingerprints: Vec<String>,
     },
+    /// The host has become the home of a service; without a host, the home was forgotten. The table of homes has these events.
+    Home {
+        /// `PROJECT/SERVICE`.
+        service: String,
+        /// Who has decided so, and why.
+        reason: String,
+    },
 }
 
 /// Change of the hosts that may have the gossip key.
@@ -127,7 +134,7 @@ impl Event {
     pub fn instance(&self) -> Option<&str> {
         match &self.incident {
             Incident::Instance { id, .. } => Some(id),
-            Incident::Host { .. } | Incident::Roster { .. } => None,
+            Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => None,
         }
     }
 }

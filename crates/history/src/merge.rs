@@ -174,6 +174,8 @@ fn identify(event: &Event, losses: &Losses) -> Option<(EventKey, Option<u64>)> {
             let key = EventKey::Host(event.host.clone(), *state as u8, number);
             Some((key, u64::try_from(event.at.since(*first).as_micros()).ok()))
         }
+        // No agent reports these.
+        Incident::Home { .. } => None,
         Incident::Roster { action, .. } => Some((
             EventKey::Roster(event.at, event.host.clone(), *action as u8),
             None,

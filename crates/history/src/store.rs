@@ -103,7 +103,7 @@ impl History {
         let mut events = events.filter(|event| event.host == host && event.instance() == Some(id));
         events.find_map(|event| match &event.incident {
             Incident::Instance { status, reason, .. } => pick(*status, reason),
-            Incident::Host { .. } | Incident::Roster { .. } => None,
+            Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => None,
         })
     }
 }
@@ -164,7 +164,9 @@ mod tests {
         let missed = History::of(stored, at(100)).missed(state.snapshot(), at(100));
         let missed = missed.iter().map(|event| match &event.incident {
             Incident::Instance { id, previous, .. } => (&**id, *previous),
-            Incident::Host { .. } | Incident::Roster { .. } => panic!("{event:?}"),
+            Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => {
+                panic!("{event:?}")
+            }
         });
         let expected = [("fell", Alive), ("new", Unknown), ("back", Unknown)];
         assert_eq!(Vec::from_iter(missed), expected);

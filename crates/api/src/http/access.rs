@@ -15,7 +15,7 @@
 //! such a proxy, they cannot change a home or take a lock without a token.
 
 use std::{
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -57,6 +57,12 @@ impl ClientAddresses {
         let local = self.local.ip().to_canonical();
         (peer.is_loopback() || peer == local) && !is_entrance(local)
     }
+}
+
+/// Returns the address of a request's client, unless that is local.
+pub(super) fn remote_client(head: &Parts) -> Option<IpAddr> {
+    let client = head.extensions.get::<ClientAddresses>()?;
+    (!client.is_local()).then(|| client.peer.ip().to_canonical())
 }
 
 /// Returns `true` unless the client is known to be on this host or in a local network. A data plane does not pass on the

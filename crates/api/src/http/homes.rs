@@ -1,12 +1,16 @@
 //! The homes of services with data, and the commands that name or forget one.
 
+use std::sync::Arc;
+
 use axum::http::{StatusCode, request::Parts};
-use catalog::{HomeError, HomeReason, Service, Snapshot};
+use catalog::{HomeError, HomeReason, Service, Snapshot, Timestamp};
 use cluster::data_homes::HomeKeeper;
+use history::{Event, Incident, merge::ClusterEvent};
 use host::text::some_of;
 
 use super::{
     Api, MemberCommands,
+    access::remote_client,
     query::{Query, invalid},
     response::{Outcome, json, no_cache, reject},
 };
@@ -19,12 +23,48 @@ fn keeper(api: &Api) -> Option<&HomeKeeper> {
     api.commands().ok()?.homes.as_ref()
 }
 
+/// The table of the keeper has a decision as soon as its command returns, unlike a view.
+fn table(api: &Api) -> Arc<catalog::Homes> {
+    keeper(api).map_or_else(
+        || api.views_rx.borrow().host.homes.clone(),
+        HomeKeeper::homes,
+    )
+}
+
+/// Returns the decisions from the time `since`, for one service or all.
+pub(super) fn events(api: &Api, wanted: Option<&str>, since: Timestamp) -> Vec<ClusterEvent> {
+    let mut events = Vec::new();
+    let homes = table(api).filtered(|service| wanted.is_none_or(|wanted| wanted == service));
+    for (service, home) in homes.iter() {
+        for decision in home
+            .decisions()
+            .iter()
+            .rev()
+            .filter(|decision| decision.since >= since)
+        {
+            let incident = Incident::Home {
+                service: service.to_owned(),
+                reason: decision.describe(),
+            };
+            let event = Event {
+                at: decision.since,
+                host: decision.host.clone().unwrap_or_default(),
+                incident,
+                delay_us: None,
+            };
+            events.push(ClusterEvent {
+                event,
+                reached: None,
+            });
+        }
+    }
+    events
+}
+
 /// Lists the homes.
 pub(super) fn document(api: &Api) -> Homes {
     let view = api.views_rx.borrow().clone();
-    // The table of the keeper has a decision as soon as its command returns.
-    let keeper = keeper(api);
-    let table = keeper.map_or_else(|| view.host.homes.clone(), HomeKeeper::homes);
+    let (keeper, table) = (keeper(api), table(api));
     let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
     let homes = table.iter().filter_map(|(service, home)| {
         let (host, decision) = (home.host()?, home.decision());
@@ -92,7 +132,7 @@ pub(super) async fn choose(
         let members = some_of(snapshot.members.keys(), NAMED_MAX);
         return Err(invalid("host", host, &format!("a member: {members}")));
     }
-    decide(member, service, Some(host), reason).await
+    decide(member, service, Some(host), reason, head).await
 }
 
 /// Forgets the home of a service that was removed, so that its next start is a first one.
@@ -115,7 +155,7 @@ pub(super) async fn forget(
         );
         return reject(StatusCode::CONFLICT, message);
     }
-    decide(member, service, None, HomeReason::Command).await
+    decide(member, service, None, HomeReason::Command, head).await
 }
 
 /// The running instances of a service that have data.
@@ -131,6 +171,7 @@ async fn decide(
     service: String,
     host: Option<&str>,
     reason: HomeReason,
+    head: &Parts,
 ) -> Outcome {
     let Some(keeper) = &member.homes else {
         return reject(
@@ -139,7 +180,10 @@ async fn decide(
         );
     };
     let previous = keeper.homes().host_of(&service).map(str::to_owned);
-    let unconfirmed = match keeper.decide(&service, host, reason).await {
+    let unconfirmed = match keeper
+        .decide(&service, host, reason, remote_client(head))
+        .await
+    {
         Ok(unconfirmed) => unconfirmed,
         Err(error @ HomeError::Full) => return reject(StatusCode::CONFLICT, error),
         Err(error @ HomeError::InvalidName(_)) => return reject(StatusCode::BAD_REQUEST, error),

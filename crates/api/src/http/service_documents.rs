@@ -232,6 +232,7 @@ mod tests {
 
     fn homes() -> Homes {
         let occasion = Occasion {
+            by: "a",
             reason: HomeReason::Restore,
             now: cluster::writer::now().wall,
             members: 1,

@@ -105,4 +105,7 @@ pub struct History {
     /// Members without an answer: they are not reachable, or not agents of this version.
     pub unanswered: Vec<String>,
     pub events: Vec<ClusterEvent>,
+    /// The events of the kind `home`, by service. They stand apart, since clients before 0.6.0 reject that kind.
+    #[serde(default)]
+    pub homes: Vec<ClusterEvent>,
 }

@@ -113,6 +113,7 @@ impl Cluster {
 
     fn decide(&mut self, at: usize, home: usize, reason: HomeReason) {
         let occasion = Occasion {
+            by: "a",
             reason,
             now: Timestamp::EPOCH.plus(Duration::from_secs(self.clocks[at].into())),
             members: self.reached_by(at).len(),

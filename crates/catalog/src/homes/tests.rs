@@ -2,8 +2,9 @@ use super::*;
 
 const DB: &str = "shop/db";
 
-fn occasion(reason: HomeReason, members: usize) -> Occasion {
+fn occasion(reason: HomeReason, members: usize) -> Occasion<'static> {
     Occasion {
+        by: "a",
         reason,
         now: Timestamp::EPOCH,
         members,
@@ -117,4 +118,21 @@ fn table_of_a_peer_is_ordered_and_cleaned() {
     });
     let homes: Homes = serde_json::from_value(table).unwrap();
     assert_eq!(Vec::from_iter(homes.hosts()), [(DB, "b")]);
+}
+
+#[test]
+fn origin_survives_an_agent_that_drops_it() {
+    let mut homes = Homes::default();
+    homes
+        .decide("shop/db", Some("b"), occasion(HomeReason::Move, 2))
+        .unwrap();
+    let text = serde_json::to_string(&homes)
+        .unwrap()
+        .replace(r#","by":"a""#, "");
+    assert_eq!(homes.digest(), xxh3_64(text.as_bytes()));
+    let mut without: Homes = serde_json::from_str(&text).unwrap();
+    assert_ne!(without, homes);
+    homes.merge(&without);
+    without.merge(&homes);
+    assert_eq!(without.get("shop/db").unwrap().decision().by, "a");
 }

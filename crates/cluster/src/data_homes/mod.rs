@@ -9,6 +9,7 @@ mod problems;
 mod sync_schedule;
 
 use std::{
+    net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -117,7 +118,7 @@ impl HomeKeeper {
     }
 
     /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not confirmed it, which is this
-    /// one if it could not store the decision.
+    /// one if it could not store the decision. `client` is the machine that has asked for it, unless that is this one.
     ///
     /// # Errors
     /// If the table cannot hold the decision.
@@ -126,10 +127,11 @@ impl HomeKeeper {
         service: &str,
         host: Option<&str>,
         reason: HomeReason,
+        client: Option<IpAddr>,
     ) -> Result<Vec<String>, HomeError> {
         // The decision has to follow all earlier ones.
         self.compare(self.partners()).await;
-        self.record(service, host, reason)?;
+        self.record(service, host, reason, client)?;
         let is_stored = self.store().await;
         let mut unconfirmed = self.compare(self.partners()).await;
         if !is_stored {
@@ -214,11 +216,17 @@ impl HomeKeeper {
         service: &str,
         host: Option<&str>,
         reason: HomeReason,
+        client: Option<IpAddr>,
     ) -> Result<(), HomeError> {
         if self.homes().is_empty() {
             lock(&self.origin).cluster = self.cluster();
         }
+        let by = match client {
+            Some(client) => format!("{client} through {}", self.hostname()),
+            None => self.hostname(),
+        };
         let occasion = Occasion {
+            by: &by,
             reason,
             now: now().wall,
             members: self.gossip.members().len(),
@@ -379,7 +387,7 @@ impl HomeKeeper {
         let homes = self.homes();
         for (service, _) in homes.hosts().filter(|(_, host)| *host == former) {
             // The table has room for a service that it knows.
-            let _ = self.record(service, Some(&own), HomeReason::Rename);
+            let _ = self.record(service, Some(&own), HomeReason::Rename, None);
         }
     }
 
@@ -401,7 +409,7 @@ impl HomeKeeper {
                 false => HomeReason::FirstStart,
             };
             // A full table is one of the problems.
-            let _ = self.record(&service, Some(&host), reason);
+            let _ = self.record(&service, Some(&host), reason, None);
         }
     }
 

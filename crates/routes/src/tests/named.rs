@@ -137,6 +137,7 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
 
 fn with_home(host: &str) -> LocalHost {
     let occasion = Occasion {
+        by: "a",
         reason: HomeReason::Restore,
         now: seconds(0),
         members: 2,

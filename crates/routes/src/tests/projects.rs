@@ -60,6 +60,7 @@ fn uncovered_container_is_a_failure_if_it_has_data() {
 fn called_service_without_a_record_names_its_departed_home() {
     let mut host = LocalHost::default();
     let occasion = catalog::Occasion {
+        by: "a",
         reason: catalog::HomeReason::FirstStart,
         now: Timestamp::EPOCH,
         members: 2,

@@ -53,16 +53,18 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if let Some(word) = options
         .service
         .as_ref()
-        .filter(|_| history.events.is_empty())
+        .filter(|_| history.events.is_empty() && history.homes.is_empty())
     {
         let Services { services, .. } = agent.read("/api/v2/services").await?;
         let names = projects::select(word, &services);
         for name in names.into_iter().filter(|name| name != word) {
             let of_service: History = agent.read(&path(Some(name.to_owned()))).await?;
             add_events(&mut history.events, of_service.events);
+            history.homes.extend(of_service.homes);
             text = encode(&history);
         }
     }
+    add_events(&mut history.events, history.homes);
     if options.json {
         output.json(&text)?;
     } else {
@@ -89,7 +91,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
 }
 
-/// Adds the events of one more service, in the order of time. Those of a host come with each of its services.
+/// Adds further events, in the order of time. Those of a host come with each of its services.
 fn add_events(events: &mut Vec<ClusterEvent>, mut others: Vec<ClusterEvent>) {
     others.retain(|other| events.iter().all(|known| known.event != other.event));
     for other in others {
@@ -121,6 +123,7 @@ fn table(events: &[ClusterEvent], output: &Output) -> Table {
                 ..
             } => (service, id, version, reason.unwrap_or_default()),
             Incident::Host { .. } => Default::default(),
+            Incident::Home { service, reason } => (service, String::new(), String::new(), reason),
             Incident::Roster {
                 by, fingerprints, ..
             } => {
@@ -143,6 +146,7 @@ fn summary(incident: &Incident, output: &Output) -> String {
             HostState::Dead => "host died",
             HostState::Left => "host left",
         },
+        Incident::Home { .. } => "home changed",
         Incident::Roster { action, .. } => match action {
             RosterAction::Invited => "invitation made",
             RosterAction::Admitted => "host admitted",

@@ -187,7 +187,7 @@ fn rejections_name_the_remedy() {
 }
 
 const THIS_HOST: Option<ClientAddresses> = {
-    let address = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7777);
+    let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7777);
     Some(ClientAddresses {
         peer: address,
         local: address,

@@ -16,7 +16,7 @@ use history::{
 use super::{admissions, uncached_json};
 use crate::{
     audience::{Audience, HIDDEN},
-    http::{Api, query::Query, response::Outcome},
+    http::{Api, homes, query::Query, response::Outcome},
     schema::{History, encode},
 };
 
@@ -58,5 +58,6 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
         hosts,
         unanswered: collected.unanswered,
         events,
+        homes: homes::events(api, service, since),
     })))
 }
