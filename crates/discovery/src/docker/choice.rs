@@ -214,8 +214,9 @@ impl SpreadProject<'_> {
             _ => Coverage::FormerChoice,
         };
         let has_mount = || {
-            container.has_writable_volume()
-                || in_file.unwrap_or_else(|| container.writable_binds().any(looks_like_data))
+            container.has_data_volume()
+                || in_file
+                    .unwrap_or_else(|| container.mounts().iter().any(project::is_data_directory))
         };
         let labelled = container.label(project::DATA).and_then(parse_switch);
         let uncovered = Uncovered {
@@ -286,12 +287,6 @@ fn has_override(container: &Container) -> bool {
 fn first_file(container: &Container) -> Option<&str> {
     let path = container.label(FILES)?.split(',').next()?;
     path.rsplit('/').next()
-}
-
-/// The command looks into a mounted path, which an agent may not be able to. Settings and sockets have an extension.
-fn looks_like_data(path: &str) -> bool {
-    let path = std::path::Path::new(path);
-    !project::is_system_path(path) && path.extension().is_none()
 }
 
 #[cfg(test)]

@@ -68,6 +68,7 @@ pub use self::{
     endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     labels::LabelRules,
     names::Naming,
+    types::{ContainerMount, is_scratch_path},
 };
 
 /// Settings for the discovery of containers.

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use catalog::{Port, Protocol, Traits};
 
-use super::types::Container;
+use super::types::{Container, ContainerMount};
 use crate::parse_switch;
 
 /// Label with the name of the service, such as `shop/db`.
@@ -41,6 +41,12 @@ const SYSTEM_DIRECTORIES: [&str; 9] = [
 pub fn is_system_path(path: &Path) -> bool {
     let mut directories = SYSTEM_DIRECTORIES.iter();
     path.parent().is_none() || directories.any(|system| path.starts_with(system))
+}
+
+/// The command looks into a mounted path, which an agent may not be able to. Settings and sockets have an extension.
+pub(super) fn is_data_directory(mount: &ContainerMount) -> bool {
+    let path = Path::new(&mount.source);
+    mount.is_writable_bind() && !is_system_path(path) && path.extension().is_none()
 }
 
 /// The name of its service; `None` for any other container.
@@ -108,7 +114,7 @@ pub(super) fn traits(container: &Container, ports: &[Port]) -> Traits {
     let labelled = container.label(DATA).and_then(parse_switch);
     if container.label(DATA) == Some(ACCEPTED_COPY) {
         traits.set_accepted_copy();
-    } else if labelled.unwrap_or_else(|| container.has_writable_volume()) {
+    } else if labelled.unwrap_or_else(|| container.has_data_volume()) {
         traits.set_data();
     }
     traits

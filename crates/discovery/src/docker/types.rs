@@ -7,14 +7,18 @@
 mod container;
 mod event;
 mod inspection;
+mod mount;
 mod network;
 #[cfg(test)]
 mod tests;
 
-pub use self::event::CHOICE_PREFIX;
 pub(super) use self::{
     container::{Container, Listing, PublishedPort, SERVICE_PORT, Unreadable, listing, short_id},
     event::{EngineEvent, EventAction, event},
     inspection::{Inspected, PortBinding, inspected},
     network::Network,
+};
+pub use self::{
+    event::CHOICE_PREFIX,
+    mount::{ContainerMount, is_scratch_path},
 };

@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
+use super::mount::ContainerMount;
 use crate::Edit;
 use host::invisible::is_invisible;
 
@@ -178,17 +179,13 @@ impl Container {
         self.label(&format!("{SERVICE_PORT}{port}"))
     }
 
-    /// Whether it may write to a volume, named or not. Directories of the host do not count.
-    pub(crate) fn has_writable_volume(&self) -> bool {
-        let mut mounts = self.mounts.as_array().into_iter().flatten();
-        mounts.any(|mount| mount["Type"] == "volume" && mount["RW"] == true)
+    pub(crate) fn mounts(&self) -> Vec<ContainerMount> {
+        ContainerMount::list(&self.mounts)
     }
 
-    /// The paths of the host to which it may write.
-    pub(crate) fn writable_binds(&self) -> impl Iterator<Item = &str> {
-        let mounts = self.mounts.as_array().into_iter().flatten();
-        let binds = mounts.filter(|mount| mount["Type"] == "bind" && mount["RW"] == true);
-        binds.filter_map(|mount| mount["Source"].as_str())
+    /// Whether it may store data in a volume, named or not. Directories of the host do not count.
+    pub(crate) fn has_data_volume(&self) -> bool {
+        self.mounts().iter().any(ContainerMount::is_data_volume)
     }
 
     /// Ports in the engine's order.
