@@ -10,6 +10,7 @@ pub mod departures;
 pub mod detached;
 pub mod drains;
 pub mod gossip_delegate;
+pub mod inventories;
 pub mod join;
 pub mod locks;
 pub mod member_meta;

@@ -1,5 +1,5 @@
 //! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
-//! history, the traffic, departed hosts, homes, locks, or the gossip keys. All answers are JSON.
+//! history, the traffic, departed hosts, homes, locks, inventories, or the gossip keys. All answers are JSON.
 //!
 //! Confirmations of routes are no such questions: their answer comes later, see [`crate::route_ack`].
 //!
@@ -45,6 +45,8 @@ pub enum Topic {
     Homes,
     /// Locks of jobs.
     Locks,
+    /// The traces of a project's data in the member's engine.
+    Inventory,
     /// Gossip keys.
     Keys,
 }
@@ -68,6 +70,7 @@ impl Topic {
             Self::Departures => Transport::Query(&["departed"]),
             Self::Homes => Transport::Query(&["homes_digest"]),
             Self::Locks => Transport::Query(&["lock", "unlock"]),
+            Self::Inventory => Transport::Query(&["inventory"]),
             Self::Keys => Transport::Secret,
         }
     }
@@ -88,6 +91,7 @@ impl Topic {
             Self::Departures => Feature::Departures,
             Self::Homes => Feature::Homes,
             Self::Locks => Feature::Locks,
+            Self::Inventory => Feature::Inventories,
             Self::Keys => Feature::GossipKeys,
         }
     }

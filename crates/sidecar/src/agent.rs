@@ -16,6 +16,7 @@ mod host_keys;
 mod host_name;
 #[cfg(target_os = "linux")]
 mod instance_lock;
+mod inventories;
 mod join_command;
 mod join_state;
 mod locks;
@@ -42,8 +43,9 @@ pub(crate) use data_plane::bind_ip;
 pub(crate) use services::health_config;
 
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
+use bytes::Bytes;
 use catalog::LocalHost;
-use cluster::{status::ClusterStatus, writer::WriterCommand};
+use cluster::{peer_query::Answerer, status::ClusterStatus, writer::WriterCommand};
 use discovery::{Sources, docker::jobs::Jobs};
 use health::Checks;
 use host::journal::{Cursor, Journal, SharedJournal};
@@ -235,6 +237,7 @@ impl Agent {
         let locks_tx = self
             .start_locks(stored.directory.clone(), &gossip, &views_rx)
             .await;
+        let inventories = self.start_inventories(&gossip, &views_rx);
         self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
         // Subscribe before the writer makes the first change.
         let cursor = Cursor::new(&changes);
@@ -270,6 +273,7 @@ impl Agent {
             changes: cursor,
             history,
             traffic,
+            inventories,
             keys: keys.clone(),
             state_directory: stored.directory.clone(),
             join_tx,
@@ -291,6 +295,18 @@ impl Agent {
         host::task::spawn_tracked(&self.tasks, async move {
             shutdown.run_until_cancelled(task).await;
         });
+    }
+
+    /// Makes an answerer of a function that has to wait.
+    fn answerer(
+        &self,
+        answer: impl AsyncFn(&Bytes) -> Option<Bytes> + Send + Sync + 'static,
+    ) -> Answerer {
+        let (runtime, shutdown) = (tokio::runtime::Handle::current(), self.shutdown.clone());
+        // No timer may outlive the runtime.
+        Box::new(move |question| {
+            runtime.block_on(shutdown.run_until_cancelled(answer(question)))?
+        })
     }
 
     /// Reports a problem that lasts as long as the agent.

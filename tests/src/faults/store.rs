@@ -133,7 +133,7 @@ impl<'lab> Cluster<'lab> {
 
     /// Makes a host the home, and starts a copy there. Returns the former one.
     fn start_copy(&self, store: &mut Store<'lab>, host: usize) -> Container<'lab> {
-        let arguments = format!("home {STORE} {}", HOSTS[host]);
+        let arguments = format!("home --force {STORE} {}", HOSTS[host]);
         eventually("the home moves", PATIENCE, || {
             match command(self.lab, host, &arguments) {
                 // Members that are away learn it later.

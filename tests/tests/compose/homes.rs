@@ -216,7 +216,9 @@ fn partition_ends_with_one_home_and_a_report(
         agents[FRONT].expect_members(&["front"])?;
         agents[OLD].expect_members(&["old", "new"])
     });
-    front.types("sidecar home shop/db front");
+    let refusal = front.attempts("sidecar home shop/db front").unwrap_err();
+    assert_says(&refusal, &["front is not known to have had shop/db"]);
+    front.types("sidecar home --force shop/db front");
     old.types("sidecar home shop/db new");
     lab.partition(&[]);
     for project in projects {
@@ -224,6 +226,12 @@ fn partition_ends_with_one_home_and_a_report(
         wait_home(project, "new");
     }
     new.types("sidecar home shop/db new");
+    let changes = [
+        "home changed",
+        "by new: it was restored there",
+        "by front: an operator named that host",
+    ];
+    assert_says(&old.types("sidecar history shop/db"), &changes);
     wait_reads(front, "restored");
 }
 

@@ -11,6 +11,7 @@ use host::text::some_of;
 use super::{
     Api, MemberCommands,
     access::remote_client,
+    inventories,
     query::{Query, invalid},
     response::{Outcome, json, no_cache, reject},
 };
@@ -107,7 +108,7 @@ pub(super) async fn choose(
     service: String,
     head: &Parts,
 ) -> Outcome {
-    let query = Query::of(head, &["host", "reason"])?;
+    let query = Query::of(head, &["host", "reason", "force"])?;
     let reason = match query.get("reason") {
         None | Some("command") => HomeReason::Command,
         Some("move") => HomeReason::Move,
@@ -132,7 +133,33 @@ pub(super) async fn choose(
         let members = some_of(snapshot.members.keys(), NAMED_MAX);
         return Err(invalid("host", host, &format!("a member: {members}")));
     }
+    // `sidecar compose` has looked at the data itself.
+    let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
+    if !is_vouched_for && !was_home && !has_had(api, &snapshot, &service, host).await {
+        let message = format!(
+            "{host} is not known to have had {service}, so its callers would lose their data: copy the data there and \
+             add the service to `sidecar compose`, or insist with --force"
+        );
+        return reject(StatusCode::CONFLICT, message);
+    }
     decide(member, service, Some(host), reason, head).await
+}
+
+/// Whether a record or an engine shows that a service has run on a host.
+async fn has_had(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -> bool {
+    if snapshot
+        .services()
+        .any(|record| record.name == service && record.hostname == host)
+    {
+        return true;
+    }
+    let (project, name) = service.rsplit_once('/').unwrap_or_default();
+    let inventories = inventories::collect(api, project).await;
+    let mut services = inventories
+        .of(host)
+        .into_iter()
+        .flat_map(|inventory| &inventory.services);
+    services.any(|other| other.service == name)
 }
 
 /// Forgets the home of a service that was removed, so that its next start is a first one.

@@ -30,6 +30,7 @@ mod forget;
 mod handlers;
 mod homes;
 mod host_drain;
+mod inventories;
 mod key_commands;
 mod limits;
 mod open_connections;
@@ -166,6 +167,8 @@ pub struct MemberCommands {
     pub departures: Option<cluster::departures::Departures>,
     /// Destination of commands that name the home of a service; `None` without gossip.
     pub homes: Option<cluster::data_homes::HomeKeeper>,
+    /// The engines of all hosts; `None` without gossip.
+    pub inventories: Option<cluster::inventories::InventoryReader>,
     /// Version of the drain state last written to disk.
     pub drains_written_rx: channel::Receiver<cluster::drains::drains_file::Written>,
     /// Gossip keys, if the agents of this cluster change them themselves.

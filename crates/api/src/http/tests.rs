@@ -289,6 +289,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             locks_tx: mpsc::channel(1).0,
             departures: None,
             homes: None,
+            inventories: None,
             drains_written_rx: channel::channel(written).1,
             keys: None,
             state_directory: Default::default(),

@@ -39,6 +39,13 @@ pub struct Home {
     pub former_hosts: Vec<String>,
 }
 
+/// The container engine that an agent watches.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct EngineIdentity {
+    /// `Name`, `DockerRootDir` and `ID` of `docker info`, as far as they are known.
+    pub identity: Vec<String>,
+}
+
 /// Result of a command that names or forgets a home.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct HomeChange {

@@ -15,6 +15,7 @@ mod instances;
 mod news;
 mod routing;
 
+pub use cluster::inventories::Inventories;
 pub use cluster::status::{
     ClosedPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus, UnreachableInstance,
     UnreachablePeer,

@@ -20,7 +20,7 @@ use serde_json::value::RawValue;
 /// number.
 const GENERATION: &str = "1";
 /// The level of this agent, see [`MemberMeta::supports`]. A field for each feature would take room from the cluster's name.
-const LEVEL: u64 = 6;
+const LEVEL: u64 = 7;
 
 /// Start of the field with the value of [`Tunnels`].
 const TUNNELS: &str = ",\"Tunnels\":";
@@ -69,6 +69,8 @@ pub enum Feature {
     Homes,
     /// Answers the questions of [`crate::locks`].
     Locks,
+    /// Answers the questions of [`crate::inventories`].
+    Inventories,
 }
 
 /// The use of tunnels by a member that accepts them.
@@ -278,6 +280,7 @@ impl<'a> MemberMeta<'a> {
             Feature::Departures => self.level >= 4,
             Feature::DetachedHosts => self.level >= 5,
             Feature::Homes | Feature::Locks => self.level >= 6,
+            Feature::Inventories => self.level >= 7,
         };
         self.kind == Kind::Ours && is_announced
     }

@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Coverage, LocalProjects, Traits, Uncovered};
+use catalog::{Coverage, LocalProjects, Timestamp, Traits, Uncovered};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -57,6 +58,25 @@ pub struct ChoiceBody {
     pub decisions: Value,
     /// The local services, and those that they call.
     pub peers: Vec<Peer>,
+    /// The services whose data is on this host, for the time after a `down`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<DataService>,
+}
+
+/// A service that may have stored data on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DataService {
+    /// Its name in the Compose file.
+    pub service: String,
+    /// Whether its container runs, is paused, or waits for a restart.
+    pub is_running: bool,
+    /// The last start of that container; null without one.
+    pub started: Option<Timestamp>,
+    /// The paths at which it has volumes for data.
+    pub volume_paths: Vec<String>,
+    /// The same for directories of the host.
+    pub directory_paths: Vec<String>,
 }
 
 /// A service that calls, or is called by, those in one of its networks.

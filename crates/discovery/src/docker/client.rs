@@ -260,20 +260,24 @@ impl DockerClient {
 
     /// Reads the engine's settings. The known ones stay if a filter in front of the socket refuses this.
     pub(super) async fn read_settings(&mut self) -> Result<(), EngineError> {
-        let path = format!("{}/info", self.version_prefix);
-        let response = match self.get(&path).await {
+        let (info, is_docker) = match self.info().await {
             Err(EngineError::Status { .. }) => return Ok(()),
-            response => response?,
+            described => described?,
         };
         // Podman, which keeps its containers, describes itself as an engine without `live-restore`.
-        let software = response.software();
-        let is_docker = software.is_some_and(|software| software.starts_with("Docker "));
-        let body = self.body(response, INFO_BYTES_MAX).await?;
-        let info: Value = serde_json::from_slice(&body).unwrap_or_default();
         self.renews_ports = is_docker && info["LiveRestoreEnabled"] == false;
         let mut options = info["SecurityOptions"].as_array().into_iter().flatten();
         self.is_rootless = Some(options.any(|option| option == "name=rootless"));
         Ok(())
+    }
+
+    /// The engine's description of itself, and whether it is Docker.
+    pub(super) async fn info(&self) -> Result<(Value, bool), EngineError> {
+        let response = self.get(&format!("{}/info", self.version_prefix)).await?;
+        let software = response.software();
+        let is_docker = software.is_some_and(|software| software.starts_with("Docker "));
+        let body = self.body(response, INFO_BYTES_MAX).await?;
+        Ok((serde_json::from_slice(&body).unwrap_or_default(), is_docker))
     }
 
     /// All containers, stopped ones included.

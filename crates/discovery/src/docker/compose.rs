@@ -12,7 +12,7 @@ use crate::Edit;
 
 /// Our label that replaces the name of the project.
 pub(super) const OWN_PROJECT: &str = "SidecarProject";
-const PROJECT: &str = "com.docker.compose.project";
+pub(super) const PROJECT: &str = "com.docker.compose.project";
 /// Name of the service in the Compose file.
 pub(super) const SERVICE: &str = "com.docker.compose.service";
 /// Entries such as `migrate:service_completed_successfully:false`, with commas between them.

@@ -9,7 +9,7 @@
 //!
 //! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
 //! `observation` and `watcher::sockets` follow the ports at which the containers of projects listen.
-//! `jobs` follows the jobs of Compose projects, for their locks.
+//! `jobs` follows the jobs of Compose projects, for their locks. `inventory` lists the traces of their data.
 //! `watcher::callers` and `control_groups` identify the containers that call services.
 //!
 //! Not here: the meaning of a container's labels (`labels`) and their correction (`correction`, `run_line`),
@@ -25,6 +25,7 @@ mod control_groups;
 mod correction;
 mod diagnose;
 mod endpoint;
+pub mod inventory;
 pub mod jobs;
 mod labels;
 mod looks;

@@ -2,7 +2,6 @@
 
 use cluster::peer_query::{QueryResponder, Topic};
 use proxy::plane::Planes;
-use tokio::runtime::Handle;
 use traffic::{ClusterTraffic, HostTraffic, Recorder};
 
 use super::Agent;
@@ -22,13 +21,9 @@ impl Agent {
             member_tx: None,
         };
         self.spawn(recorder.run(own.clone()));
-        let (answering, runtime, shutdown) =
-            (own.clone(), Handle::current(), self.shutdown.clone());
-        let answer = move |question: &_| {
-            // No timer may outlive the runtime.
-            runtime.block_on(shutdown.run_until_cancelled(answering.answer(question)))?
-        };
-        responder.start(Topic::Traffic, Box::new(answer));
+        let answering = own.clone();
+        let answer = self.answerer(async move |question| answering.answer(question).await);
+        responder.start(Topic::Traffic, answer);
         let gossip = Some(gossip.clone());
         ClusterTraffic { own, gossip }
     }

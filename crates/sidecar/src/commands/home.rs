@@ -8,6 +8,7 @@ use clap::Args;
 use cluster::data_homes::older_agents_problem;
 use net::percent_encoded;
 use problem::shell_word;
+use serde::de::DeserializeOwned;
 
 use crate::{
     api_client::{
@@ -37,6 +38,9 @@ pub struct Options {
     /// Forget the home of a service that was removed.
     #[arg(long, requires = "service", conflicts_with = "host")]
     forget: bool,
+    /// Accept a host that is not known to have had the service.
+    #[arg(long, requires = "host")]
+    force: bool,
     #[command(flatten)]
     connection: Connection,
     /// Print the API's JSON document.
@@ -53,7 +57,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     };
     let all: Instances = agent.read("/api/v2/instances").await?;
     let document = match (&options.service, &options.host) {
-        (Some(service), Some(host)) => choose(&agent, service, host, HomeReason::Command).await?,
+        (Some(service), Some(host)) => {
+            choose(&agent, service, host, HomeReason::Command, options.force).await?
+        }
         (Some(service), None) if options.forget => {
             let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
             agent.command(&path, PATIENCE).await?
@@ -78,8 +84,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Returns the homes that the agent knows; `None` if it is of an earlier version. It `probes` whether they answer.
 pub(super) async fn homes(agent: &Agent, probes: bool) -> Result<Option<Homes>, Failure> {
-    let path = format!("/api/v2/homes?probe={probes}");
-    match agent.get_later(&path, PATIENCE).await {
+    read_if_known(agent, &format!("/api/v2/homes?probe={probes}")).await
+}
+
+/// Reads a document for which the agent asks others; `None` if its version lacks the path.
+pub(super) async fn read_if_known<T: DeserializeOwned>(
+    agent: &Agent,
+    path: &str,
+) -> Result<Option<T>, Failure> {
+    match agent.get_later(path, PATIENCE).await {
         Err(failure) if failure.exit == Exit::No => Ok(None),
         document => document?.read().map(Some),
     }
@@ -91,10 +104,15 @@ pub(super) async fn choose(
     service: &str,
     host: &str,
     reason: HomeReason,
+    is_forced: bool,
 ) -> Result<Document, Failure> {
     let reason = encode(&reason).trim_matches('"').to_owned();
     let path = format!("/api/v2/homes/{}", percent_encoded(service));
-    let query = [("host", Some(host.to_owned())), ("reason", Some(reason))];
+    let query = [
+        ("host", Some(host.to_owned())),
+        ("reason", Some(reason)),
+        ("force", is_forced.then(|| "true".to_owned())),
+    ];
     agent.command(&with_query(&path, query), PATIENCE).await
 }
 

@@ -46,6 +46,8 @@ paths! {
     ApiEndpoint::Command(Command::ForgetHost(_)) => "/api/v2/hosts/{host}/forget",
     ApiEndpoint::Command(Command::ChooseHome(_)) => "/api/v2/homes/{service}",
     ApiEndpoint::Command(Command::ForgetHome(_)) => "/api/v2/homes/{service}/forget",
+    ApiEndpoint::V2(V2Endpoint::Inventories(_)) => "/api/v2/inventories/{name}",
+    ApiEndpoint::V2(V2Endpoint::Engine) => "/api/v2/engine",
     ApiEndpoint::V2(V2Endpoint::Homes) => "/api/v2/homes",
     ApiEndpoint::Command(Command::TakeTurn(_)) => "/api/v2/turns/{service}/take",
     ApiEndpoint::Command(Command::EndTurn(_)) => "/api/v2/turns/{service}/end",
@@ -211,7 +213,7 @@ async fn responses_match_their_schemas() {
         assert_ne!(violations(&json!({"version": "1"})), [""; 0], "{schema}");
         compared += 1;
     }
-    assert_eq!(compared, 26);
+    assert_eq!(compared, 28);
     for path in [
         "/api/v2/services/unknown",
         "/api/services/unknown.json",

@@ -40,7 +40,7 @@ pub use self::{
 use super::{
     documents::{CachedDocuments, DocumentKind, ServiceDocument},
     embedded::{Embedded, embed},
-    homes, proxy_document,
+    homes, inventories, proxy_document,
     query::{Query, invalid},
     request_handler::RequestHandler,
     response::{self, Outcome, json, reject},
@@ -72,6 +72,10 @@ pub(super) enum V2Endpoint {
     Hosts,
     /// The homes of services with data.
     Homes,
+    /// The traces of a project's data on all hosts, by its name.
+    Inventories(String),
+    /// The identity of this host's container engine.
+    Engine,
     /// Invitations and expulsions.
     Admissions,
     /// Routes, and excluded instances with the reason.
@@ -116,6 +120,8 @@ pub(super) fn resolve(
         ["instances", hostname, id] => V2Endpoint::Instance(some(hostname)?, some(id)?),
         ["hosts"] => V2Endpoint::Hosts,
         ["homes"] => V2Endpoint::Homes,
+        ["inventories", name] => V2Endpoint::Inventories(some(name)?),
+        ["engine"] => V2Endpoint::Engine,
         ["admissions"] => V2Endpoint::Admissions,
         ["routes"] => V2Endpoint::Routes,
         ["local"] => V2Endpoint::Local,
@@ -148,6 +154,10 @@ impl RequestHandler {
                 Ok(json_with_etag(hosts, head))
             }
             V2Endpoint::Homes => homes::list(&self.api, head).await,
+            V2Endpoint::Inventories(project) => Ok(uncached_json(encode(
+                &inventories::collect(&self.api, &project).await,
+            ))),
+            V2Endpoint::Engine => Ok(uncached_json(encode(&inventories::engine(&self.api).await))),
             V2Endpoint::Admissions => Ok(uncached_json(encode(&admissions::document(&self.api)))),
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.

@@ -262,7 +262,7 @@ async fn move_homes(agent: &Agent, plan: &Plan<'_>) -> Result<Vec<String>, Failu
     let (cluster, mut lines) = (plan.cluster, Vec::new());
     for (name, reason) in plan.new_homes() {
         let service = plan.project.qualified(name);
-        let change = home::choose(agent, &service, &cluster.hostname, reason).await?;
+        let change = home::choose(agent, &service, &cluster.hostname, reason, false).await?;
         lines.extend(home::report(&change.read()?, &cluster.instances));
     }
     Ok(lines)

@@ -91,15 +91,23 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("query", "probe", "`true` asks each home first, for up to 2 s.")
             .json(200, "The homes", types.subschema_for::<Homes>())
             .or(&["BadQuery"]),
+        Operation::new("GET /api/v2/inventories/{name}", "inventories", &["documents"])
+            .summary("The containers and volumes with data of a Compose project, on all members")
+            .text("path", "name", "The name that the project has in Compose.")
+            .json(200, "The answers within 5 s", types.subschema_for::<Inventories>()),
+        Operation::new("GET /api/v2/engine", "engine", &["documents"])
+            .summary("The container engine that this agent watches")
+            .json(200, "Its identity", types.subschema_for::<EngineIdentity>()),
         Operation::new("POST /api/v2/homes/{service}", "chooseHome", &["commands"])
             .summary("Lead all callers of a service with data to one host")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
             .text("query", "host", "A member, or an earlier home.")
             .text("query", "reason", "`command`, the default, or `move` or `restore`.")
+            .text("query", "force", "`true` accepts a host that is not known to have had the service.")
             .json(200, "The decision is recorded", types.subschema_for::<HomeChange>())
             .json(404, "The service has no data", named("Error"))
-            .json(409, "The table of homes is full", named("Error"))
+            .json(409, "The host has not had the service, or the table of homes is full", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("POST /api/v2/homes/{service}/forget", "forgetHome", &["commands"])
             .summary("Forget the home of a service that was removed")

@@ -1,0 +1,25 @@
+//! The documents about container engines. Those of a guest are empty.
+
+use cluster::inventories::InventoryReader;
+
+use super::Api;
+use crate::schema::{EngineIdentity, Inventories};
+
+fn reader(api: &Api) -> Option<&InventoryReader> {
+    api.commands().ok()?.inventories.as_ref()
+}
+
+pub(super) async fn collect(api: &Api, project: &str) -> Inventories {
+    match reader(api) {
+        Some(reader) => Box::pin(reader.collect(project)).await,
+        None => Inventories::default(),
+    }
+}
+
+pub(super) async fn engine(api: &Api) -> EngineIdentity {
+    let identity = match reader(api) {
+        Some(reader) => Box::pin(reader.engine()).await,
+        None => Vec::new(),
+    };
+    EngineIdentity { identity }
+}

@@ -1,0 +1,131 @@
+//! The question for a project's [`Inventory`] on all members. No host gossips it: only commands that move data need it.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use discovery::docker::{
+    EngineEndpoint,
+    inventory::{self, Inventory},
+};
+use memberlist::Handle;
+use net::resolver::Resolver;
+use routes::View;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::watch, time::timeout};
+
+use crate::{
+    member_meta,
+    peer_query::{self, Topic},
+};
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PeerQuestion {
+    /// Name of the project.
+    inventory: String,
+}
+
+impl peer_query::Question for PeerQuestion {
+    const TOPIC: Topic = Topic::Inventory;
+    const TIMEOUT: Duration = ANSWER_TIMEOUT;
+    type Answer = Option<Inventory>;
+}
+
+/// What the engines of a cluster have of one project.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Inventories {
+    /// Those of the members that have answered.
+    pub hosts: Vec<Inventory>,
+    /// Hosts that are dead or silent, whose engine is, or whose agent is older than 0.6.0.
+    pub unanswered: Vec<String>,
+}
+
+/// Access to the engines of this host and of its peers.
+#[derive(Debug, Clone)]
+pub struct InventoryReader {
+    /// Gossip, to ask the others.
+    pub gossip: Handle,
+    /// For the name of this host, and the dead ones.
+    pub views_rx: watch::Receiver<Arc<View>>,
+    /// The sources of this host. Without Docker among them, its inventory is empty.
+    pub sources_rx: watch::Receiver<discovery::Sources>,
+    /// The engine of that source.
+    pub endpoint: EngineEndpoint,
+    /// For the name in `endpoint`.
+    pub resolver: Resolver,
+}
+
+impl InventoryReader {
+    /// Returns the answer to a question of another agent.
+    pub async fn answer(&self, question: &Bytes) -> Option<Bytes> {
+        let question: PeerQuestion = serde_json::from_slice(question).ok()?;
+        Some(host::json::encode(&self.own(&question.inventory).await).into())
+    }
+
+    /// Asks all agents, this one included.
+    pub async fn collect(&self, project: &str) -> Inventories {
+        let catalog = self.views_rx.borrow().catalog.clone();
+        let mut members = self.gossip.members();
+        members.retain(|member| {
+            *member.name != *catalog.hostname && member_meta::is_ours(&member.meta)
+        });
+        let question = PeerQuestion {
+            inventory: project.to_owned(),
+        };
+        let mut inventories = Inventories::default();
+        inventories.add(catalog.hostname.to_string(), self.own(project).await);
+        for (member, answer) in
+            peer_query::ask(&self.gossip, &catalog.hostname, members, &question).await
+        {
+            inventories.add(member.name, answer.ok().flatten());
+        }
+        for (name, _) in catalog.departed.iter().filter(|(_, host)| host.is_dead()) {
+            inventories.add(name.to_string(), None);
+        }
+        inventories
+    }
+
+    /// Returns the [identity](inventory::identity) of this host's engine; empty if it is unknown.
+    pub async fn engine(&self) -> Vec<String> {
+        if !self.watches_docker() {
+            return Vec::new();
+        }
+        let identity = inventory::identity(&self.endpoint, &self.resolver).await;
+        identity.unwrap_or_default()
+    }
+
+    fn watches_docker(&self) -> bool {
+        self.sources_rx
+            .borrow()
+            .sources
+            .contains_key(&discovery::SourceName::Docker)
+    }
+
+    async fn own(&self, project: &str) -> Option<Inventory> {
+        if !self.watches_docker() {
+            return Some(Inventory::default());
+        }
+        let taking = Box::pin(inventory::take(&self.endpoint, &self.resolver, project));
+        timeout(ANSWER_TIMEOUT, taking).await.ok()?.ok()
+    }
+}
+
+impl Inventories {
+    /// Returns the inventory of a host.
+    pub fn of(&self, host: &str) -> Option<&Inventory> {
+        self.hosts.iter().find(|inventory| inventory.host == host)
+    }
+
+    /// Keeps the hosts sorted, so that a repeated command names the same one.
+    fn add(&mut self, host: String, answer: Option<Inventory>) {
+        match answer {
+            Some(inventory) => {
+                let place = self.hosts.partition_point(|other| other.host < host);
+                self.hosts.insert(place, Inventory { host, ..inventory });
+            }
+            None => self.unanswered.push(host),
+        }
+    }
+}

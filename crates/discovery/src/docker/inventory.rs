@@ -1,0 +1,123 @@
+//! What an engine has of one Compose project. Unlike records, it includes the containers of plain Compose, stopped containers, and
+//! the volumes that `down` leaves.
+
+use catalog::Timestamp;
+use net::resolver::Resolver;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    choice::{self, DataService, StoredChoice},
+    client::{DockerClient, EngineError},
+    compose,
+    endpoint::EngineEndpoint,
+    project,
+    types::{Container, ContainerMount},
+};
+use crate::parse_switch;
+
+/// Maximum number of containers, and of volumes.
+const ENTRIES_MAX: usize = 256;
+
+/// The traces of a project's data on one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Inventory {
+    /// Name of the host.
+    pub host: String,
+    /// The services that may have stored data: first by their containers, then by the host's choice.
+    pub services: Vec<DataService>,
+    /// On a host without a choice, the names of the volumes that Compose has created.
+    pub volumes: Vec<String>,
+}
+
+/// Returns the inventory of a project, without the name of the host.
+///
+/// # Errors
+/// When the engine does not answer.
+pub async fn take(
+    endpoint: &EngineEndpoint,
+    resolver: &Resolver,
+    project: &str,
+) -> Result<Inventory, EngineError> {
+    let client = DockerClient::new(endpoint.clone(), resolver.clone());
+    let label = format!("{}={project}", compose::PROJECT);
+    let mut inventory = Inventory::default();
+    let mut containers = client.list_labelled(&label).await?;
+    containers.retain(may_have_data);
+    containers.truncate(ENTRIES_MAX);
+    for container in &containers {
+        let started = match client.inspect(&container.id).await {
+            Err(error) if error.is_not_found() => None,
+            inspected => inspected?.started_at,
+        };
+        inventory
+            .services
+            .extend(started.map(|nanos| describe(container, nanos)));
+    }
+    if let Some(stored) =
+        StoredChoice::latest(&client.volumes(choice::LABEL).await?).remove(project)
+    {
+        inventory
+            .services
+            .extend(stored.body.unwrap_or_default().data);
+    } else {
+        let volumes = client.volumes(&label).await?;
+        let names = volumes.iter().filter_map(|volume| volume["Name"].as_str());
+        inventory.volumes = names.take(ENTRIES_MAX).map(str::to_owned).collect();
+    }
+    Ok(inventory)
+}
+
+/// Returns the values of `docker info` that tell an engine from others: `Name`, `DockerRootDir` and `ID`. Copies of a machine
+/// share the ID.
+///
+/// # Errors
+/// When the engine does not answer.
+pub async fn identity(
+    endpoint: &EngineEndpoint,
+    resolver: &Resolver,
+) -> Result<Vec<String>, EngineError> {
+    let client = DockerClient::new(endpoint.clone(), resolver.clone());
+    let (info, is_docker) = client.info().await?;
+    // Podman makes up an ID for each answer.
+    let keys = ["Name", "DockerRootDir"]
+        .into_iter()
+        .chain(is_docker.then_some("ID"));
+    Ok(keys
+        .map_while(|key| info[key].as_str())
+        .map(str::to_owned)
+        .collect())
+}
+
+fn may_have_data(container: &Container) -> bool {
+    let has_mount = || {
+        container.has_data_volume()
+            || container
+                .mounts()
+                .iter()
+                .any(ContainerMount::is_writable_bind)
+    };
+    let labelled = container.label(project::DATA).and_then(parse_switch);
+    compose::name_in_compose(container).is_some()
+        && !compose::is_one_off(container)
+        && container.label(project::STAND_IN).is_none()
+        && labelled.unwrap_or_else(has_mount)
+}
+
+fn describe(container: &Container, started: i64) -> DataService {
+    let paths = |is_wanted: fn(&ContainerMount) -> bool| {
+        let mounts = container.mounts().into_iter().filter(is_wanted);
+        mounts.map(|mount| mount.destination).collect()
+    };
+    DataService {
+        service: container
+            .label(compose::SERVICE)
+            .unwrap_or_default()
+            .to_owned(),
+        is_running: !container.is_stopped(),
+        started: Some(Timestamp::from_unix_nanos(started.into())),
+        volume_paths: paths(ContainerMount::is_data_volume),
+        directory_paths: paths(project::is_data_directory),
+    }
+}

@@ -1,0 +1,29 @@
+//! Start-up of the answers to other agents about the data in this host's engine.
+
+use std::sync::Arc;
+
+use cluster::{inventories::InventoryReader, peer_query::Topic};
+use routes::View;
+use tokio::sync::watch;
+
+use super::{Agent, gossip::Gossip};
+
+impl Agent {
+    pub(super) fn start_inventories(
+        &self,
+        gossip: &Gossip,
+        views_rx: &watch::Receiver<Arc<View>>,
+    ) -> InventoryReader {
+        let reader = InventoryReader {
+            gossip: gossip.handle.clone(),
+            views_rx: views_rx.clone(),
+            sources_rx: self.statuses.sources_tx.subscribe(),
+            endpoint: self.config.docker.clone(),
+            resolver: self.resolver.clone(),
+        };
+        let answering = reader.clone();
+        let answer = self.answerer(async move |question| answering.answer(question).await);
+        gossip.responder.start(Topic::Inventory, answer);
+        reader
+    }
+}
