@@ -47,6 +47,8 @@ pub enum Topic {
     Locks,
     /// The traces of a project's data in the member's engine.
     Inventory,
+    /// Whether the asking host is a copy of the other, see [`crate::data_homes::machine_copy`].
+    Namesake,
     /// Gossip keys.
     Keys,
 }
@@ -71,6 +73,7 @@ impl Topic {
             Self::Homes => Transport::Query(&["homes_digest"]),
             Self::Locks => Transport::Query(&["lock", "unlock"]),
             Self::Inventory => Transport::Query(&["inventory"]),
+            Self::Namesake => Transport::Query(&["namesake"]),
             Self::Keys => Transport::Secret,
         }
     }
@@ -91,7 +94,7 @@ impl Topic {
             Self::Departures => Feature::Departures,
             Self::Homes => Feature::Homes,
             Self::Locks => Feature::Locks,
-            Self::Inventory => Feature::Inventories,
+            Self::Inventory | Self::Namesake => Feature::Inventories,
             Self::Keys => Feature::GossipKeys,
         }
     }

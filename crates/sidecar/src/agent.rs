@@ -20,6 +20,7 @@ mod inventories;
 mod join_command;
 mod join_state;
 mod locks;
+mod machine_copy;
 mod route_acks;
 mod services;
 mod stand_ins;
@@ -95,6 +96,8 @@ struct Agent {
     proxy_ready: CancellationToken,
     /// Cancelled before `shutdown` when this host leaves the cluster.
     leaving: CancellationToken,
+    /// Cancelled when this machine turns out to be a copy after it has joined.
+    found_original: CancellationToken,
 }
 
 /// Status of each component, for `/api/v2/local` and the metrics.
@@ -160,6 +163,7 @@ async fn run_member(
         shutdown: CancellationToken::new(),
         proxy_ready: CancellationToken::new(),
         leaving: CancellationToken::new(),
+        found_original: CancellationToken::new(),
     };
     let (running, mut join_commands) = tokio::select! {
         started = agent.start(advertised, selector) => started?,
@@ -173,6 +177,11 @@ async fn run_member(
         stop = signals.stop() => stop,
         config = renamed => {
             // The old name leaves the cluster. The data plane stays, as in a restart.
+            agent.stop(Stop::Leave, running).await;
+            return Ok(Some(config));
+        }
+        () = agent.found_original.cancelled() => {
+            let config = agent.config.clone();
             agent.stop(Stop::Leave, running).await;
             return Ok(Some(config));
         }
@@ -224,6 +233,7 @@ impl Agent {
             .start_gossip(&advertised, selector, &stored, &views_rx)
             .await?;
         let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
+        let is_copy = gossip.namesake.is_copy;
         let sources = self.initial_sources().await;
         let source_events_rx = self.start_discovery(&sources);
         let (local_rx, listeners_rx) = self.start_health(source_events_rx);
@@ -281,7 +291,12 @@ impl Agent {
             join_state_rx,
             writer,
         });
-        self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
+        if is_copy {
+            // The writer runs until `commands_tx` is dropped.
+            let _ = commands_tx.send(WriterCommand::Joined).await;
+        } else {
+            self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
+        }
         let running = RunningAgent {
             gossip: handle,
             commands_tx,

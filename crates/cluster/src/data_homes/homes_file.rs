@@ -33,21 +33,36 @@ pub struct Origin {
     pub(crate) address: Option<IpAddr>,
     /// Identity of the cluster in which the generations count.
     pub(crate) cluster: Option<String>,
+    /// Whether this machine is a [copy](super::machine_copy) of that host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copy: bool,
+    /// The stored address of a home that has started at another one, until the end of its probation.
+    #[serde(skip)]
+    pub former_address: Option<IpAddr>,
 }
 
 /// Returns the table that the previous agent has left on the host with this name and address. Blocks.
 pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHomes {
-    let stored = directory.load_json(FILE);
     // With another name and another address, this host was made from an image of the writer.
-    let is_own =
-        |stored: &StoredHomes| stored.origin.host == name || stored.origin.address == Some(address);
-    stored.filter(is_own).unwrap_or_else(|| StoredHomes {
-        origin: Origin {
-            host: name.to_owned(),
-            ..Origin::default()
-        },
-        ..StoredHomes::default()
-    })
+    let is_own = |StoredHomes { origin, .. }: &StoredHomes| {
+        origin.host == name || (origin.address == Some(address) && !origin.is_copy)
+    };
+    let mut stored = directory
+        .load_json(FILE)
+        .filter(is_own)
+        .unwrap_or_else(|| StoredHomes {
+            origin: Origin {
+                host: name.to_owned(),
+                ..Origin::default()
+            },
+            ..StoredHomes::default()
+        });
+    let is_home = stored.homes.hosts().any(|(_, host)| host == name);
+    stored.origin.former_address = stored
+        .origin
+        .address
+        .filter(|former| is_home && *former != address);
+    stored
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! then less and less often. A cluster without homes sends nothing after the start.
 
 pub mod homes_file;
+pub mod machine_copy;
 mod problems;
 mod sync_schedule;
 
@@ -172,6 +173,16 @@ impl HomeKeeper {
         self.store().await;
     }
 
+    /// Stores whether this host has turned out to be a [copy](machine_copy).
+    pub async fn end_probation(&self, is_copy: bool) {
+        {
+            let mut origin = lock(&self.origin);
+            origin.is_copy = is_copy;
+            origin.former_address = None;
+        }
+        self.store().await;
+    }
+
     fn hostname(&self) -> String {
         self.views_rx.borrow().catalog.hostname.to_string()
     }
@@ -253,7 +264,9 @@ impl HomeKeeper {
     async fn store(&self) -> bool {
         let mut stored = self.stored.lock().await;
         let mut origin = lock(&self.origin).clone();
-        origin.address = self.host_tx.borrow().address;
+        origin.address = origin
+            .former_address
+            .or_else(|| self.host_tx.borrow().address);
         let homes = self.homes();
         let is_stored = *homes == stored.homes && origin == stored.origin;
         if homes.is_empty() || is_stored || self.directory.path().is_none() {

@@ -69,7 +69,7 @@ pub enum Feature {
     Homes,
     /// Answers the questions of [`crate::locks`].
     Locks,
-    /// Answers the questions of [`crate::inventories`].
+    /// Answers the questions of [`crate::inventories`] and [`crate::data_homes::machine_copy`].
     Inventories,
 }
 

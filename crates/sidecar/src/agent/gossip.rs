@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cluster::{
     attachment_state::Attachment,
+    data_homes::machine_copy::Namesake,
     detached::{ReachProber, change_feed::Feed, follower::Follower},
     gossip_delegate::CatalogDelegate,
     join::{Joiner, KeyRenewal, known_members::KnownMembers},
@@ -38,6 +39,8 @@ pub(super) struct Gossip {
     pub(super) handle: memberlist::Handle,
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
     pub(super) awake: Arc<SuspendDetector>,
+    /// Whether this machine is a copy of a home.
+    pub(super) namesake: Namesake,
     /// Answers questions of other agents.
     pub(super) responder: Arc<QueryResponder>,
     /// The keys, if this agent was started with a join token.
@@ -77,14 +80,10 @@ impl Agent {
             StartError::Config(_) => error.into(),
         })?;
         startup_log::log_gossip(advertised, &handle);
-        if stored.members.is_same_host {
-            handle.add_lost(stored.members.lost()).await;
+        let namesake = self.start_copy_test(&handle, &responder, stored).await;
+        if !namesake.is_copy {
+            self.start_known_members(&handle, stored).await;
         }
-        let (members, directory) = (stored.members.clone(), stored.directory.clone());
-        host::task::spawn_tracked(
-            &self.tasks,
-            members.keep(directory, handle.clone(), self.shutdown.clone()),
-        );
         let status_tx = &self.statuses.cluster_tx;
         let own = self.config.node_name.clone();
         self.spawn(problems::report(own, status_tx.subscribe()));
@@ -108,10 +107,23 @@ impl Agent {
             handle,
             events_rx,
             awake,
+            namesake,
             responder,
             keys: keys.and_then(|keys| keys.store),
         };
         Ok((gossip, guests_rx))
+    }
+
+    /// Looks for the members of the previous agent, and stores the present ones.
+    async fn start_known_members(&self, handle: &memberlist::Handle, stored: &StoredState) {
+        if stored.members.is_same_host {
+            handle.add_lost(stored.members.lost()).await;
+        }
+        let (members, directory) = (stored.members.clone(), stored.directory.clone());
+        host::task::spawn_tracked(
+            &self.tasks,
+            members.keep(directory, handle.clone(), self.shutdown.clone()),
+        );
     }
 
     async fn gossip_config(

@@ -148,6 +148,12 @@ impl Agent {
             &self.tasks,
             keeper.clone().keep(rand::random(), self.shutdown.clone()),
         );
+        self.finish_copy_test(
+            gossip.namesake.clone(),
+            gossip.handle.clone(),
+            keeper.clone(),
+            stored,
+        );
         keeper
     }
 
