@@ -1,8 +1,8 @@
 //! The homes of data on disk, so that they outlast a restart of all agents and the loss of a home.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, ops::Range};
 
-use catalog::Homes;
+use catalog::{Homes, Timestamp};
 use host::state_file::{Kind, StateDirectory, StateFile};
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,12 @@ pub struct Origin {
     /// The stored address of a home that has started at another one, until the end of its probation.
     #[serde(skip)]
     pub former_address: Option<IpAddr>,
+    /// The end of the agent that has written the file; missing while it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) stopped: Option<Timestamp>,
+    /// The time in which an agent has used the state directory, but not this file: one of an earlier version.
+    #[serde(skip)]
+    pub(crate) downgrade: Option<Range<Timestamp>>,
 }
 
 /// Returns the table that the previous agent has left on the host with this name and address. Blocks.
@@ -62,7 +68,15 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
         .origin
         .address
         .filter(|former| is_home && *former != address);
+    let ends = stored.origin.stopped.zip(last_event(directory));
+    stored.origin.downgrade = ends.map(|(stopped, last_event)| stopped..last_event);
     stored
+}
+
+/// Every version with Compose writes its history soon after the start of an instance on any host.
+fn last_event(directory: &StateDirectory) -> Option<Timestamp> {
+    let history = directory.path()?.join("history.jsonl").metadata().ok()?;
+    Some(history.modified().ok()?.into())
 }
 
 #[cfg(test)]

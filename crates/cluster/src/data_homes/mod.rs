@@ -4,6 +4,7 @@
 //! [`LocalHost::homes`], and compares it with those of a few members: soon after its start, a change or a new member, and
 //! then less and less often. A cluster without homes sends nothing after the start.
 
+mod downgrade;
 pub mod homes_file;
 pub mod machine_copy;
 mod problems;
@@ -16,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{HomeError, HomeReason, Homes, LocalHost, Occasion};
+use catalog::{HomeError, HomeReason, Homes, LocalHost, Occasion, Service};
 use host::{lock, state_file::StateDirectory};
 use memberlist::{Handle, Lost, Member};
 use problem::{Problem, Reporter};
@@ -97,7 +98,10 @@ impl HomeKeeper {
             views_rx,
             host_tx,
             directory,
-            origin: Arc::new(Mutex::new(stored.origin.clone())),
+            origin: Arc::new(Mutex::new(Origin {
+                stopped: None,
+                ..stored.origin.clone()
+            })),
             stored: Arc::new(tokio::sync::Mutex::new(stored)),
         }
     }
@@ -170,6 +174,7 @@ impl HomeKeeper {
         };
         let both = async { tokio::join!(compare, store) };
         shutdown.run_until_cancelled(both).await;
+        lock(&self.origin).stopped = Some(now().wall);
         self.store().await;
     }
 
@@ -331,7 +336,7 @@ impl HomeKeeper {
             return;
         }
         let mut rounds = Rounds::new(Instant::now());
-        let mut reporter = Reporter::default();
+        let (mut reporter, mut moves) = (Reporter::default(), Vec::new());
         let (mut compared, mut homeless) = (self.homes(), Vec::new());
         loop {
             if rounds.due.is_some_and(|due| due <= Instant::now()) {
@@ -350,7 +355,11 @@ impl HomeKeeper {
             rounds.meet(self.partners(), &mut rng);
             let (homes, earlier) = (self.homes(), homeless);
             homeless = homeless_services(&view, &homes);
-            if homes != compared || homeless.iter().any(|one| !earlier.contains(one)) {
+            let earlier_moves = std::mem::replace(&mut moves, self.unrecorded_moves(&view));
+            if homes != compared
+                || moves != earlier_moves
+                || homeless.iter().any(|one| !earlier.contains(one))
+            {
                 rounds.hurry();
             }
             tokio::select! {
@@ -373,6 +382,7 @@ impl HomeKeeper {
         let is_informed = has_answer || partner_count == 0;
         if is_informed {
             self.follow_rename();
+            self.follow_unrecorded_moves();
             self.record_first_homes();
         }
         self.host_tx
@@ -401,6 +411,41 @@ impl HomeKeeper {
         for (service, _) in homes.hosts().filter(|(_, host)| *host == former) {
             // The table has room for a service that it knows.
             let _ = self.record(service, Some(&own), HomeReason::Rename, None);
+        }
+    }
+
+    /// Returns the services that were moved during a [`downgrade`], each with its new host.
+    fn unrecorded_moves(&self, view: &View) -> Vec<(String, String)> {
+        let (homes, older) = (self.homes(), self.older_agents());
+        let downgrade = lock(&self.origin)
+            .downgrade
+            .clone()
+            .filter(|time| !time.is_empty());
+        if homes.is_empty() || (older.is_empty() && downgrade.is_none()) {
+            return Vec::new();
+        }
+        let all = || view.catalog.services().map(AsRef::as_ref);
+        let copies = all().filter(|record| !record.is_tombstone() && homes.excludes(record));
+        let moves = copies.filter_map(|copy: &Service| {
+            let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
+            let successor = downgrade::successor(homes.get(&copy.name)?, &records)?;
+            // With a present agent there, the command would have recorded a move. So this is a mistaken `up`.
+            let had_older_agent = if *successor.hostname == *view.catalog.hostname {
+                let time = downgrade.as_ref()?;
+                (time.start.minus(downgrade::ROUNDING)..time.end).contains(&successor.created)
+            } else {
+                older.contains(&successor.hostname)
+            };
+            had_older_agent.then(|| (copy.name.clone(), successor.hostname.clone()))
+        });
+        moves.collect()
+    }
+
+    fn follow_unrecorded_moves(&self) {
+        let view = self.views_rx.borrow().clone();
+        for (service, host) in self.unrecorded_moves(&view) {
+            // The table has room for a service that it knows.
+            let _ = self.record(&service, Some(&host), HomeReason::Move, None);
         }
     }
 

@@ -1,0 +1,87 @@
+//! Moves of data that an agent without homes has made, as during a downgrade to 0.4.0. Pure.
+//!
+//! Such an agent records no decision, so the stored home would lead the callers back to the old data. The records show the move:
+//! the home has stopped the service, and one other host has created it after that.
+
+use std::time::Duration;
+
+use catalog::{Home, Service};
+
+/// An engine lists the time of creation in whole seconds.
+pub(super) const ROUNDING: Duration = Duration::from_secs(1);
+
+/// Returns the instance that has taken the place of the home's. `records` are those of the service.
+pub(super) fn successor<'a>(home: &Home, records: &[&'a Service]) -> Option<&'a Service> {
+    let host = home.host()?;
+    let mut running = records
+        .iter()
+        .copied()
+        .filter(|record| !record.is_tombstone());
+    let first = running
+        .next()
+        .filter(|first| first.hostname != host && first.traits.needs_home())?;
+    let is_alone = running.all(|other| other.hostname == first.hostname);
+    let ends = records
+        .iter()
+        .filter(|record| record.hostname == host)
+        .map(|record| record.updated);
+    let last_use = ends.fold(home.decision().since, Ord::max);
+    (is_alone && first.created.plus(ROUNDING) > last_use).then_some(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::{HomeReason, Homes, Occasion, Status, Timestamp, Traits};
+
+    use super::*;
+
+    fn at(minute: u64) -> Timestamp {
+        Timestamp::EPOCH.plus(Duration::from_secs(60 * minute))
+    }
+
+    fn record(host: &str, status: Status, minute: u64) -> Service {
+        let mut traits = Traits::default();
+        traits.set_data();
+        Service {
+            id: host.into(),
+            name: "shop/db".into(),
+            image: String::new(),
+            created: at(minute),
+            hostname: host.into(),
+            ports: None,
+            updated: at(minute),
+            proxy_mode: String::new(),
+            status,
+            weight: None,
+            locality: None,
+            traits,
+        }
+    }
+
+    #[test]
+    fn only_a_sole_instance_from_after_the_last_use_of_the_home_succeeds_it() {
+        let mut homes = Homes::default();
+        let occasion = Occasion {
+            by: "old",
+            reason: HomeReason::FirstStart,
+            now: at(5),
+            members: 2,
+        };
+        homes.decide("shop/db", Some("old"), occasion).unwrap();
+        let new = record("new", Status::Alive, 7);
+        for (records, is_moved) in [
+            (&[&new][..], true),
+            (&[&new, &record("old", Status::Tombstone, 6)], true),
+            (&[&new, &record("old", Status::Tombstone, 8)], false),
+            (&[&new, &record("old", Status::Unhealthy, 6)], false),
+            (&[&new, &record("third", Status::Alive, 7)], false),
+            (&[&record("former", Status::Alive, 1)], false),
+        ] {
+            assert_eq!(
+                successor(homes.get("shop/db").unwrap(), records).is_some(),
+                is_moved,
+                "{records:?}"
+            );
+        }
+    }
+}
