@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::objection::ObjectionId;
+use crate::{
+    objection::{Code, ObjectionId},
+    storage::Usage,
+};
 
 /// Beginning of the line with the choice. A later format needs to read this one.
 const MARK: &str = "# sidecar-compose-1: ";
@@ -43,6 +46,9 @@ pub struct Choice {
     /// Named services that the Compose file lacks now, as after a rollback. They are chosen again when they return.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<String>,
+    /// The places of data on this host, present and former ones.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) usages: Vec<Usage>,
     /// Objections that the user has overruled.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) overruled: BTreeSet<ObjectionId>,
@@ -97,6 +103,13 @@ impl Choice {
         let sentence = objection.released_sentence();
         self.overruled.contains(objection)
             || sentence.is_some_and(|sentence| self.insisted.contains(&sentence))
+    }
+
+    /// Whether the user has insisted on another place for the data of a service.
+    pub fn relocates(&self, name: &str) -> bool {
+        self.overruled
+            .iter()
+            .any(|id| id.is(Code::Relocation, name))
     }
 
     pub fn head(&self) -> String {

@@ -2,16 +2,34 @@
 //! image may fill it with its own empty directories.
 
 use std::{
-    io,
+    fs::{File, Metadata},
+    io::{self, Read as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
+use catalog::Timestamp;
+use discovery::docker::project::is_system_path;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
+use crate::storage::{Contents, Files};
+
 /// Files by which version control keeps an empty directory.
-const PLACEHOLDERS: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
-/// Maximum number of entries that are read. A larger tree counts as data.
-const ENTRIES_MAX: usize = 1000;
+const PLACEHOLDERS: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
+/// Entries that a file system, a tool or this command writes beside the files of a service.
+const BY_PRODUCTS: [&str; 8] = [
+    ".env",
+    ".git",
+    "__pycache__",
+    "compose.override.yaml",
+    "compose.sidecar.yaml",
+    "docker-compose.override.yml",
+    "lost+found",
+    "node_modules",
+];
+/// Maximum number of entries that are read. A larger volume counts as filled.
+const ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Reads a tar archive up to its first file. One that breaks off is an error.
@@ -38,33 +56,103 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
     Ok(true)
 }
 
-/// A directory that this user cannot read, such as that of a database, counts as filled.
-pub(crate) fn path_has_data(path: &Path) -> bool {
+/// Looks into a path of the host, which containers have had `since` then. Also returns a file that one of them has written,
+/// relative to the path: it is newer than that, or of another user than the directory around the path.
+pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Option<PathBuf>) {
+    let mut contents = Contents::default();
+    if !root.try_exists().unwrap_or(true) {
+        return (contents, None);
+    }
+    let owner = root
+        .parent()
+        .and_then(|parent| Some(parent.metadata().ok()?.uid()));
+    let is_written = |file: &Metadata| {
+        let modified = file.modified().ok().map(Timestamp::from);
+        Some(file.uid()) != owner || since.is_some_and(|since| modified >= Some(since))
+    };
+    contents.files = Files::None;
+    let found = find_file(root, |file| {
+        // Unlike the time of the content, a copy does not keep this one.
+        let changed = Timestamp::EPOCH.plus(Duration::from_secs(file.ctime().unsigned_abs()));
+        contents.made = contents.made.max(Some(changed));
+        contents.files = Files::Unwritten;
+        contents.shows_use = is_written(file)
+            && (file.ctime(), file.ctime_nsec()) == (file.mtime(), file.mtime_nsec());
+        is_written(file)
+    });
+    // A directory that this user cannot read is that of a database.
+    if !matches!(found, Ok(None)) {
+        contents.files = Files::Data;
+    }
+    let written = found
+        .ok()
+        .flatten()
+        .and_then(|file| Some(file.strip_prefix(root).ok()?.to_owned()));
+    (contents, written)
+}
+
+/// Shows the files of a tree to `is_wanted`, and returns the first that it wants.
+fn find_file(
+    root: &Path,
+    mut is_wanted: impl FnMut(&Metadata) -> bool,
+) -> io::Result<Option<PathBuf>> {
+    let (mut open, mut room) = (vec![root.to_owned()], ENTRIES_MAX);
+    while let Some(path) = open.pop() {
+        let metadata = path.symlink_metadata()?;
+        if metadata.is_dir() {
+            for entry in path.read_dir()?.take(room) {
+                let entry = entry?.path();
+                room -= 1;
+                if !is_placeholder(&entry) && !BY_PRODUCTS.iter().any(|name| entry.ends_with(name))
+                {
+                    open.push(entry);
+                }
+            }
+        } else if (path != root || metadata.len() > 0) && is_wanted(&metadata) {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns a path without the symbolic links in the part of it that exists, such as `current` among release directories.
+pub(crate) fn resolved(path: &Path) -> PathBuf {
+    let real = path.ancestors().find_map(|known| {
+        let mut real = known.canonicalize().ok()?;
+        real.extend(path.strip_prefix(known).ok()?);
+        Some(real)
+    });
+    real.unwrap_or_else(|| path.to_owned())
+}
+
+/// Few users mark settings and sockets as read-only, so the path decides.
+pub(crate) fn may_hold_data(path: &Path) -> bool {
+    if is_system_path(path) {
+        return false;
+    }
     match path.metadata() {
-        Ok(metadata) if metadata.is_dir() => tree_has_data(path.to_owned()).unwrap_or(true),
-        Ok(metadata) => !metadata.is_file() || metadata.len() > 0,
-        Err(_) => false,
+        Ok(metadata) if metadata.is_file() => {
+            // A text is a setting or a script. A database is empty at first, and binary later.
+            let start = start_of(path);
+            start.is_empty() || start.contains(&0)
+        }
+        Ok(metadata) => metadata.is_dir() && !has_only_scripts(path),
+        // The engine will create a directory.
+        Err(_) => true,
     }
 }
 
-fn tree_has_data(root: PathBuf) -> io::Result<bool> {
-    let (mut open, mut entries) = (vec![root], 0);
-    while let Some(directory) = open.pop() {
-        for entry in directory.read_dir()? {
-            let entry = entry?;
-            entries += 1;
-            if entries > ENTRIES_MAX {
-                return Ok(true);
-            } else if !entry.file_type()?.is_dir() {
-                if !is_placeholder(&entry.path()) {
-                    return Ok(true);
-                }
-            } else if entry.file_name() != "lost+found" {
-                open.push(entry.path());
-            }
-        }
-    }
-    Ok(false)
+fn has_only_scripts(directory: &Path) -> bool {
+    let entries = directory.read_dir().into_iter().flatten().flatten();
+    let mut paths = entries.map(|entry| entry.path()).peekable();
+    paths.peek().is_some() && paths.all(|path| path.is_file() && start_of(&path).starts_with(b"#!"))
+}
+
+/// The first bytes of a file; none if it cannot be read.
+fn start_of(path: &Path) -> Vec<u8> {
+    let mut start = Vec::new();
+    let _ = File::open(path).and_then(|file| file.take(512).read_to_end(&mut start));
+    start
 }
 
 fn is_placeholder(path: &Path) -> bool {
@@ -76,6 +164,35 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    fn path_has_data(path: &Path) -> bool {
+        of_path(path, None).0.is_filled()
+    }
+
+    #[test]
+    fn file_from_the_time_of_a_container_is_written_unlike_one_of_the_checkout() {
+        let project = tempfile::tempdir().unwrap();
+        let root = project.path().join("data");
+        fs::create_dir_all(root.join("__pycache__")).unwrap();
+        fs::write(root.join("__pycache__/code"), "").unwrap();
+        File::create(root.join("settings"))
+            .unwrap()
+            .set_modified(std::time::UNIX_EPOCH)
+            .unwrap();
+        let look = || {
+            let (contents, written) = of_path(&root, Some(Timestamp::EPOCH.next()));
+            (contents.files, written)
+        };
+        assert_eq!(look(), (Files::Unwritten, None));
+        fs::write(root.join("rows"), "").unwrap();
+        assert_eq!(look(), (Files::Data, Some("rows".into())));
+
+        std::os::unix::fs::symlink(&root, project.path().join("current")).unwrap();
+        assert_eq!(
+            resolved(&project.path().join("current/new")),
+            resolved(&root).join("new")
+        );
+    }
 
     #[tokio::test]
     async fn only_files_are_data_in_a_directory_and_in_its_archive() {

@@ -138,7 +138,7 @@ pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
     let services = project.services.keys().cloned().collect();
     let mut warnings = Vec::new();
-    let is_first_call = plan.previous.project.is_empty();
+    let is_first_call = plan.is_first_call();
     let is_alone = project
         .services
         .keys()

@@ -6,7 +6,9 @@
 use api::schema::{Home, Instance};
 use catalog::HomeReason;
 
-use crate::{plan::Plan, project::Mount};
+use crate::{
+    objection::Code, plan::Plan, programs::LocalContainer, project::Mount, storage::Files,
+};
 
 impl<'a> Plan<'a> {
     /// The recorded home of a service, unless the service has no data any more.
@@ -38,12 +40,49 @@ impl<'a> Plan<'a> {
     /// The mount in which a local service would start without data. One that runs does not start, and an anonymous volume
     /// stays with the container.
     pub fn empty_mount(&self, name: &str) -> Option<&'a Mount> {
-        let mount = self.project.services[name].data_mount()?;
         let container = self.container(name).filter(|own| !own.is_stand_in);
-        let is_kept = container.is_some_and(|own| {
-            own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
-        });
-        (!mount.is_filled && !is_kept).then_some(mount)
+        self.project.services[name].data_mounts().find(|mount| {
+            let is_kept = container.is_some_and(|own| {
+                own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
+            });
+            !self.project.contents(mount).is_filled() && !is_kept
+        })
+    }
+
+    /// The same, unless another mount has data, beside which this one may always be empty.
+    pub(crate) fn lost_mount(&self, name: &str) -> Option<&'a Mount> {
+        let mut mounts = self.project.services[name].data_mounts();
+        let has_data = mounts.any(|mount| self.project.contents(mount).files == Files::Data);
+        self.empty_mount(name).filter(|_| !has_data)
+    }
+
+    /// Whether this host has files in any mount of a service.
+    pub fn has_files(&self, name: &str) -> bool {
+        let mut mounts = self.project.services[name].data_mounts();
+        mounts.any(|mount| self.project.contents(mount).is_filled())
+    }
+
+    /// Whether this host was the home of a service before another one.
+    pub(crate) fn was_home(&self, name: &str) -> bool {
+        self.home(name)
+            .is_some_and(|home| home.former_hosts.contains(&self.cluster.hostname))
+    }
+
+    /// Whether the callers on this host use the data of another one by now, or a user has decided that they shall. A home from a
+    /// first start is no such decision: the cluster did not know the data of plain Compose then.
+    pub(crate) fn has_handed_over(&self, name: &str, container: Option<&LocalContainer>) -> bool {
+        let Some(home) = self
+            .home_elsewhere(name)
+            .filter(|_| !self.previous.copies.contains(name))
+        else {
+            return false;
+        };
+        let is_decided = home.reason.is_explicit() || self.was_home(name);
+        match container {
+            Some(plain) if plain.is_uncovered() => is_decided && !plain.is_running,
+            Some(_) => true,
+            None => is_decided || self.previous.services.contains(name),
+        }
     }
 
     /// Whether the cluster would learn of an instance on this host.
@@ -99,10 +138,15 @@ impl<'a> Plan<'a> {
         if !self.is_announced(name) || service.data_label() == Some(false) {
             return None;
         }
-        self.data_host(name)?;
+        self.remote_data(name)?;
         let is_lost = self.home(name).is_some_and(|home| !home.is_member)
             || self.elsewhere(name).next().is_some();
-        let is_copied = service.data_mount().is_some_and(|mount| mount.is_filled);
+        let is_copied = self.has_files(name)
+            && !self
+                .choice
+                .overruled
+                .iter()
+                .any(|id| id.is(Code::EmptyCopy, name));
         Some(match is_copied && !is_lost {
             true => HomeReason::Move,
             false => HomeReason::Restore,

@@ -2,7 +2,7 @@
 //! host, and the stand-ins for the others.
 //!
 //! `files`, `variables`, `programs` and `volumes` gather the facts, and `store` keeps the last choice in the engine. The
-//! decisions are pure: `plan` gives each service its role, `guards` refuses what would lose or split data, `recreation`
+//! decisions are pure: `plan` gives each service its role, `guards` and `data` refuse what would lose data, `recreation`
 //! decides which containers keep their settings, `override_file` writes the result, and `coverage` compares it with the
 //! services that Compose starts.
 //! `deploy` applies such a file without an outage. Flags and output are in `sidecar/commands/compose/`.
@@ -14,6 +14,7 @@ mod builds;
 pub mod choice;
 mod contents;
 pub mod coverage;
+mod data;
 pub mod deploy;
 pub mod differences;
 mod failure;
@@ -23,6 +24,7 @@ mod homes;
 pub mod image;
 mod jobs;
 mod links;
+mod mount;
 mod networks;
 pub mod objection;
 pub mod override_file;
@@ -33,6 +35,7 @@ pub mod programs;
 pub mod project;
 mod recreation;
 pub mod stand_in;
+pub mod storage;
 pub mod store;
 mod targets;
 #[cfg(test)]

@@ -43,6 +43,10 @@ pub enum Code {
     AbandonedData,
     /// The shared thing, the local services and the other ones. Each of the two lists is one subject, with blanks.
     Separation,
+    /// The service, the place with its data, and its new place.
+    Relocation,
+    /// The service, and the other container.
+    SecondWriter,
     /// A code of a later version.
     #[serde(other)]
     Other,
@@ -63,6 +67,11 @@ impl Objection {
 }
 
 impl ObjectionId {
+    /// Whether it has this code and first subject.
+    pub(crate) fn is(&self, code: Code, subject: &str) -> bool {
+        self.code == code && self.subjects.first().is_some_and(|first| first == subject)
+    }
+
     /// The sentence by which version 0.4.0 knows the objection; `None` if it has no such objection. Never reword these.
     pub(crate) fn released_sentence(&self) -> Option<String> {
         let list = |names: &[String]| some_of(names, RELEASED_NAMED_MAX);

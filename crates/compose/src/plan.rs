@@ -8,12 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::{AgentStatus, Homes, Instance};
+use api::schema::{AgentStatus, Homes, Instance, Inventories};
 
 use crate::{
     choice::{Choice, StandInChoice},
     programs::LocalContainer,
     project::Project,
+    storage::{Usage, renew},
 };
 
 /// Maximum length of all names in [`Choice::announced`]. Every record of the project carries them.
@@ -31,6 +32,8 @@ pub struct ClusterFacts {
     pub instances: Vec<Instance>,
     /// `None` if the agent is of an earlier version.
     pub homes: Option<Homes>,
+    /// Empty unless a service comes to this host.
+    pub inventories: Inventories,
 }
 
 #[derive(Debug)]
@@ -38,6 +41,8 @@ pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
+    /// The places of data on this host before the plan.
+    pub(crate) usages: Vec<Usage>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.
@@ -87,6 +92,7 @@ impl<'a> Plan<'a> {
                 false => with_jobs(project, chosen.collect()),
             },
             containers,
+            usages: usages(Some(&previous), containers),
             tools: BTreeSet::new(),
             remote_tools: BTreeMap::new(),
             doubles: BTreeSet::new(),
@@ -296,6 +302,23 @@ impl<'a> Plan<'a> {
         }
         Some(stand_in)
     }
+}
+
+/// Returns all known usages, the oldest first.
+pub(crate) fn usages(previous: Option<&Choice>, containers: &[LocalContainer]) -> Vec<Usage> {
+    let mut usages = previous
+        .map(|previous| previous.usages.clone())
+        .unwrap_or_default();
+    for container in containers
+        .iter()
+        .filter(|container| container.started.is_some())
+    {
+        container
+            .usages
+            .iter()
+            .for_each(|usage| renew(&mut usages, usage));
+    }
+    usages
 }
 
 /// Returns these services, and the jobs that they wait for.

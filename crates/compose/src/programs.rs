@@ -7,7 +7,9 @@ use std::{
 };
 
 use api::{schema::StandInDirectory, selection::short_id};
+use catalog::Timestamp;
 use discovery::docker::{
+    ContainerMount,
     choice::FILES,
     project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
 };
@@ -15,12 +17,19 @@ use problem::{Problem, shell_word};
 use serde_json::Value;
 
 use crate::{
-    Failure, files::Files, networks, process::run, project::Project, targets, variables::Variables,
+    Failure,
+    contents::{may_hold_data, resolved},
+    files::Files,
+    networks,
+    process::run,
+    project::Project,
+    storage::{Place, Usage},
+    targets,
+    variables::Variables,
 };
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
-const VOLUME_ID_DIGITS: usize = 64;
 /// What `docker` and Compose say, in lower case, to a user who may not open the engine's socket.
 const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
 
@@ -54,7 +63,11 @@ pub struct LocalContainer {
     /// Whether it has a published port or a fixed address.
     pub has_fixed_place: bool,
     pub has_writable_mount: bool,
-    /// ID of a writable volume without a name, such as one that only its image declares.
+    /// The places in which it may store data.
+    pub(crate) usages: Vec<Usage>,
+    /// Its last start; `None` if it has never run.
+    pub(crate) started: Option<Timestamp>,
+    /// ID of a volume for data without a name, such as one that only its image declares.
     pub anonymous_volume: Option<String>,
     /// Whether it has the labels that an override file gives to a local service.
     pub has_labels: bool,
@@ -320,8 +333,9 @@ pub(crate) async fn describe(project: &str, ids: &[&str]) -> Result<Vec<LocalCon
 fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
     let containers = inspected.iter().map(|container| {
         let labels = &container["Config"]["Labels"];
-        let volumes =
-            mounts(container).filter(|mount| mount["Type"] == "volume" && mount["RW"] == true);
+        let mounts = ContainerMount::list(&container["Mounts"]);
+        let service = text(&labels["com.docker.compose.service"]);
+        let created = time(&container["Created"]).unwrap_or(Timestamp::EPOCH);
         let networks = container["NetworkSettings"]["Networks"].as_object();
         let networks = || networks.into_iter().flat_map(|networks| networks.values());
         let listed = |key: &'static str| {
@@ -354,7 +368,14 @@ fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
             exposes_ports: has_entries(&container["Config"]["ExposedPorts"]),
             has_fixed_place: has_entries(&container["HostConfig"]["PortBindings"])
                 || !fixed_addresses.is_empty(),
-            has_writable_mount: mounts(container).any(|mount| mount["RW"] == true),
+            has_writable_mount: mounts
+                .iter()
+                .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
+            usages: mounts
+                .iter()
+                .filter_map(|mount| usage(service, mount, created))
+                .collect(),
+            started: time(&state["StartedAt"]),
             hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
             image: container["Config"]["Image"].as_str().map(str::to_owned),
             entrypoint: container["Config"]["Entrypoint"].clone(),
@@ -366,12 +387,13 @@ fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
                 .collect(),
             addresses: addresses(["/IPAddress", "/GlobalIPv6Address"]),
             fixed_addresses,
-            service: text(&labels["com.docker.compose.service"]).to_owned(),
+            service: service.to_owned(),
             is_stand_in: labels[STAND_IN].is_string(),
             is_running: state["Running"] == true,
-            anonymous_volume: volumes
-                .map(|mount| text(&mount["Name"]).to_owned())
-                .find(|name| name.len() == VOLUME_ID_DIGITS),
+            anonymous_volume: mounts
+                .iter()
+                .find(|mount| mount.is_data_volume() && mount.is_anonymous())
+                .map(|mount| mount.name.clone()),
             has_labels: labels[NAME].is_string(),
             announced: text(&labels[SERVICES])
                 .split_terminator(',')
@@ -383,6 +405,70 @@ fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
         }
     });
     containers.collect()
+}
+
+/// Returns `None` for a mount that holds no data.
+fn usage(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<Usage> {
+    let source = Path::new(&mount.source);
+    let place = if mount.is_writable_bind() && may_hold_data(source) {
+        Place::Path(resolved(source))
+    } else if !mount.is_data_volume() {
+        return None;
+    } else if mount.is_anonymous() {
+        Place::Anonymous(mount.name.clone())
+    } else {
+        Place::Volume(mount.name.clone())
+    };
+    Some(Usage {
+        service: service.to_owned(),
+        path: mount.destination.clone(),
+        place,
+        since,
+        is_former: false,
+    })
+}
+
+/// The engine gives the year 1 for "never".
+fn time(value: &Value) -> Option<Timestamp> {
+    text(value)
+        .parse()
+        .ok()
+        .filter(|time| *time > Timestamp::EPOCH)
+}
+
+/// Returns the running containers of all projects that have a mount at one of these paths.
+pub(crate) async fn containers_with_mounts(paths: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
+    let volumes: Vec<_> = paths
+        .iter()
+        .map(|path| format!("--filter=volume={path}"))
+        .collect();
+    let mut filters = vec![
+        "--filter=status=running",
+        "--filter=label=com.docker.compose.oneoff=False",
+    ];
+    filters.extend(volumes.iter().map(String::as_str));
+    Ok(local_containers("", &inspect(&filters).await?))
+}
+
+/// Fails if `docker` leads to another engine than the one with this identity, which the agent watches.
+pub async fn require_engine(identity: &[String]) -> Result<(), Failure> {
+    let format = "--format={{.Name}}\n{{.DockerRootDir}}\n{{.ID}}";
+    // Podman's own client lacks these keys, and the other calls report an engine that is away.
+    let described = run(&["docker", "info", format], &[])
+        .await
+        .unwrap_or_default();
+    let own: Vec<_> = described.trim().lines().collect();
+    if own
+        .iter()
+        .zip(identity)
+        .all(|(own, watched)| own == watched)
+    {
+        return Ok(());
+    }
+    let problem = Problem::failed("compose", "`docker` leads to another engine than the agent watches, so nothing was changed")
+        .because(format!("it reaches {}, and the agent {}", own.join(" "), identity.join(" ")))
+        .fix("run the command on the engine's host, with an agent that watches it; or unset DOCKER_HOST and DOCKER_CONTEXT, and run `docker context use default`");
+    Err(Failure::of(problem))
 }
 
 /// Adds the subnets of the external networks in which a service has a fixed address.
@@ -397,9 +483,13 @@ pub async fn describe_networks(project: &mut Project) {
     }
 }
 
-/// Returns the names of the engine's volumes, one in each line.
-pub(crate) async fn volumes() -> Result<String, Failure> {
-    let listed = run(&["docker", "volume", "ls", "--quiet"], &[]).await;
+/// Returns the names of the engine's volumes that pass these filters, one in each line.
+pub(crate) async fn volumes(filters: &[&str]) -> Result<String, Failure> {
+    let listed = run(
+        &[&["docker", "volume", "ls", "--quiet"], filters].concat(),
+        &[],
+    )
+    .await;
     listed.map_err(|cause| failure("cannot list the volumes of this host", &cause))
 }
 
@@ -413,11 +503,12 @@ pub async fn host_path(directory: &StandInDirectory) -> Result<String, Failure> 
     let Some(agent) = agent else {
         return Ok(directory.path.clone());
     };
-    let covering = mounts(&agent).filter_map(|mount| {
+    let mounts = ContainerMount::list(&agent["Mounts"]);
+    let covering = mounts.iter().filter_map(|mount| {
         let rest = Path::new(&directory.path)
-            .strip_prefix(text(&mount["Destination"]))
+            .strip_prefix(&mount.destination)
             .ok()?;
-        Some((Path::new(text(&mount["Source"])), rest))
+        Some((Path::new(&mount.source), rest))
     });
     match covering.min_by_key(|(_, rest)| rest.as_os_str().len()) {
         Some((source, rest)) if source.is_absolute() => Ok(source.join(rest).display().to_string()),
@@ -451,10 +542,6 @@ async fn descriptions(ids: &[&str]) -> Result<Vec<Value>, String> {
     }
     let described = run(&[&["docker", "container", "inspect"], ids].concat(), &[]).await?;
     serde_json::from_str(&described).map_err(|error| error.to_string())
-}
-
-fn mounts(container: &Value) -> impl Iterator<Item = &Value> {
-    container["Mounts"].as_array().into_iter().flatten()
 }
 
 pub(crate) fn text(value: &Value) -> &str {

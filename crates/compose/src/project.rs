@@ -2,14 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
-    io::Read as _,
     path::Path,
 };
 
 use catalog::Protocol;
 use discovery::{
-    docker::project::{DATA, PORTS_MAX, is_system_path},
+    docker::project::{DATA, PORTS_MAX},
     parse_switch,
 };
 
@@ -17,7 +15,8 @@ use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::contents::path_has_data;
+pub use crate::mount::Mount;
+use crate::storage::{Contents, Place, Survey};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -26,6 +25,9 @@ pub struct Project {
     pub services: BTreeMap<String, ComposeService>,
     pub(crate) networks: Value,
     volumes: Value,
+    /// What this host has in the places of its services.
+    #[serde(skip)]
+    pub(crate) survey: Survey,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -58,30 +60,10 @@ pub struct ComposeService {
     pub(crate) mac_address: Option<String>,
     pid: String,
     ipc: String,
-    volumes_from: Vec<String>,
+    pub(crate) volumes_from: Vec<String>,
     pub volumes: Vec<Mount>,
     expose: Vec<String>,
     pub(crate) ports: Vec<Value>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct Mount {
-    #[serde(rename = "type")]
-    kind: String,
-    /// Name of a volume, or a path of the host; empty for an anonymous volume.
-    source: String,
-    target: String,
-    read_only: bool,
-    /// Whether a program may store data in it.
-    #[serde(skip)]
-    holds_data: bool,
-    /// Whether it is a directory with source code: that of the project, or of its service's build.
-    #[serde(skip)]
-    is_source: bool,
-    /// Whether this host may have such data already.
-    #[serde(skip)]
-    pub is_filled: bool,
 }
 
 impl Project {
@@ -95,12 +77,7 @@ impl Project {
             .values_mut()
             .flat_map(|service| &mut service.volumes)
         {
-            mount.holds_data = match &*mount.kind {
-                _ if mount.read_only => false,
-                "volume" => true,
-                "bind" => may_hold_data(Path::new(&mount.source)),
-                _ => false,
-            };
+            mount.locate(&project.volumes);
         }
         Ok(project)
     }
@@ -117,11 +94,14 @@ impl Project {
         }
     }
 
-    /// Name of a service in the cluster.
+    /// Name of a service in the cluster. The project may no longer have it.
     pub fn qualified(&self, name: &str) -> String {
         format!(
             "{}/{name}",
-            self.services[name].own_project().unwrap_or(&self.name)
+            self.services
+                .get(name)
+                .and_then(ComposeService::own_project)
+                .unwrap_or(&self.name)
         )
     }
 
@@ -287,28 +267,14 @@ impl Project {
         things
     }
 
-    /// The engine's names of the volumes in which a service may store data.
-    pub(crate) fn data_volumes(&self, name: &str) -> impl Iterator<Item = &str> {
-        let service = self.services.get(name).into_iter();
-        let mounts = service.flat_map(|service| &service.volumes);
-        mounts
-            .filter(|mount| mount.holds_data)
-            .filter_map(|mount| self.volumes[&mount.source]["name"].as_str())
+    pub(crate) fn contents(&self, mount: &Mount) -> Contents {
+        self.survey.of(mount.place.as_ref())
     }
 
-    /// Notes the mounts in which this host may have data already. `volumes` are the names of its engine's filled volumes.
-    pub fn find_data(&mut self, volumes: &[&str]) {
-        for mount in self
-            .services
-            .values_mut()
-            .flat_map(|service| &mut service.volumes)
-        {
-            mount.is_filled = mount.holds_data
-                && match self.volumes[&mount.source]["name"].as_str() {
-                    Some(name) => volumes.contains(&name),
-                    None => path_has_data(Path::new(&mount.source)),
-                };
-        }
+    /// Whether any service mounts a place.
+    pub(crate) fn mounts(&self, place: &Place) -> bool {
+        let mut mounts = self.services.values().flat_map(|service| &service.volumes);
+        mounts.any(|mount| mount.place.as_ref() == Some(place))
     }
 
     /// Whether a network exists for this project and this host alone.
@@ -390,7 +356,16 @@ impl ComposeService {
 
     /// The first mount in which it may store data.
     pub fn data_mount(&self) -> Option<&Mount> {
-        self.volumes.iter().find(|mount| mount.holds_data)
+        self.data_mounts().next()
+    }
+
+    pub(crate) fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.volumes.iter().filter(|mount| mount.holds_data)
+    }
+
+    /// Whether one of them is at this path of its container.
+    pub(crate) fn stores_at(&self, path: &str) -> bool {
+        self.data_mounts().any(|mount| mount.is_at(path))
     }
 
     /// The first mount with data that lies below the source code of another service.
@@ -505,36 +480,6 @@ impl ComposeService {
     }
 }
 
-impl Mount {
-    pub fn is_named_volume(&self) -> bool {
-        self.kind == "volume" && !self.source.is_empty()
-    }
-
-    pub(crate) fn is_bind(&self) -> bool {
-        self.kind == "bind"
-    }
-
-    pub(crate) fn is_anonymous(&self) -> bool {
-        self.source.is_empty()
-    }
-
-    /// Whether it shows the data of another mount.
-    fn contains(&self, inner: &Self) -> bool {
-        self.source.len() > 1
-            && inner.holds_data
-            && Path::new(&inner.source).starts_with(&self.source)
-    }
-
-    /// Names it in a message.
-    pub fn title(&self) -> String {
-        match (&*self.kind, &*self.source) {
-            ("bind", path) => path.to_owned(),
-            (_, "") => format!("the volume at {}", self.target),
-            (_, name) => format!("the volume {name}"),
-        }
-    }
-}
-
 /// The aliases in a service's settings for one network.
 pub(crate) fn aliases(attachment: &Value) -> impl Iterator<Item = &str> {
     attachment["aliases"]
@@ -576,34 +521,4 @@ fn host_of_url(text: &str) -> Option<&str> {
 
 fn is_in_host_name(char: char) -> bool {
     char.is_alphanumeric() || "-_.".contains(char)
-}
-
-/// Few users mark settings and sockets as read-only, so the path decides.
-fn may_hold_data(path: &Path) -> bool {
-    if is_system_path(path) {
-        return false;
-    }
-    match path.metadata() {
-        Ok(metadata) if metadata.is_file() => {
-            // A text is a setting or a script. A database is empty at first, and binary later.
-            let start = start_of(path);
-            start.is_empty() || start.contains(&0)
-        }
-        Ok(metadata) => metadata.is_dir() && !has_only_scripts(path),
-        // The engine will create a directory.
-        Err(_) => true,
-    }
-}
-
-fn has_only_scripts(directory: &Path) -> bool {
-    let entries = directory.read_dir().into_iter().flatten().flatten();
-    let mut paths = entries.map(|entry| entry.path()).peekable();
-    paths.peek().is_some() && paths.all(|path| path.is_file() && start_of(&path).starts_with(b"#!"))
-}
-
-/// The first bytes of a file; none if it cannot be read.
-fn start_of(path: &Path) -> Vec<u8> {
-    let mut start = Vec::new();
-    let _ = File::open(path).and_then(|file| file.take(512).read_to_end(&mut start));
-    start
 }

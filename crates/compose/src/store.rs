@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use discovery::docker::choice::{
-    ChoiceBody, ChoiceHead, LABEL, Peer, StoredChoice, VERSION, VOLUME_PREFIX,
+    ChoiceBody, ChoiceHead, DataService, LABEL, Peer, StoredChoice, VERSION, VOLUME_PREFIX,
 };
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -18,6 +18,7 @@ use crate::{
     process::run,
     programs::{LocalContainer, failure},
     project::Project,
+    storage::Place,
 };
 
 /// The volumes with choices for one project.
@@ -127,6 +128,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
             .map(|(name, service)| (name.clone(), service.shows_data()))
             .collect(),
         decisions: json!(plan.choice),
+        data: data_services(&plan.choice),
         ..ChoiceBody::default()
     };
     for (name, service) in &plan.project.services {
@@ -141,6 +143,23 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
         }
     }
     body
+}
+
+/// What other hosts learn of the data of this one, with an entry for each mount.
+pub(crate) fn data_services(choice: &Choice) -> Vec<DataService> {
+    let present = choice.usages.iter().filter(|usage| !usage.is_former);
+    let services = present.map(|usage| {
+        let mut service = DataService {
+            service: usage.service.clone(),
+            ..DataService::default()
+        };
+        match usage.place {
+            Place::Path(_) => service.directory_paths.push(usage.path.clone()),
+            Place::Volume(_) | Place::Anonymous(_) => service.volume_paths.push(usage.path.clone()),
+        }
+        service
+    });
+    services.collect()
 }
 
 /// Returns the choice of the last call. Pure.

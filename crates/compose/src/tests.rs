@@ -1,6 +1,8 @@
 //! The decisions of the command. The black-box tests run it with Compose.
 
 mod coverage;
+mod data;
+mod data_model;
 mod deploy;
 mod homes;
 mod recreation;
@@ -19,6 +21,7 @@ use crate::{
     plan::{ClusterFacts, Plan},
     programs::LocalContainer,
     project::Project,
+    storage::{Contents, Files, Place},
 };
 
 /// Services are in the default network unless they name others.
@@ -32,6 +35,18 @@ fn project(mut services: Value) -> Project {
         json!({ "rows": { "name": "shop_rows" }, "shared": { "driver_opts": { "type": "nfs" } } });
     Project::parse(&json!({ "name": "shop", "services": services, "volumes": volumes }).to_string())
         .unwrap()
+}
+
+/// Gives this host a volume as a copy leaves it.
+fn fill(project: &mut Project, volume: &str) {
+    let contents = Contents {
+        files: Files::Data,
+        ..Contents::default()
+    };
+    project
+        .survey
+        .contents
+        .push((Place::Volume(volume.into()), contents));
 }
 
 fn cluster(instances: &[Instance]) -> ClusterFacts {
@@ -331,7 +346,7 @@ fn stopped_database_moves_only_with_its_volume() {
         guards::objections(&later, &[])[0].problem.what,
         "db has its data on there"
     );
-    project.find_data(&["shop_rows"]);
+    fill(&mut project, "shop_rows");
     assert_eq!(objections(&project, "db", &stopped, &[]), "");
 }
 

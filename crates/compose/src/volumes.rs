@@ -1,6 +1,6 @@
-//! The volumes of a project that hold data on this host.
+//! The look into the volumes and directories of a project on this host.
 
-use std::{collections::BTreeSet, io, process::Stdio};
+use std::{collections::BTreeSet, io, process::Stdio, time::SystemTime};
 
 use problem::Problem;
 use tokio::{process::Command, time::timeout};
@@ -8,57 +8,228 @@ use tokio::{process::Command, time::timeout};
 use crate::{
     Failure,
     choice::Choice,
-    contents::archive_has_data,
-    image,
+    contents::{self, archive_has_data},
+    image, plan,
     process::{TIMEOUT, run},
     programs::{self, LocalContainer},
     project::Project,
+    storage::{Contents, Files, Place, Survey, Usage},
 };
 
 /// Path of a volume in the container through which it is read.
 const MOUNT: &str = "/volume";
 
-/// Notes the mounts of a project in which this host has data. Returns a warning for each volume that cannot be read, and so
-/// counts as filled.
+/// Gives a project its survey. Returns a warning for each volume that cannot be read, and so counts as filled.
 pub async fn find_data(
     project: &mut Project,
     chosen: &BTreeSet<String>,
     previous: Option<&Choice>,
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Failure> {
-    let listed = programs::volumes().await?;
-    let mut filled = Vec::from_iter(listed.lines());
-    // A look takes a container, so it is spent only on services that come or go, or have no container.
-    let is_settled = |name: &String| {
-        chosen.contains(name)
-            && previous.is_some_and(|previous| previous.services.contains(name))
-            && containers
-                .iter()
-                .any(|container| container.service == *name && !container.is_stand_in)
+    let usages = plan::usages(previous, containers);
+    let mut survey = Survey {
+        at: Some(SystemTime::now().into()),
+        contents: Vec::new(),
+        strangers: strangers(project, chosen, containers).await,
     };
-    let earlier = previous.into_iter().flat_map(|previous| &previous.services);
-    let services = chosen
-        .iter()
-        .chain(earlier)
-        .filter(|name| !is_settled(name));
-    let mut doubtful = BTreeSet::from_iter(services.flat_map(|name| project.data_volumes(name)));
-    doubtful.retain(|volume| filled.contains(volume));
-    if !doubtful.is_empty() {
-        image::provide().await?;
-    }
-    let mut warnings = Vec::new();
-    for volume in doubtful {
-        match volume_has_data(volume).await {
-            Ok(true) => {}
-            Ok(false) => filled.retain(|other| *other != volume),
-            Err(cause) => warnings.push(
-                Problem::warning("compose", format!("cannot look into the volume {volume}"))
-                    .because(cause)
-                    .fix("make sure that it has the data"),
-            ),
+    let mut doubtful = Vec::new();
+    for place in places(project, chosen, previous, &usages) {
+        match &place {
+            Place::Path(_) => look_into_path(project, place, &usages, &mut survey),
+            // A look takes a container, so it is not spent on a volume that stays where it is.
+            _ if stays(project, &place, containers) => survey.contents.push((
+                place,
+                Contents {
+                    files: Files::Data,
+                    ..Contents::default()
+                },
+            )),
+            _ => doubtful.push(place),
         }
     }
-    project.find_data(&filled);
+    let seeks_spares = previous.is_none() && containers.is_empty();
+    let warnings = look_into_volumes(&project.name, doubtful, seeks_spares, &mut survey).await?;
+    project.survey = survey;
+    Ok(warnings)
+}
+
+/// The places that the rule on data may ask about: first the present ones, then those of the file. Pure.
+pub(crate) fn places(
+    project: &Project,
+    chosen: &BTreeSet<String>,
+    previous: Option<&Choice>,
+    usages: &[Usage],
+) -> Vec<Place> {
+    let is_concerned = |name: &String| {
+        chosen.contains(name) || previous.is_none_or(|previous| previous.services.contains(name))
+    };
+    let services = project
+        .services
+        .iter()
+        .filter(|(name, _)| is_concerned(name));
+    let planned = services
+        .flat_map(|(_, service)| service.data_mounts())
+        .filter_map(|mount| mount.place.clone());
+    let present = usages.iter().filter(|usage| !usage.is_former);
+    let next = present
+        .clone()
+        .filter_map(|usage| project.next_place(&usage.service, usage));
+    let mut places = Vec::new();
+    for place in present
+        .map(|usage| usage.place.clone())
+        .chain(next)
+        .chain(planned)
+    {
+        if !places.contains(&place) {
+            places.push(place);
+        }
+    }
+    places
+}
+
+/// Whether containers have run on a place, and all of them keep it.
+fn stays(project: &Project, place: &Place, containers: &[LocalContainer]) -> bool {
+    let mut usages = plan::usages(None, containers);
+    usages.retain(|usage| usage.place == *place);
+    !usages.is_empty()
+        && usages
+            .iter()
+            .all(|usage| project.next_place(&usage.service, usage).as_ref() == Some(place))
+}
+
+/// The containers of other projects that may use a place which is new to a chosen service.
+async fn strangers(
+    project: &Project,
+    chosen: &BTreeSet<String>,
+    containers: &[LocalContainer],
+) -> Vec<(String, Usage)> {
+    let mounts = chosen
+        .iter()
+        .flat_map(|name| project.services[name].data_mounts());
+    let new = mounts.filter(|mount| {
+        mount
+            .place
+            .as_ref()
+            .is_some_and(|place| !stays(project, place, containers))
+    });
+    let paths: Vec<_> = new
+        .map(|mount| mount.target.trim_end_matches('/'))
+        .collect();
+    let mut strangers = Vec::new();
+    if paths.is_empty() {
+        return strangers;
+    }
+    // That fails if one of them ends meanwhile, which must not stop this project.
+    for other in programs::containers_with_mounts(&paths)
+        .await
+        .unwrap_or_default()
+    {
+        if containers.iter().all(|own| own.id != other.id) {
+            strangers.extend(
+                other
+                    .usages
+                    .into_iter()
+                    .map(|usage| (other.name.clone(), usage)),
+            );
+        }
+    }
+    strangers
+}
+
+/// A next place that lacks a written file of this one counts as empty, whatever a checkout has put there. Its own entry comes
+/// later, and so is never read.
+fn look_into_path(project: &Project, place: Place, usages: &[Usage], survey: &mut Survey) {
+    let Place::Path(path) = &place else { return };
+    let own = usages.iter().filter(|usage| usage.place == place);
+    let others = survey
+        .strangers
+        .iter()
+        .map(|(_, usage)| usage)
+        .filter(|usage| usage.place == place);
+    let (contents, written) = contents::of_path(
+        path,
+        own.clone().chain(others).map(|usage| usage.since).min(),
+    );
+    for next in own
+        .filter(|usage| !usage.is_former)
+        .filter_map(|usage| project.next_place(&usage.service, usage))
+    {
+        if let (Place::Path(directory), Some(file)) = (&next, &written)
+            && directory != path
+            && directory.is_dir()
+            && matches!(directory.join(file).try_exists(), Ok(false))
+        {
+            survey.contents.push((
+                next,
+                Contents {
+                    files: Files::None,
+                    ..Contents::default()
+                },
+            ));
+        }
+    }
+    survey.contents.push((place, contents));
+}
+
+/// If it `seeks_spares`, it also looks into the project's volumes that the file no longer has.
+async fn look_into_volumes(
+    project: &str,
+    wanted: Vec<Place>,
+    seeks_spares: bool,
+    survey: &mut Survey,
+) -> Result<Vec<Problem>, Failure> {
+    let mut warnings = Vec::new();
+    if wanted.is_empty() {
+        return Ok(warnings);
+    }
+    let of_compose = programs::volumes(&[&format!(
+        "--filter=label=com.docker.compose.project={project}"
+    )])
+    .await?;
+    let mut has_image = false;
+    for name in programs::volumes(&[]).await?.lines() {
+        let shows_use = of_compose.lines().any(|other| other == name);
+        let place = match wanted.iter().find(|place| matches!(place, Place::Volume(other) | Place::Anonymous(other) if other == name)) {
+            Some(place) => place.clone(),
+            None if shows_use && seeks_spares => Place::Volume(name.to_owned()),
+            None => continue,
+        };
+        if !has_image {
+            image::provide().await?;
+            has_image = true;
+        }
+        let made = run(
+            &[
+                "docker",
+                "volume",
+                "inspect",
+                "--format={{.CreatedAt}}",
+                name,
+            ],
+            &[],
+        )
+        .await;
+        let made = made.ok().and_then(|time| time.trim().parse().ok());
+        let has_data = volume_has_data(name).await;
+        let files = if has_data == Ok(false) {
+            Files::None
+        } else {
+            Files::Data
+        };
+        warnings.extend(has_data.err().map(|cause| {
+            Problem::warning("compose", format!("cannot look into {place}"))
+                .because(cause)
+                .fix("make sure that it has the data")
+        }));
+        survey.contents.push((
+            place,
+            Contents {
+                files,
+                shows_use,
+                made,
+            },
+        ));
+    }
     Ok(warnings)
 }
 

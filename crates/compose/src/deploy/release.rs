@@ -103,10 +103,7 @@ impl<'a> Release<'a> {
 
     /// Name of a service in the cluster. The project may no longer have it.
     pub fn qualified(&self, name: &str) -> String {
-        match self.plan.project.services.contains_key(name) {
-            true => self.plan.project.qualified(name),
-            false => format!("{}/{name}", self.project.name),
-        }
+        self.plan.project.qualified(name)
     }
 
     /// Time that the open calls of a service may take.

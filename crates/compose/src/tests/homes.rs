@@ -10,7 +10,9 @@ fn shop(is_filled: bool) -> Project {
     let mut project = project(
         json!({ "db": { "volumes": [{ "type": "volume", "source": "rows" }] }, "web": {} }),
     );
-    project.services.get_mut("db").unwrap().volumes[0].is_filled = is_filled;
+    if is_filled {
+        fill(&mut project, "shop_rows");
+    }
     project
 }
 
@@ -112,6 +114,7 @@ fn former_home_is_not_advised_to_keep_a_copy_with_an_anonymous_volume() {
     let containers = [LocalContainer {
         service: "db".into(),
         anonymous_volume: Some("68536657".into()),
+        has_labels: true,
         ..LocalContainer::default()
     }];
     let plan = Plan::new(

@@ -13,7 +13,8 @@ use crate::parse_switch;
 pub const NAME: &str = "SidecarCompose";
 /// Label with the services of the project, with commas between them.
 pub const SERVICES: &str = "SidecarComposeServices";
-/// Label that says whether the container stores data. Without it, a container with a writable volume does.
+/// Label that says whether the container stores data. Without it, a container with a writable volume does,
+/// unless that is scratch space.
 pub const DATA: &str = "SidecarData";
 /// Its value for a container that is to serve beside those of other hosts, although it stores data.
 pub const ACCEPTED_COPY: &str = "copy";

@@ -38,6 +38,7 @@ impl From<compose::Failure> for Failure {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let source = Source::find(&options.project).await?;
     if options.off {
+        preparation::require_own_engine(&options.project).await?;
         return turn_off(&source, output).await;
     }
     let facts = Facts::gather(source, &options.project).await?;
@@ -47,7 +48,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         project,
         target,
     } = &facts.source;
-    let mut plan = facts.plan(&options.project)?;
+    let mut plan = facts.plan(&options.project, false)?;
     let provide_image = async { Ok(image::provide().await?) };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let decisions = facts.commit(&plan, draft).await?;

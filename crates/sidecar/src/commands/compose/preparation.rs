@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::{Instances, Local, Overview, StandInDirectory};
+use api::schema::{EngineIdentity, Instances, Inventories, Local, Overview, StandInDirectory};
 use compose::{
     addresses::Addresses,
     choice::Choice,
@@ -19,6 +19,7 @@ use compose::{
 };
 use discovery::SourceName;
 use host::draft::Draft;
+use net::percent_encoded;
 use problem::{Finding, Problem};
 
 use super::options::ProjectOptions;
@@ -80,6 +81,7 @@ impl Facts {
             project,
             target,
         } = &mut source;
+        require_own_engine(options).await?;
         // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
         let engine = tokio::try_join!(
             programs::containers(&project.name),
@@ -97,8 +99,14 @@ impl Facts {
         let last = previous.as_ref();
         let (services, http) = (options.chosen(project, last)?, options.http(project, last)?);
         let agent = Agent::of(&options.connection)?;
-        let (cluster, directory) = ask_agent(&agent, options.force).await?;
+        let (mut cluster, directory) = ask_agent(&agent, options.force).await?;
         let (containers, store) = engine?;
+        if last.is_none_or(|last| !services.is_subset(&last.services)) {
+            let path = format!("/api/v2/inventories/{}", percent_encoded(&project.name));
+            cluster.inventories = home::read_if_known(&agent, &path)
+                .await?
+                .unwrap_or_default();
+        }
         programs::describe_networks(project).await;
         let directory = programs::host_path(&directory).await?;
         warn(volumes::find_data(project, &services, last, &containers).await?);
@@ -121,7 +129,11 @@ impl Facts {
     }
 
     /// Gives each service its role. Fails if that would lose or split data.
-    pub(in crate::commands) fn plan(&self, options: &ProjectOptions) -> Result<Plan<'_>, Failure> {
+    pub(in crate::commands) fn plan(
+        &self,
+        options: &ProjectOptions,
+        removes_orphans: bool,
+    ) -> Result<Plan<'_>, Failure> {
         let Source {
             files,
             project,
@@ -156,8 +168,13 @@ impl Facts {
         let mut planned = containers.clone();
         let strays = planned.extract_if(.., |container| coverage::is_stray(&plan, container));
         warn(strays.map(|stray| coverage::stray_warning(&plan, &stray)));
+        planned.retain(|container| {
+            !removes_orphans || project.services.contains_key(&container.service)
+        });
         warn(coverage::other_projects(&plan));
         weigh_objections(&mut plan, &planned, options.force)?;
+        warn(plan.doubts());
+        plan.remember_usages();
         Ok(plan)
     }
 
@@ -208,6 +225,16 @@ impl Facts {
         warn_if_failed(self.store.save(plan, &self.source.files.of_user[0]).await);
         Ok(decisions)
     }
+}
+
+/// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.
+pub(super) async fn require_own_engine(options: &ProjectOptions) -> Result<(), Failure> {
+    if let Ok(agent) = Agent::of(&options.connection)
+        && let Ok(EngineIdentity { identity }) = agent.read("/api/v2/engine").await
+    {
+        programs::require_engine(&identity).await?;
+    }
+    Ok(())
 }
 
 /// Write errors are ignored: the work must not end with success before it is done.
@@ -298,6 +325,7 @@ async fn ask_agent(
         is_guest: overview.guest.is_some(),
         status: overview.status,
         instances: all.instances,
+        inventories: Inventories::default(),
         // The meaning of `--force` depends on whether the home still works.
         homes: home::homes(agent, is_forced).await?,
     };

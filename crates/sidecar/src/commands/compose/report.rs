@@ -11,7 +11,6 @@ use compose::{
     programs::Compose,
 };
 use host::text::some_of;
-use problem::shell_word;
 
 use crate::terminal::{table::Table, text::printable_message};
 
@@ -163,7 +162,9 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for (name, drawback) in &plan.recreated {
         let reason = drawback.as_ref().map(explained);
-        if plan.has_data_here(name) {
+        if plan.choice.relocates(name) {
+            notes.push(format!("Warning: `up` recreates {name} with another place for its data. The old one is not deleted."));
+        } else if plan.has_data_here(name) {
             let reason = reason.as_deref().unwrap_or("its settings have changed");
             notes.push(format!(
                 "Warning: `up` recreates {name}, which has data: {reason}. Its volumes stay."
@@ -245,10 +246,10 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
         }
         if plan.local.contains(name.as_str()) {
             notes.extend(plan.empty_mount(name).map(|mount| {
-                let mut mounts = plan.project.services[name].volumes.iter();
-                let effect = match mounts.any(|other| other.is_filled) {
-                    true => "",
-                    false => " It starts empty.",
+                let effect = if plan.has_files(name) {
+                    ""
+                } else {
+                    " It starts empty."
                 };
                 format!(
                     "Warning: this host is the home of {name}, but {} has no data.{effect}",
@@ -257,8 +258,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
             }));
         } else {
             notes.push(format!(
-                "The home of {name} is still this host, so its callers reach no instance. Add it to `sidecar compose` on its new host, or run: sidecar home {} HOST",
-                shell_word(&home.service)
+                "The home of {name} is still this host, so its callers reach no instance. Add it to `sidecar compose` on its new host."
             ));
         }
     }

@@ -161,7 +161,7 @@ async fn deploy(
         project,
     } = &facts.source;
     require_locks(&facts)?;
-    let mut plan = facts.plan(&options.project)?;
+    let mut plan = facts.plan(&options.project, options.remove_orphans)?;
     // The next `sidecar compose` must not conclude from the new containers that the user passes the file.
     plan.choice.was_listed = true;
     let provide_image = async {

@@ -1,0 +1,239 @@
+//! The objection to each [`Hazard`].
+
+use host::text::some_of;
+use problem::{Problem, shell_word};
+
+use super::{
+    remote::RemoteData,
+    rule::{Gap, Hazard},
+};
+use crate::{
+    objection::{Code, Objection},
+    plan::Plan,
+    project::Mount,
+    storage::{Place, Usage},
+};
+
+const PART: &str = "compose";
+/// Maximum number of hosts that an objection names.
+const NAMED_MAX: usize = 8;
+
+pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Objection {
+    let mut objection = match hazard {
+        Hazard::Arrival { from, mount, gap } => {
+            let place = match (mount, from.service.volume_paths.first()) {
+                (Some(mount), _) => mount.title_with_path(),
+                (None, Some(path)) => format!("a volume at {path}"),
+                (None, None) => "a volume of its image".to_owned(),
+            };
+            if plan.has_outdated_copy(name) {
+                former_home(plan, name, &place)
+            } else if from.service.is_running {
+                second_copy(plan, name, &from, &place)
+            } else {
+                missing_copy(name, &from, &place, gap)
+            }
+        }
+        Hazard::Relocation { from, to, gap } => relocation(name, &from, to, gap),
+        Hazard::Departure(place) => departure(plan, name, &place),
+        Hazard::SecondWriter { container, usage } => second_writer(name, container, usage),
+        Hazard::LostHome(mount) => lost_home(plan, name, mount),
+    };
+    // The remedy may end with a command.
+    objection.problem.cause +=
+        &format!(" (if that is no data to keep, give {name} the label SidecarData=false)");
+    objection
+}
+
+/// Completes a sentence about a place.
+fn explained(gap: Gap) -> &'static str {
+    match gap {
+        Gap::Empty => "is missing or empty",
+        Gap::Running => "lacks what the running original still writes",
+        Gap::Used => "has been in use itself, and may have other data",
+        Gap::Older => "was filled before the last start of the original",
+    }
+}
+
+/// The command that makes this host the home.
+fn home_command(plan: &Plan<'_>, name: &str) -> String {
+    let (service, own) = (plan.project.qualified(name), &plan.cluster.hostname);
+    let flag = if plan.was_home(name) { "" } else { " --force" };
+    format!(
+        "sidecar home {} {}{flag}",
+        shell_word(&service),
+        shell_word(own)
+    )
+}
+
+fn former_home(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
+    let (host, why) = plan
+        .home(name)
+        .map(|home| (&*home.host, home.reason.explanation()))
+        .unwrap_or_default();
+    let problem = Problem::failed(PART, format!("the home of {} is {host}", plan.project.qualified(name)))
+        .because(format!("{why}, so the copy on this host gets no callers; it may write to {place}"))
+        .fix(format!("name the services of this host without {name}, which keeps its volume; only if this host has the newer data"))
+        .run(home_command(plan, name));
+    Objection::new(Code::OutdatedCopy, [name, host], problem)
+}
+
+fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> Objection {
+    let (qualified, instances) = (plan.project.qualified(name), plan.other_copies(name));
+    let mut living = from.hosts.clone();
+    living.retain(|host| {
+        !instances
+            .iter()
+            .any(|instance| instance.hostname == *host && instance.down)
+    });
+    let what = if living.is_empty() {
+        let verb = if from.hosts.len() == 1 { "is" } else { "are" };
+        format!(
+            "the data of {qualified} was last on {}, which {verb} dead",
+            some_of(&from.hosts, NAMED_MAX)
+        )
+    } else {
+        format!(
+            "{qualified} already runs on {}{}",
+            some_of(&living, NAMED_MAX),
+            earlier_name(name, &from.service.service)
+        )
+    };
+    let problem = Problem::failed(PART, what).because(format!(
+        "it may write to {place}, and this host would have other data"
+    ));
+    let problem = if !instances.is_empty() && !plan.has_working_copy(name) {
+        problem.fix("that copy does not work; if its data is lost, insist, which makes this host its home, and then restore a backup")
+    } else if !instances.is_empty() && !plan.present_usages(name).is_empty() {
+        problem
+            .fix("leave it out here; only if this host has the right data")
+            .run(home_command(plan, name))
+    } else {
+        problem.fix("name it only on that host; to move it, stop it there and copy its data")
+    };
+    Objection::new(
+        Code::SecondCopy,
+        [&qualified].into_iter().chain(&from.hosts),
+        problem,
+    )
+}
+
+fn missing_copy(name: &str, from: &RemoteData, place: &str, gap: Gap) -> Objection {
+    let host = some_of(&from.hosts, NAMED_MAX);
+    let (code, remedy) = match gap {
+        Gap::Empty => (
+            Code::EmptyCopy,
+            "name it on that host, or copy its data here; or insist, which makes this host its home, and then restore a backup",
+        ),
+        _ => (
+            Code::OutdatedCopy,
+            "unless you have just copied the data here, remove it and copy it anew; then insist",
+        ),
+    };
+    let problem = Problem::failed(
+        PART,
+        format!(
+            "{name} has its data on {host}{}",
+            earlier_name(name, &from.service.service)
+        ),
+    )
+    .because(format!(
+        "it may write to {place}, which on this host {}",
+        explained(gap)
+    ))
+    .fix(remedy);
+    Objection::new(code, [name, &host], problem)
+}
+
+fn earlier_name(name: &str, earlier: &str) -> String {
+    if earlier.is_empty() || earlier == name {
+        return String::new();
+    }
+    format!(", if it is the former {earlier}")
+}
+
+fn relocation(name: &str, from: &Usage, to: Option<Place>, gap: Gap) -> Objection {
+    let Usage {
+        service,
+        path,
+        place,
+        ..
+    } = from;
+    let (new, cause) = match to {
+        Some(to) => (
+            to.to_string(),
+            format!(
+                "it may write to {path}, where it now gets {to}, which {}",
+                explained(gap)
+            ),
+        ),
+        None => (
+            String::new(),
+            format!("it may write to {path}, where the file no longer mounts that"),
+        ),
+    };
+    let copy = if gap == Gap::Used {
+        "copy the data, and insist"
+    } else {
+        "and copy the data; to go on without it, insist"
+    };
+    let problem = Problem::failed(
+        PART,
+        format!(
+            "{name} would leave its data in {place}{}",
+            earlier_name(name, service)
+        ),
+    )
+    .because(cause)
+    .fix(format!(
+        "mount that place at {path}; or stop {service}, {copy}"
+    ));
+    Objection::new(Code::Relocation, [name, &place.to_string(), &new], problem)
+}
+
+fn departure(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
+    let problem = Problem::failed(PART, format!("{name} has data on this host"));
+    let cause = format!("its callers would no longer see what it may write to {place}");
+    let problem = match plan.home_elsewhere(name) {
+        None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first")),
+        Some(home) if plan.has_handed_over(name, plan.container(name)) => problem
+            .because(format!("its home is {} now, and it may write to {place}", home.host))
+            .fix("save what you still need from that volume, and then insist"),
+        Some(home) => problem
+            .because(format!("its home is {} because {}, so {cause}", home.host, home.reason.explanation()))
+            .fix(format!("if that host has the right data, insist; otherwise name {name} here, after this command"))
+            .run(home_command(plan, name)),
+    };
+    Objection::new(Code::AbandonedData, [name], problem)
+}
+
+fn second_writer(name: &str, container: &str, Usage { place, path, .. }: &Usage) -> Objection {
+    let word = shell_word(container);
+    let problem = Problem::failed(
+        PART,
+        format!("{name} would share {place} with the container {container}"),
+    )
+    .because(format!(
+        "that one is no service of this project, keeps running, and may write to it at {path}"
+    ))
+    .fix("remove that container, which keeps the data")
+    .run(format!("docker stop {word} && docker rm {word}"));
+    Objection::new(Code::SecondWriter, [name, container], problem)
+}
+
+fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> Objection {
+    let problem = Problem::failed(
+        PART,
+        format!(
+            "this host is the home of {}, but has lost its data",
+            plan.project.qualified(name)
+        ),
+    )
+    .because(format!(
+        "it may write to {}, which {}",
+        mount.title_with_path(),
+        explained(Gap::Empty)
+    ))
+    .fix("copy the data here; or insist, and then restore a backup");
+    Objection::new(Code::EmptyCopy, [name, &plan.cluster.hostname], problem)
+}

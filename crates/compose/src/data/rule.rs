@@ -1,0 +1,293 @@
+//! The comparison of where the data of a service is with where it will be.
+//!
+//! Callers can pass in three directions: from another host to this one, between two places of this host, and away from it. In the
+//! first two, [`gap`] judges the destination. In the third, the other host has done so, and its home records the verdict.
+
+use std::time::Duration;
+
+use catalog::Timestamp;
+
+use super::remote::RemoteData;
+use crate::{
+    plan::Plan,
+    programs::LocalContainer,
+    project::Mount,
+    storage::{Contents, Files, Place, Usage},
+};
+
+/// Engines give the time of a volume in whole seconds, and the clocks of two hosts differ a little.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+
+/// The reason why a place does not count as having the data of an original.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Gap {
+    Empty,
+    /// The original still takes writes.
+    Running,
+    /// A container has run on the place, so its files may be other data.
+    Used,
+    /// The original was started after the place was filled.
+    Older,
+}
+
+/// A breach of the rule.
+#[derive(Debug)]
+pub(crate) enum Hazard<'a> {
+    /// The service comes to this host without its data. `mount` lacks it; `None` stands for a volume of the image.
+    Arrival {
+        from: RemoteData,
+        mount: Option<&'a Mount>,
+        gap: Gap,
+    },
+    /// It gets another place on this host.
+    Relocation {
+        from: Usage,
+        to: Option<Place>,
+        gap: Gap,
+    },
+    /// It leaves this host, which has data in the place with this title.
+    Departure(String),
+    /// It begins to write to the place of a container that keeps running.
+    SecondWriter {
+        container: &'a str,
+        usage: &'a Usage,
+    },
+    /// This host is its home, but has neither its data nor its choice, as after a new installation.
+    LostHome(&'a Mount),
+}
+
+/// The container that has written the data.
+#[derive(Debug, Clone, Copy)]
+struct Original {
+    is_running: bool,
+    started: Option<Timestamp>,
+}
+
+/// A place has the data if it was filled for that purpose after the last run of the original.
+fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
+    let is_older = copy
+        .made
+        .zip(original.started)
+        .is_some_and(|(made, started)| made.plus(CLOCK_TOLERANCE) < started);
+    if !copy.is_filled() {
+        Some(Gap::Empty)
+    } else if was_used {
+        Some(Gap::Used)
+    } else if original.is_running {
+        Some(Gap::Running)
+    } else {
+        is_older.then_some(Gap::Older)
+    }
+}
+
+/// Returns the hazards of a plan for one service. `containers` are those that stay or are replaced.
+pub(crate) fn hazards<'a>(
+    plan: &Plan<'a>,
+    name: &str,
+    containers: &'a [LocalContainer],
+) -> Vec<Hazard<'a>> {
+    let container = containers
+        .iter()
+        .find(|container| container.service == name && !container.is_stand_in);
+    let mut hazards = Vec::new();
+    if !plan.may_have_data(name) {
+        return hazards;
+    }
+    if !plan.local.contains(name) {
+        hazards.extend(departure(plan, name, container).map(Hazard::Departure));
+    } else if !plan.cluster.is_guest {
+        // The cluster's callers never reach the services of a guest.
+        match plan.remote_data(name) {
+            Some(from) => hazards.extend(arrival(plan, name, from)),
+            None => {
+                hazards.extend(
+                    plan.present_usages(name)
+                        .into_iter()
+                        .filter_map(|from| relocation(plan, name, from)),
+                );
+                hazards.extend(
+                    lost_home(plan, name)
+                        .filter(|_| container.is_none())
+                        .map(Hazard::LostHome),
+                );
+            }
+        }
+        hazards.extend(second_writer(plan, name, containers));
+    }
+    hazards
+}
+
+fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'a>> {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    let original = Original {
+        is_running: from.service.is_running,
+        started: from.service.started,
+    };
+    let was_here = plan.previous.services.contains(name) || plan.was_home(name);
+    let gap_of = |mount: &Mount| {
+        let was_used = was_here
+            || mount
+                .place
+                .as_ref()
+                .is_some_and(|place| plan.was_used(place));
+        gap(original, project.contents(mount), was_used)
+    };
+    // The best evidence of a copy among the mounts.
+    let copies = service
+        .data_mounts()
+        .filter(|mount| gap_of(mount).is_none());
+    let copied = copies.map(|mount| project.contents(mount).files).max();
+    // No command can look into the mounts of the original. So beside a copy, the others may be settings, or empty there too.
+    let is_excused = |mount: &Mount| match project.contents(mount).files {
+        Files::Missing => mount.is_anonymous() && copied == Some(Files::Data),
+        Files::None => mount.is_named_volume() && copied == Some(Files::Data),
+        Files::Unwritten => copied.is_some(),
+        Files::Data => false,
+    };
+    let lacking = service.data_mounts().filter(|mount| !is_excused(mount));
+    let lacking = lacking.filter_map(|mount| Some((mount, gap_of(mount)?)));
+    if let Some((mount, gap)) =
+        lacking.min_by_key(|(mount, _)| project.contents(mount).files == Files::Unwritten)
+    {
+        return Some(Hazard::Arrival {
+            from,
+            mount: Some(mount),
+            gap,
+        });
+    }
+    let has_image_volume = from
+        .service
+        .volume_paths
+        .iter()
+        .any(|path| !service.stores_at(path));
+    let needed = if has_image_volume {
+        Files::Data
+    } else {
+        Files::Unwritten
+    };
+    (copied < Some(needed)).then_some(Hazard::Arrival {
+        from,
+        mount: None,
+        gap: Gap::Empty,
+    })
+}
+
+fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>> {
+    let (survey, to) = (&plan.project.survey, plan.project.next_place(name, &from));
+    let copy = survey.of(to.as_ref());
+    let is_at_stake = match survey.of(Some(&from.place)).files {
+        _ if to.as_ref() == Some(&from.place) => false,
+        Files::Missing | Files::None => false,
+        // Each release may bring its own settings, or do without them.
+        Files::Unwritten => to.is_some() && !copy.is_filled(),
+        Files::Data => true,
+    };
+    let container = plan.container(&from.service);
+    let original = Original {
+        is_running: container.is_some_and(|container| container.is_running),
+        started: container.and_then(|container| container.started),
+    };
+    let gap = gap(
+        original,
+        copy,
+        to.as_ref().is_some_and(|place| plan.was_used(place)),
+    )?;
+    is_at_stake.then_some(Hazard::Relocation { from, to, gap })
+}
+
+/// Returns the title of the place whose data the callers would no longer see.
+fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<String> {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    // Compose loses track of such a volume, wherever the callers go.
+    if let Some(id) = container.and_then(|container| container.anonymous_volume.as_ref()) {
+        return Some(format!(
+            "the anonymous volume {id}, which Compose will not use again"
+        ));
+    }
+    if plan.has_handed_over(name, container) {
+        return None;
+    }
+    let was_chosen = plan.previous.services.contains(name);
+    let had_plain_compose = plan.is_first_call() && !plan.cluster.is_guest;
+    let is_in_use = |mount: &&Mount| {
+        let contents = project.contents(mount);
+        container.is_some()
+            || (was_chosen && contents.is_filled())
+            || (had_plain_compose && contents.files == Files::Data)
+    };
+    if let Some(mount) = service
+        .data_mounts()
+        .filter(is_in_use)
+        .max_by_key(|mount| project.contents(mount).files)
+    {
+        return Some(mount.title_with_path());
+    }
+    // The file names another place by now, or has renamed the service.
+    let is_left = |usage: &Usage| {
+        let is_called = if usage.service == name {
+            was_chosen
+        } else {
+            plan.recorded_home(&usage.service)
+                .is_none_or(|home| *home == plan.cluster.hostname)
+        };
+        (is_called || had_plain_compose)
+            && project.survey.of(Some(&usage.place)).files == Files::Data
+    };
+    match plan.present_usages(name).into_iter().find(is_left) {
+        Some(usage) => Some(format!("{} at {}", usage.place, usage.path)),
+        None => container
+            .and_then(|_| service.data_label())
+            .map(|_| "its container".to_owned()),
+    }
+}
+
+/// Services of one file may share a place on purpose. An orphan, or the same service of another project, does not know of this one.
+fn second_writer<'a>(
+    plan: &Plan<'a>,
+    name: &str,
+    containers: &'a [LocalContainer],
+) -> Option<Hazard<'a>> {
+    let (project, running) = (
+        plan.project,
+        containers.iter().filter(|container| container.is_running),
+    );
+    let writers = running.flat_map(|container| {
+        container
+            .usages
+            .iter()
+            .map(|usage| (&*container.name, usage))
+    });
+    let is_new = |place: &Place| {
+        project.services[name]
+            .data_mounts()
+            .any(|mount| mount.place.as_ref() == Some(place))
+            && !writers
+                .clone()
+                .any(|(_, own)| own.service == name && own.place == *place)
+    };
+    let orphans = writers
+        .clone()
+        .filter(|(_, usage)| !project.services.contains_key(&usage.service));
+    let strangers = project
+        .survey
+        .strangers
+        .iter()
+        .map(|(container, usage)| (&**container, usage));
+    let mut others = orphans.chain(strangers.filter(|(_, usage)| usage.service == name));
+    let (container, usage) = others.find(|(_, usage)| {
+        is_new(&usage.place) && project.survey.of(Some(&usage.place)).files == Files::Data
+    })?;
+    Some(Hazard::SecondWriter { container, usage })
+}
+
+/// After `down -v`, the choice still has the service, and the user knows that it starts empty.
+fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
+    let has_callers = plan
+        .project
+        .services
+        .keys()
+        .any(|other| plan.elsewhere(other).next().is_some());
+    let is_unexpected =
+        has_callers && plan.home(name).is_some() && !plan.previous.services.contains(name);
+    plan.lost_mount(name).filter(|_| is_unexpected)
+}

@@ -1,0 +1,113 @@
+//! An entry of a service's `volumes`.
+
+use std::path::{Path, PathBuf};
+
+use catalog::Timestamp;
+use discovery::docker::is_scratch_path;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::{
+    contents::{may_hold_data, resolved},
+    storage::{Place, Usage},
+};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Mount {
+    #[serde(rename = "type")]
+    pub(crate) kind: String,
+    /// Name of a volume, or a path of the host; empty for an anonymous volume.
+    pub(crate) source: String,
+    pub(crate) target: String,
+    pub(crate) read_only: bool,
+    /// Whether a program may store data in it.
+    #[serde(skip)]
+    pub(crate) holds_data: bool,
+    /// Whether it is a directory with source code: that of the project, or of its service's build.
+    #[serde(skip)]
+    pub(crate) is_source: bool,
+    /// `None` for an anonymous volume, and for memory.
+    #[serde(skip)]
+    pub(crate) place: Option<Place>,
+}
+
+impl Mount {
+    /// Finds its place. `volumes` are those of the project.
+    pub(crate) fn locate(&mut self, volumes: &Value) {
+        let path = PathBuf::from(self.source.replace("$$", "$"));
+        (self.place, self.holds_data) = match &*self.kind {
+            "volume" if self.is_anonymous() => (None, !is_scratch_path(&self.target)),
+            "volume" => {
+                let name = volumes[&self.source]["name"]
+                    .as_str()
+                    .unwrap_or(&self.source);
+                (Some(Place::Volume(name.to_owned())), true)
+            }
+            "bind" => (Some(Place::Path(resolved(&path))), may_hold_data(&path)),
+            _ => (None, false),
+        };
+        self.holds_data &= !self.read_only;
+    }
+
+    /// Whether a container has it at this path.
+    pub(crate) fn is_at(&self, path: &str) -> bool {
+        Path::new(&self.target) == Path::new(path)
+    }
+
+    /// The directory of the host that it shows at a path below its own.
+    pub(crate) fn place_below(&self, path: &str) -> Option<Place> {
+        let Some(Place::Path(directory)) = &self.place else {
+            return None;
+        };
+        Some(Place::Path(
+            directory.join(Path::new(path).strip_prefix(&self.target).ok()?),
+        ))
+    }
+
+    pub(crate) fn usage(&self, service: &str, place: &Place, since: Timestamp) -> Usage {
+        Usage {
+            service: service.to_owned(),
+            // As the engine lists it.
+            path: self.target.trim_end_matches('/').to_owned(),
+            place: place.clone(),
+            since,
+            is_former: false,
+        }
+    }
+
+    pub(crate) fn title_with_path(&self) -> String {
+        match &self.place {
+            Some(place) => format!("{place} at {}", self.target),
+            None => self.title(),
+        }
+    }
+
+    pub fn is_named_volume(&self) -> bool {
+        self.kind == "volume" && !self.source.is_empty()
+    }
+
+    pub(crate) fn is_bind(&self) -> bool {
+        self.kind == "bind"
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.kind == "volume" && self.source.is_empty()
+    }
+
+    /// Whether it shows the data of another mount.
+    pub(crate) fn contains(&self, inner: &Self) -> bool {
+        self.source.len() > 1
+            && inner.holds_data
+            && Path::new(&inner.source).starts_with(&self.source)
+    }
+
+    /// Names it in a message.
+    pub fn title(&self) -> String {
+        match (&*self.kind, &*self.source) {
+            ("bind", path) => path.to_owned(),
+            (_, "") => format!("the volume at {}", self.target),
+            (_, name) => format!("the volume {name}"),
+        }
+    }
+}

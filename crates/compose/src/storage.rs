@@ -1,0 +1,105 @@
+//! The places in which the services of this host keep data, and what is known of them. Pure.
+
+use std::{fmt, path::PathBuf};
+
+use catalog::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// The source of a mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Place {
+    /// By its name in the engine.
+    Volume(String),
+    /// By its ID. Compose passes it from one container of a service to the next, and loses it with `down`.
+    Anonymous(String),
+    /// A directory or file of the host, without symbolic links.
+    Path(PathBuf),
+}
+
+/// The use of a place by a service. A container shows it, and the choice remembers it for the time after a `down`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    pub service: String,
+    /// Where the container has it.
+    pub path: String,
+    pub place: Place,
+    pub since: Timestamp,
+    /// Whether the service has gone on with another place or host.
+    #[serde(default)]
+    pub is_former: bool,
+}
+
+/// What a look into a place has shown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Contents {
+    pub(crate) files: Files,
+    /// Whether it is no mere copy: Compose has created the volume, or a program has written the data in this very directory.
+    pub(crate) shows_use: bool,
+    /// The time at which it was made or filled.
+    pub(crate) made: Option<Timestamp>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Files {
+    /// The place does not exist.
+    #[default]
+    Missing,
+    None,
+    /// A directory without a sign that a container has written to it. It may hold settings or scripts.
+    Unwritten,
+    Data,
+}
+
+/// The places that matter for a call.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// The time of the look.
+    pub(crate) at: Option<Timestamp>,
+    pub(crate) contents: Vec<(Place, Contents)>,
+    /// The places of running containers of other projects, each with the container's name.
+    pub(crate) strangers: Vec<(String, Usage)>,
+}
+
+/// Adds a usage, or makes a former one the present one again.
+pub(crate) fn renew(usages: &mut Vec<Usage>, usage: &Usage) {
+    match usages.iter_mut().find(|known| known.is_same(usage)) {
+        Some(known) => known.is_former = false,
+        None => usages.push(usage.clone()),
+    }
+}
+
+impl Survey {
+    pub(crate) fn of(&self, place: Option<&Place>) -> Contents {
+        let found = self.contents.iter().find(|(known, _)| Some(known) == place);
+        found.map(|(_, contents)| *contents).unwrap_or_default()
+    }
+}
+
+impl Contents {
+    pub(crate) fn is_filled(self) -> bool {
+        self.files > Files::None
+    }
+}
+
+impl Usage {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        (&self.service, &self.path, &self.place) == (&other.service, &other.path, &other.place)
+    }
+}
+
+impl Place {
+    pub(crate) fn is_anonymous(&self) -> bool {
+        matches!(self, Self::Anonymous(_))
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume(name) => write!(f, "the volume {name}"),
+            Self::Anonymous(id) => write!(f, "the anonymous volume {id}"),
+            Self::Path(path) => path.display().fmt(f),
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The rule on data for services with several mounts. `data_model` has the sequences of steps.
+
+use catalog::Timestamp;
+use discovery::docker::{choice::DataService, inventory::Inventory};
+
+use super::*;
+use crate::storage::Usage;
+
+/// A source with a slash is a directory, and an empty one an anonymous volume.
+fn place(source: &str) -> Place {
+    match source {
+        "" => Place::Anonymous("0a1b".into()),
+        path if path.starts_with('/') => Place::Path(path.into()),
+        name => Place::Volume(name.into()),
+    }
+}
+
+/// A project whose database has these mounts, as `SOURCE:PATH`, on a host with these places.
+fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
+    let mounts = mounts.split_whitespace().map(|mount| {
+        let (source, target) = mount.split_once(':').unwrap();
+        json!({ "type": if source.starts_with('/') { "bind" } else { "volume" }, "source": source, "target": target })
+    });
+    let mut project = project(json!({ "db": { "volumes": mounts.collect::<Value>() } }));
+    for &(source, files) in places {
+        project.survey.contents.push((
+            place(source),
+            Contents {
+                files,
+                ..Contents::default()
+            },
+        ));
+    }
+    project
+}
+
+fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalContainer]) -> bool {
+    let plan = Plan::new(project, names("db"), None, cluster, containers);
+    let objections = guards::objections(&plan, containers);
+    for text in objections
+        .iter()
+        .map(|objection| objection.problem.to_string())
+    {
+        assert!(
+            ["may write", " /data", "SidecarData=false"]
+                .iter()
+                .all(|part| text.contains(part)),
+            "{text}"
+        );
+    }
+    !objections.is_empty()
+}
+
+#[test]
+fn move_needs_the_data_of_every_mount() {
+    let mut cluster = cluster(&[]);
+    let stopped = DataService {
+        service: "db".into(),
+        volume_paths: vec!["/data".into()],
+        ..DataService::default()
+    };
+    cluster.inventories.hosts.push(Inventory {
+        host: "there".into(),
+        services: vec![stopped],
+        volumes: Vec::new(),
+    });
+    let (scripts, copy) = (("/srv/init", Files::Unwritten), ("one", Files::Data));
+    for (mounts, places, expected) in [
+        ("/srv/init:/init one:/data", &[scripts][..], true),
+        (
+            "/srv/init:/init one:/data",
+            &[scripts, ("one", Files::None)],
+            true,
+        ),
+        ("/srv/init:/init one:/data", &[scripts, copy], false),
+        ("/srv/init:/init", &[scripts], true),
+        ("one:/wal two:/data", &[copy], true),
+        ("one:/data two:/dumps", &[copy, ("two", Files::None)], false),
+        ("one:/data :/config", &[copy], false),
+    ] {
+        assert_eq!(
+            is_refused(&shop(mounts, places), &cluster, &[]),
+            expected,
+            "{mounts} {places:?}"
+        );
+    }
+}
+
+#[test]
+fn release_keeps_each_place_with_data_at_its_path() {
+    let checkout = ("/srv/2", Files::Unwritten);
+    for (old, mounts, expected) in [
+        (("one", Files::Data), "one:/data/", false),
+        (("one", Files::Data), "one:/other", true),
+        (("one", Files::Data), "two:/data", true),
+        (("one", Files::None), "two:/data", false),
+        (("", Files::Data), "", false),
+        (("", Files::Data), "two:/data", true),
+        (("/srv/1", Files::Data), "/srv/2:/data", true),
+        (("/srv/1", Files::Unwritten), "/srv/2:/data", false),
+        (("/srv/1", Files::Unwritten), "/srv/3:/data", true),
+        (("/srv/1", Files::Unwritten), "", false),
+        (("/srv/data", Files::Data), "/srv:/", false),
+    ] {
+        let usage = Usage {
+            service: "db".into(),
+            path: "/data".into(),
+            place: place(old.0),
+            since: Timestamp::EPOCH,
+            is_former: false,
+        };
+        let running = LocalContainer {
+            service: "db".into(),
+            is_running: true,
+            started: Some(Timestamp::EPOCH),
+            usages: vec![usage],
+            ..LocalContainer::default()
+        };
+        assert_eq!(
+            is_refused(&shop(mounts, &[old, checkout]), &cluster(&[]), &[running]),
+            expected,
+            "{old:?} {mounts}"
+        );
+    }
+}
+
+#[test]
+fn anonymous_scratch_volume_needs_no_home() {
+    assert!(!file(&shop(":/tmp", &[]), "db", "").contains("SidecarData"));
+    assert!(file(&shop("one:/tmp", &[]), "db", "").contains("SidecarData"));
+}

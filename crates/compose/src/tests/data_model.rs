@@ -1,0 +1,149 @@
+//! The rule on data against a model: all sequences of up to five steps on two hosts.
+//!
+//! Each start of the database writes one order. The model knows which orders each place has, and which place the callers of
+//! each host use. The command sees only what engines and agents would show.
+
+mod world;
+
+use std::collections::HashSet;
+
+use self::world::{HOSTS, Storage, World};
+use super::*;
+
+const STEPS_MAX: usize = 5;
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    PlainUp(usize),
+    /// `sidecar compose web db && up`, which is a move if the other host has the data.
+    Name(usize),
+    /// `sidecar compose web && up`.
+    LeaveOut(usize),
+    Stop(usize),
+    Down(usize),
+    /// Stops the database, and copies its data to the place that the file names on this host.
+    Copy(usize),
+    Reinstall(usize),
+    Rename,
+    /// The file names another volume or directory.
+    OtherPlace,
+}
+
+#[derive(Debug, Default)]
+struct Tally {
+    accepted: usize,
+    refused: usize,
+    faults: Vec<String>,
+}
+
+fn steps() -> Vec<Step> {
+    let of_host = [
+        Step::PlainUp,
+        Step::Name,
+        Step::LeaveOut,
+        Step::Stop,
+        Step::Down,
+        Step::Copy,
+        Step::Reinstall,
+    ];
+    let of_hosts = of_host.into_iter().flat_map(|step| HOSTS.map(step));
+    of_hosts.chain([Step::Rename, Step::OtherPlace]).collect()
+}
+
+/// Runs a command without `--force`. The error is a fault of the rule.
+fn command(
+    world: &mut World,
+    host: usize,
+    names_database: bool,
+    tally: &mut Tally,
+) -> Result<(), String> {
+    let before = world.clone();
+    let Err(code) = world.compose(host, names_database, false) else {
+        tally.accepted += 1;
+        return world.keeps_the_data_of(&before);
+    };
+    tally.refused += 1;
+    if !world.has_had_data() {
+        return Err(format!("{code:?} without any data"));
+    }
+    remedy(world.clone(), host, names_database)
+        .map_err(|fault| format!("the remedy for {code:?} fails: {fault}"))
+}
+
+/// Does what the refusals say, until the command passes.
+fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(), String> {
+    let mut insists = false;
+    for _ in 0..5 {
+        let before = world.clone();
+        match world.compose(host, names_database, insists) {
+            // Of two databases, the user has to give up one.
+            Ok(()) if before.is_split() => return Ok(()),
+            Ok(()) => return world.keeps_the_data_of(&before),
+            Err(Code::SecondWriter) => world.remove_orphans(host),
+            Err(Code::AbandonedData) => names_database = true,
+            Err(Code::OutdatedCopy) if world.has_chosen_database(host) => world.take_home(host),
+            Err(_) => {
+                // Only a place that has been in use, or lost data, takes `--force`.
+                insists = world.has_used_place(host) || world.is_split();
+                insists |= !world.copy(host);
+                world.remove_orphans(host);
+            }
+        }
+    }
+    Err("the command still refuses".to_owned())
+}
+
+fn explore(storage: Storage) {
+    let (mut tally, mut seen) = (Tally::default(), HashSet::new());
+    let mut level = vec![(World::new(storage), Vec::new())];
+    for _ in 0..STEPS_MAX {
+        for (start, path) in std::mem::take(&mut level) {
+            for step in steps() {
+                let (mut world, path) = (start.clone(), [&path[..], &[step]].concat());
+                let mut outcome = Ok(());
+                match step {
+                    Step::Name(host) => outcome = command(&mut world, host, true, &mut tally),
+                    Step::LeaveOut(host) => outcome = command(&mut world, host, false, &mut tally),
+                    Step::PlainUp(host) => world.plain_up(host),
+                    Step::Stop(host) => world.stop(host),
+                    Step::Down(host) => world.down(host),
+                    Step::Copy(host) => drop(world.copy(host)),
+                    Step::Reinstall(host) => world.reinstall(host),
+                    Step::Rename => world.rename(),
+                    Step::OtherPlace => world.change_place(),
+                }
+                match outcome {
+                    Err(fault) => tally.faults.push(format!("{path:?}: {fault}")),
+                    // Sequences that lead to the same state have the same future.
+                    Ok(()) if path.len() < STEPS_MAX && seen.insert(format!("{world:?}")) => {
+                        level.push((world, path));
+                    }
+                    Ok(()) => {}
+                }
+            }
+        }
+    }
+    let Tally {
+        accepted,
+        refused,
+        faults,
+    } = tally;
+    let first = faults[..faults.len().min(20)].join("\n");
+    assert!(
+        faults.is_empty(),
+        "{} faults in {} commands:\n{first}",
+        faults.len(),
+        accepted + refused
+    );
+    assert!(accepted > 1000 && refused > 1000, "{accepted}, {refused}");
+}
+
+#[test]
+fn no_accepted_step_leaves_the_data_of_a_volume() {
+    explore(Storage::Volume);
+}
+
+#[test]
+fn no_accepted_step_leaves_the_data_of_a_directory() {
+    explore(Storage::Directory);
+}

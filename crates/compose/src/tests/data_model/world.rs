@@ -1,0 +1,482 @@
+//! Two hosts with their engines and agents, and the truth about their data.
+
+use std::time::Duration;
+
+use api::schema::{Home, Homes};
+use catalog::{HomeReason, Timestamp};
+use discovery::docker::{choice::DataService, inventory::Inventory};
+
+use super::*;
+use crate::{coverage::is_stray, plan, storage::Usage, store, volumes};
+
+pub(super) const HOSTS: [usize; 2] = [0, 1];
+const HOST_NAMES: [&str; 2] = ["one", "two"];
+const SCRIPTS: &str = "/srv/shop/init";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Storage {
+    Volume,
+    Directory,
+}
+
+/// A host, and the number of one of its places.
+type Site = (usize, usize);
+
+#[derive(Debug, Clone)]
+struct Data {
+    /// By the time at which they were written.
+    orders: BTreeSet<u64>,
+    made: u64,
+    is_copy: bool,
+}
+
+#[derive(Debug, Clone)]
+struct Database {
+    name: &'static str,
+    place: usize,
+    is_plain: bool,
+    is_running: bool,
+    started: u64,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Host {
+    places: [Option<Data>; 2],
+    has_run_on: [bool; 2],
+    databases: Vec<Database>,
+    choice: Option<Choice>,
+    /// The place that its callers have last used, while plain Compose runs it.
+    plain_place: Option<usize>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct World {
+    storage: Storage,
+    /// The database in the file.
+    name: &'static str,
+    place: usize,
+    hosts: [Host; 2],
+    homes: Vec<Home>,
+    /// The place that the callers of spread hosts have last used.
+    spread_site: Option<Site>,
+    /// Whether the last command has started the database with a warning.
+    has_warned: bool,
+    clock: u64,
+}
+
+fn at(minute: u64) -> Timestamp {
+    Timestamp::EPOCH.plus(Duration::from_secs(60 * minute))
+}
+
+/// The steps.
+impl World {
+    pub(super) fn new(storage: Storage) -> Self {
+        Self {
+            storage,
+            name: "db",
+            place: 0,
+            hosts: Default::default(),
+            homes: Vec::new(),
+            spread_site: None,
+            has_warned: false,
+            clock: 0,
+        }
+    }
+
+    pub(super) fn rename(&mut self) {
+        self.name = if self.name == "db" { "postgres" } else { "db" };
+    }
+
+    pub(super) fn change_place(&mut self) {
+        self.place = 1 - self.place;
+    }
+
+    /// Against a choice, this is a mistake that `doctor` reports, and the callers' data stays that of the cluster.
+    pub(super) fn plain_up(&mut self, host: usize) {
+        self.start(host, true);
+        if self.hosts[host].choice.is_none() {
+            self.hosts[host].plain_place = Some(self.place);
+        }
+    }
+
+    pub(super) fn stop(&mut self, host: usize) {
+        for database in &mut self.hosts[host].databases {
+            database.is_running = false;
+        }
+    }
+
+    pub(super) fn down(&mut self, host: usize) {
+        self.hosts[host].databases.clear();
+    }
+
+    pub(super) fn remove_orphans(&mut self, host: usize) {
+        self.hosts[host]
+            .databases
+            .retain(|database| database.name == self.name);
+    }
+
+    pub(super) fn reinstall(&mut self, host: usize) {
+        self.hosts[host] = Host::default();
+        self.spread_site.take_if(|site| site.0 == host);
+    }
+
+    /// Returns whether there was data to copy.
+    pub(super) fn copy(&mut self, host: usize) -> bool {
+        let Some(from) = self
+            .called_sites()
+            .into_iter()
+            .find(|site| *site != (host, self.place))
+        else {
+            return false;
+        };
+        for host in HOSTS {
+            self.stop(host);
+            // Whoever copies one of two databases gives up the other.
+            self.hosts[host]
+                .plain_place
+                .take_if(|place| (host, *place) != from);
+        }
+        self.clock += 1;
+        let copy = Data {
+            orders: self.orders(from),
+            made: self.clock,
+            is_copy: true,
+        };
+        self.hosts[host].places[self.place] = Some(copy);
+        true
+    }
+
+    /// Copies the data, and runs `sidecar home`.
+    pub(super) fn take_home(&mut self, host: usize) {
+        self.copy(host);
+        self.decide(host, HomeReason::Command);
+    }
+
+    /// `sidecar compose && up`, in the order of the command. The error is its first objection.
+    pub(super) fn compose(
+        &mut self,
+        host: usize,
+        names_database: bool,
+        insists: bool,
+    ) -> Result<(), Code> {
+        let mut chosen = names("web");
+        chosen.extend(names_database.then(|| self.name.to_owned()));
+        let (cluster, containers) = (self.cluster(host), self.containers(host));
+        let project = self.project(host, &chosen, &containers);
+        let mut plan = Plan::new(
+            &project,
+            chosen,
+            self.hosts[host].choice.as_ref(),
+            &cluster,
+            &containers,
+        );
+        let mut planned = containers.clone();
+        planned.retain(|container| !is_stray(&plan, container));
+        if let Some(objection) = guards::objections(&plan, &planned)
+            .first()
+            .filter(|_| !insists)
+        {
+            return Err(objection.id.code);
+        }
+        self.has_warned = names_database && !plan.doubts().is_empty();
+        plan.accept_copies();
+        plan.remember_usages();
+        for (_, reason) in plan.new_homes() {
+            self.decide(host, reason);
+            self.hosts[1 - host].plain_place = None;
+        }
+        self.hosts[host].choice = Some(plan.choice);
+        self.hosts[host].plain_place = None;
+        self.hosts[host]
+            .databases
+            .retain(|database| database.name != self.name);
+        if names_database {
+            self.start(host, false);
+            if self.home().is_none() {
+                self.decide(host, HomeReason::FirstStart);
+            }
+            assert_eq!(self.home().unwrap().host, HOST_NAMES[host], "{self:?}");
+            self.spread_site = Some((host, self.place));
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, host: usize, is_plain: bool) {
+        self.clock += 1;
+        let Self {
+            name, place, clock, ..
+        } = *self;
+        let host = &mut self.hosts[host];
+        host.databases.retain(|database| database.name != name);
+        host.databases.push(Database {
+            name,
+            place,
+            is_plain,
+            is_running: true,
+            started: clock,
+        });
+        host.has_run_on[place] = true;
+        let empty = Data {
+            orders: BTreeSet::new(),
+            made: clock,
+            is_copy: false,
+        };
+        host.places[place].get_or_insert(empty).orders.insert(clock);
+    }
+
+    fn home(&self) -> Option<&Home> {
+        self.homes
+            .iter()
+            .find(|home| home.service.ends_with(self.name))
+    }
+
+    fn decide(&mut self, host: usize, reason: HomeReason) {
+        let former_hosts = self
+            .home()
+            .map(|home| home.host.clone())
+            .into_iter()
+            .collect();
+        self.homes.retain(|home| !home.service.ends_with(self.name));
+        self.homes.push(Home {
+            service: format!("shop/{}", self.name),
+            host: HOST_NAMES[host].into(),
+            is_member: true,
+            generation: 1,
+            reason,
+            since: String::new(),
+            rivals: Vec::new(),
+            former_hosts,
+        });
+    }
+}
+
+/// The truth.
+impl World {
+    fn orders(&self, (host, place): Site) -> BTreeSet<u64> {
+        self.hosts[host].places[place]
+            .as_ref()
+            .unwrap()
+            .orders
+            .clone()
+    }
+
+    fn plain_site(&self, host: usize) -> Option<Site> {
+        Some((host, self.hosts[host].plain_place?))
+    }
+
+    fn called_sites(&self) -> Vec<Site> {
+        let plain = HOSTS.into_iter().filter_map(|host| self.plain_site(host));
+        self.spread_site.into_iter().chain(plain).collect()
+    }
+
+    pub(super) fn has_had_data(&self) -> bool {
+        self.clock > 0
+    }
+
+    pub(super) fn has_used_place(&self, host: usize) -> bool {
+        self.hosts[host].has_run_on[self.place]
+            || self
+                .home()
+                .is_some_and(|home| home.former_hosts == [HOST_NAMES[host]])
+    }
+
+    pub(super) fn has_chosen_database(&self, host: usize) -> bool {
+        self.hosts[host]
+            .choice
+            .as_ref()
+            .is_some_and(|choice| choice.services.contains(self.name))
+    }
+
+    /// Whether plain Compose has given the hosts a database each.
+    pub(super) fn is_split(&self) -> bool {
+        self.called_sites().len() > 1
+    }
+
+    /// The number of databases that write to the place of the file.
+    fn writers(&self, host: usize) -> usize {
+        self.hosts[host]
+            .databases
+            .iter()
+            .filter(|database| database.is_running && database.place == self.place)
+            .count()
+    }
+
+    /// The limit of the rule: without a container, no engine shows a directory of plain Compose, or that a place was written after
+    /// a copy. A command that would start the database empty, or on such a copy, has to warn.
+    fn is_excused(&self, site @ (host, place): Site, before: &Self) -> bool {
+        let has_container = before.hosts[host]
+            .databases
+            .iter()
+            .any(|database| database.place == place);
+        let is_plain_directory =
+            self.storage == Storage::Directory && before.plain_site(host) == Some(site);
+        let was_copied = self
+            .spread_site
+            .is_some_and(|next| !self.orders(next).is_disjoint(&before.orders(site)));
+        let is_dropped_from_the_file = is_plain_directory && place != self.place;
+        let started_empty = self
+            .spread_site
+            .is_none_or(|next| self.orders(next).len() == 1);
+        let keeps_its_callers = is_plain_directory && self.plain_site(host) == Some(site);
+        !has_container
+            && (is_dropped_from_the_file
+                || (was_copied && self.has_warned)
+                || (keeps_its_callers && (self.has_warned || !started_empty)))
+    }
+
+    /// Judges the command that has led from `before` to this state.
+    pub(super) fn keeps_the_data_of(&self, before: &Self) -> Result<(), String> {
+        if HOSTS
+            .iter()
+            .any(|&host| self.writers(host) > before.writers(host).max(1))
+        {
+            return Err("two databases write to one place".to_owned());
+        }
+        let reached = self
+            .spread_site
+            .map(|site| self.orders(site))
+            .unwrap_or_default();
+        // The first database of the cluster is meant to be that of plain Compose too.
+        let is_first = before.spread_site.is_none()
+            && self
+                .spread_site
+                .is_some_and(|(host, _)| before.plain_site(host).is_none());
+        let passing = HOSTS
+            .into_iter()
+            .filter(|&host| is_first || self.plain_site(host).is_none());
+        for site in passing
+            .filter_map(|host| before.plain_site(host))
+            .chain(before.spread_site)
+        {
+            if !before.orders(site).is_subset(&reached) && !self.is_excused(site, before) {
+                return Err(format!("callers leave the orders at {site:?}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What the command is shown.
+impl World {
+    fn place(&self, number: usize) -> Place {
+        match self.storage {
+            Storage::Volume => Place::Volume(format!("orders-{number}")),
+            Storage::Directory => Place::Path(format!("/srv/shop/{number}/data").into()),
+        }
+    }
+
+    fn project(
+        &self,
+        host: usize,
+        chosen: &BTreeSet<String>,
+        containers: &[LocalContainer],
+    ) -> Project {
+        let data = match self.place(self.place) {
+            Place::Path(path) => json!({ "type": "bind", "source": path, "target": "/data" }),
+            Place::Volume(name) | Place::Anonymous(name) => {
+                json!({ "type": "volume", "source": name, "target": "/data" })
+            }
+        };
+        let scripts = json!({ "type": "bind", "source": SCRIPTS, "target": "/init" });
+        let mut project = project(json!({ "web": {}, self.name: { "volumes": [scripts, data] } }));
+        let previous = self.hosts[host].choice.as_ref();
+        let wanted = volumes::places(
+            &project,
+            chosen,
+            previous,
+            &plan::usages(previous, containers),
+        );
+        project.survey.at = Some(at(self.clock));
+        let checkout = Contents {
+            files: Files::Unwritten,
+            shows_use: false,
+            made: Some(at(0)),
+        };
+        project
+            .survey
+            .contents
+            .push((Place::Path(SCRIPTS.into()), checkout));
+        for (number, data) in self.hosts[host].places.iter().enumerate() {
+            let Some(data) = data else { continue };
+            let shows_use = !data.is_copy;
+            if (shows_use && self.storage == Storage::Volume)
+                || wanted.contains(&self.place(number))
+            {
+                project.survey.contents.push((
+                    self.place(number),
+                    Contents {
+                        files: Files::Data,
+                        shows_use,
+                        made: Some(at(data.made)),
+                    },
+                ));
+            }
+        }
+        project
+    }
+
+    fn containers(&self, host: usize) -> Vec<LocalContainer> {
+        let container = |database: &Database| LocalContainer {
+            service: database.name.into(),
+            is_running: database.is_running,
+            has_labels: !database.is_plain,
+            started: Some(at(database.started)),
+            usages: vec![Usage {
+                service: database.name.into(),
+                path: "/data".into(),
+                place: self.place(database.place),
+                since: at(database.started),
+                is_former: false,
+            }],
+            ..LocalContainer::default()
+        };
+        self.hosts[host].databases.iter().map(container).collect()
+    }
+
+    fn cluster(&self, own: usize) -> ClusterFacts {
+        let mut cluster = cluster(&[]);
+        cluster.hostname = HOST_NAMES[own].into();
+        cluster.homes = Some(Homes {
+            homes: self.homes.clone(),
+            ..Homes::default()
+        });
+        for (host, name) in self.hosts.iter().zip(HOST_NAMES) {
+            let announced = host
+                .databases
+                .iter()
+                .filter(|one| one.is_running && !one.is_plain);
+            cluster.instances.extend(announced.map(|one| Instance {
+                name: format!("shop/{}", one.name),
+                hostname: name.into(),
+                ..database("Alive", &[])
+            }));
+            cluster.inventories.hosts.push(self.inventory(host, name));
+        }
+        cluster
+    }
+
+    fn inventory(&self, host: &Host, name: &str) -> Inventory {
+        let service = |database: &Database| DataService {
+            service: database.name.into(),
+            is_running: database.is_running,
+            started: Some(at(database.started)),
+            volume_paths: vec!["/data".into()],
+            directory_paths: Vec::new(),
+        };
+        let mut services: Vec<_> = host.databases.iter().map(service).collect();
+        services.extend(host.choice.iter().flat_map(store::data_services));
+        let mut volumes = Vec::new();
+        for (number, data) in host.places.iter().enumerate() {
+            if let (Place::Volume(volume), Some(Data { is_copy: false, .. }), None) =
+                (self.place(number), data, &host.choice)
+            {
+                volumes.push(volume);
+            }
+        }
+        Inventory {
+            host: name.into(),
+            services,
+            volumes,
+        }
+    }
+}
