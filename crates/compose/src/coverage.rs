@@ -43,6 +43,17 @@ pub fn switch_on(
     kept
 }
 
+/// Warns of the services that an active profile would start with plain Compose, and that no host runs.
+pub fn unnamed_in_profiles(plan: &Plan<'_>) -> Option<Problem> {
+    let mut names = plan.unplaced();
+    names.retain(|name| plan.project.services[*name].is_switched_on);
+    (!names.is_empty()).then(|| {
+        Problem::warning("compose", format!("no host runs {}", names.join(", ")))
+            .because("a service of an active profile runs only where it is named")
+            .fix("name it on one host")
+    })
+}
+
 /// Whether Compose has started a container against the last choice, while another host runs its service with the data.
 /// The stand-in takes its place again, and needs no `--force` for that.
 pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {

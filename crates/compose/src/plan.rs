@@ -204,6 +204,22 @@ impl<'a> Plan<'a> {
         self.choice.services.contains(name) || required.any(|required| required == name)
     }
 
+    /// The services of the project that no host runs, as after a commit that has added one.
+    pub fn unplaced(&self) -> Vec<&'a str> {
+        let names = self.project.services.keys();
+        let is_unplaced = |name: &&'a str| {
+            let service = &self.project.services[*name];
+            let is_visible =
+                !service.is_hidden() && !self.project.is_job(name) && !self.cluster.is_guest;
+            is_visible
+                && self.is_active(name)
+                && service.replicas() > 0
+                && !self.is_here(name)
+                && self.elsewhere(name).next().is_none()
+        };
+        names.map(String::as_str).filter(is_unplaced).collect()
+    }
+
     /// Instances of a service on other hosts, including dead hosts and removed instances.
     fn records(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let (name, cluster) = (self.project.qualified(name), self.cluster);

@@ -106,10 +106,12 @@ fn unread_override_file_fails_until_containers_show_that_it_is_passed() {
         "services: { web: { hostname: mine } }",
     );
     let flags = "-f compose.yaml -f compose.override.yml";
-    for arguments in ["db", "web", &format!("{flags} web")] {
+    for arguments in ["db", "web"] {
         let refusal = project.attempts(&format!("sidecar compose {arguments}"));
         assert_says(&refusal.unwrap_err(), &["Compose would start db"]);
     }
+    let warning = project.types(&format!("sidecar compose {flags} web"));
+    assert_says(&warning, &["! compose", "Compose would start db"]);
 
     let compose = format!("docker compose {flags} -f compose.sidecar.yaml");
     project.types(&format!(
@@ -144,7 +146,8 @@ fn services_of_an_active_profile_run_only_where_they_are_named() {
             "docker ps -f label=SidecarCompose --format {format} | sort | xargs"
         ))
     };
-    project.types("sidecar compose web && docker compose up -d");
+    let output = project.types("sidecar compose web && docker compose up -d");
+    assert_says(&output, &["no host runs cron"]);
     assert_eq!(running(), "web");
 
     let up = "docker compose --profile extra up -d";

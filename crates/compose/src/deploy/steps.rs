@@ -228,20 +228,4 @@ impl<'a> Release<'a> {
         };
         names.map(String::as_str).filter(is_abandoned).collect()
     }
-
-    /// The services of the project that no host runs, as after a commit that has added one.
-    pub fn unplaced(&self) -> Vec<&'a str> {
-        let (plan, names) = (self.plan, self.plan.project.services.keys());
-        let is_unplaced = |name: &&'a str| {
-            let service = &plan.project.services[*name];
-            let is_visible =
-                !service.is_hidden() && !plan.project.is_job(name) && !plan.cluster.is_guest;
-            is_visible
-                && plan.is_active(name)
-                && service.replicas() > 0
-                && !plan.is_here(name)
-                && plan.elsewhere(name).next().is_none()
-        };
-        names.map(String::as_str).filter(is_unplaced).collect()
-    }
 }

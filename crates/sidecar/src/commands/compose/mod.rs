@@ -9,8 +9,9 @@ pub(super) mod preparation;
 pub(super) mod report;
 
 use clap::Args;
-use compose::{coverage, image, store::Store};
+use compose::{coverage, files::Selection, image, store::Store};
 use host::text::some_of;
+use problem::Problem;
 
 pub(super) use self::options::ProjectOptions;
 use self::preparation::{Facts, Source, warn, warn_if_failed};
@@ -59,6 +60,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let displacement = files.displacement(target);
     let is_read = displacement.is_none() && coverage::is_read(seen, &meant.project);
     warn(displacement.clone());
+    warn(coverage::unnamed_in_profiles(&plan));
 
     output.table(&report::table(&plan))?;
     output.lines(&report::notes(&plan))?;
@@ -74,11 +76,18 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if is_read || is_passed || unplanned.is_empty() {
         return Ok(Exit::Ok);
     }
+    let (path, services) = (target.path.display(), some_of(unplanned, report::NAMED_MAX));
+    let risk = format!(
+        "without {path}, Compose would start {services} here, with data that other hosts do not see"
+    );
+    // A script that names its files here names them to Compose too, and this command cannot see that call.
+    if files.selection == Selection::Flags {
+        warn([Problem::warning("compose", risk)
+            .fix(format!("add `-f {path}` to each command of Compose"))]);
+        return Ok(Exit::Ok);
+    }
     Err(Failure::no(format!(
-        "set COMPOSE_FILE first, or add `-f {}` to the files of this command too: without that file, Compose would start {} \
-         here, with data that other hosts do not see",
-        target.path.display(),
-        some_of(unplanned, report::NAMED_MAX)
+        "set COMPOSE_FILE first, or name the files with -f, here and to Compose: {risk}"
     )))
 }
 

@@ -60,7 +60,7 @@ pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
         );
         warnings.push(Problem::warning("compose", what).fix("add --remove-orphans"));
     }
-    let unplaced = release.unplaced();
+    let unplaced = release.plan.unplaced();
     if !unplaced.is_empty() {
         let what = format!("no host runs {}", some_of(&unplaced, NAMED_MAX));
         let all = release
