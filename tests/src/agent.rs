@@ -467,7 +467,7 @@ impl Agent {
     /// # Errors
     /// When it does not respond.
     pub fn instances(&self, service: &str) -> Result<Vec<Instance>, String> {
-        let path = format!("/api/services/{service}.json");
+        let path = format!("/api/services/{}.json", service.replace('/', "%2F"));
         let response = self.api(&path).map_err(|error| error.to_string())?;
         if response.status == 404 {
             return Ok(Vec::new());

@@ -83,10 +83,15 @@ fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
     wait("the last instance answers", || {
         (0..4).try_for_each(|_| contains(order(one, PRODUCTION)?, "release 3"))
     });
-    let refusal = staging[0]
-        .attempts("sidecar compose api worker db")
-        .unwrap_err();
-    assert_names_lost_copy(&refusal, "staging/db", "two");
+    wait("the refusal names the dead host", || {
+        let refusal = staging[0]
+            .attempts("sidecar compose api worker db")
+            .unwrap_err();
+        contains(
+            refusal,
+            "the data of staging/db was last on two, which is dead",
+        )
+    });
 }
 
 fn order(host: &Host, port: u16) -> Check<String> {

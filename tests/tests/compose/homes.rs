@@ -6,9 +6,13 @@ use std::{
     time::Duration,
 };
 
-use blackbox::Release;
+use blackbox::{AgentBuilder, Page, Release, Status};
 
 use super::*;
+use crate::fixtures::{
+    agent::v2_document,
+    cluster::{on_all, run_until},
+};
 
 const NAMES: [&str; 3] = ["old", "new", "front"];
 const OLD: usize = 0;
@@ -109,14 +113,12 @@ fn outdated_database_gets_no_caller_after_a_restore() {
     let refusal = old.attempts("sidecar drain --host").unwrap_err();
     assert_says(&refusal, &["move the services with data"]);
 
+    let refusal = new.attempts("sidecar compose web db").unwrap_err();
+    assert_says(&refusal, &["shop/db already runs on old"]);
+
     // The host is lost, with its database running.
     lab.cable(OLD, false);
     // The restore does not wait until the others have noticed that.
-    assert_names_lost_copy(
-        &new.attempts("sidecar compose web db").unwrap_err(),
-        "shop/db",
-        "old",
-    );
     let report = new.types("sidecar compose --force web db 2>&1 && docker compose up -d");
     let outcome = [
         "! compose",
@@ -286,4 +288,166 @@ fn agent_of_a_release_is_named_and_reaches_no_outdated_copy() {
         assert_ne!(rows.as_deref(), Ok("first"));
         ensure(rows.is_err(), rows)
     });
+}
+
+/// A directory of scripts is the first mount of its database.
+fn shop_with_scripts() -> String {
+    shop()
+        .replace("'rows:/data'", "'./init:/init', '${DATA:-rows}:/data'")
+        .replace("rows: {}", "rows: {}, other: {}")
+}
+
+#[test]
+fn project_of_plain_compose_keeps_its_data_through_each_change() {
+    let lab = Lab::new(&NAMES[..2]);
+    let engines = [
+        Engine::start_newest(&lab, lab.host(OLD), ""),
+        Engine::start(&lab, lab.host(NEW), ""),
+    ];
+    let agents = agents(&lab, &engines);
+    on_all("both are members", &agents, |agent| {
+        agent.expect_members(&NAMES[..2])
+    });
+    let [old, new] =
+        [OLD, NEW].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    for project in [&old, &new] {
+        project.write("compose.yaml", &shop_with_scripts());
+        project.types("mkdir init; echo 'create table orders' > init/1.sql");
+    }
+    let refuses = |project: &ProjectDirectory<'_>, script: &str, text: &str| {
+        assert_says(
+            &project.attempts(script).unwrap_err(),
+            &[text, "nothing was changed"],
+        );
+    };
+    old.types("docker compose up -d");
+    store(&old, "orders");
+    refuses(&new, "sidecar compose db", "shop/db already runs on old");
+    old.types("docker compose down");
+    refuses(&new, "sidecar compose db", "the volume shop_rows at /data");
+    refuses(&old, "sidecar compose web", "db has data on this host");
+    refuses(
+        &old,
+        &format!("DOCKER_HOST={} sidecar compose web", engines[NEW].url()),
+        "another engine",
+    );
+
+    let steps = Page::read("docs/data.md").part("## A project that already runs");
+    old.types(&steps[0].text);
+    new.types(&steps[1].text);
+    wait_reads(&new, "orders");
+    for place in ["other", "./data"] {
+        refuses(
+            &old,
+            &format!("DATA={place} sidecar deploy"),
+            "db would leave its data in the volume shop_rows",
+        );
+    }
+
+    old.types("sed -i 's/\\bdb\\b/postgres/' compose.yaml");
+    let remedy = "docker stop shop-db-1 && docker rm shop-db-1";
+    refuses(&old, "sidecar compose web postgres", remedy);
+    old.types(&format!("{remedy}; sidecar compose web postgres"));
+}
+
+/// Starts a database with the labels of an override file.
+fn run_database(engine: &Engine) {
+    engine.run(
+        "db",
+        "-v /data -l SidecarCompose=shop/db --stop-signal KILL",
+    );
+}
+
+fn wait_for_home(agents: &[Agent], host: &str) {
+    on_all(&format!("the home is {host}"), agents, |agent| {
+        equals(&v2_document(agent, "homes")?["homes"][0]["host"], host)
+    });
+}
+
+#[test]
+fn move_during_a_downgrade_is_not_undone() {
+    let lab = Lab::new(&NAMES[..2]);
+    let engines = [OLD, NEW].map(|host| Engine::start(&lab, lab.host(host), ""));
+    let mut agents = agents(&lab, &engines);
+    run_database(&engines[OLD]);
+    wait_for_home(&agents, "old");
+    // The first upgraded agent is once that of the new host, and once the other.
+    for (from, to) in [(OLD, NEW), (NEW, OLD)] {
+        for agent in &mut agents {
+            replace(agent, &Release::up_to("0.4.0").program());
+        }
+        let runs_on = |hosts: &[&str]| {
+            on_all("all know where it runs", &agents, |agent| {
+                let mut instances = agent.instances("shop/db")?;
+                instances.retain(|instance| instance.status != Status::Tombstone);
+                ensure(
+                    instances.iter().map(|instance| &instance.host).eq(hosts),
+                    &instances,
+                )
+            });
+        };
+        engines[from].cli("rm -f db");
+        runs_on(&[]);
+        run_database(&engines[to]);
+        runs_on(&[NAMES[to]]);
+        for host in [NEW, OLD] {
+            replace(&mut agents[host], &sidecar());
+            wait_for_home(&agents[host..=host], NAMES[to]);
+        }
+    }
+}
+
+#[test]
+fn copy_of_the_home_stays_out_whichever_boots_first() {
+    let lab = Lab::new(&["old", "front", "copy", "early"]);
+    let engine = Engine::start(&lab, lab.host(0), "");
+    let mut agents = [engine.agent(&lab, 0), AgentBuilder::new(&lab, 1)].map(AgentBuilder::start);
+    run_database(&engine);
+    wait_for_home(&agents, "old");
+    // Its files are complete after a stop.
+    stop(&mut agents[0], Signal::TERM);
+    let state = |agent: &AgentBuilder<'_>| {
+        agent
+            .environment()
+            .find(|(name, _)| *name == "SIDECAR_STATE_DIR")
+            .unwrap()
+            .1
+            .to_owned()
+    };
+    let [copy, early] = [2, 3].map(|host| {
+        let agent = AgentBuilder::new(&lab, host).env("SIDECAR_NODE_NAME", "old");
+        lab.host(host).output(&[
+            "cp",
+            "-aT",
+            &state(&AgentBuilder::new(&lab, 0)),
+            &state(&agent),
+        ]);
+        agent.env("SIDECAR_SEEDS", &lab.host(1).ip.to_string())
+    });
+    let stays_out = |copy: &Agent| {
+        let problem = format!("the machine at {} is a copy of old", copy.host.ip);
+        run_until(&copy.host, "doctor", 1, &[&problem]);
+        wait_ready(copy);
+        assert_eq!(copy.expect_members(&["old"]), Ok(()));
+    };
+
+    // So far, this is a change of the address.
+    let early = early.start();
+    wait("it is a member", || early.expect_members(&["front", "old"]));
+    start_again(&mut agents[0]);
+    stays_out(&early);
+    run_until(lab.host(1), "doctor", 1, &["is a copy of old"]);
+    wait("the original serves", || {
+        agents[1].expect_instances("shop/db", &[("old", Status::Alive)])
+    });
+
+    let mut copy = copy.start();
+    stays_out(&copy);
+    stop(&mut agents[0], Signal::TERM);
+    replace(&mut copy, &sidecar());
+    stays_out(&copy);
+
+    copy.set("SIDECAR_NODE_NAME", "renamed");
+    replace(&mut copy, &sidecar());
+    wait_for_home(&[copy], "old");
 }

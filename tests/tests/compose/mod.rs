@@ -68,16 +68,6 @@ fn two_services() -> String {
     )
 }
 
-/// Asserts that a refusal names the copy on a host that was just lost, whether or not the others have noticed the loss.
-fn assert_names_lost_copy(refusal: &str, service: &str, host: &str) {
-    let unnoticed = format!("{service} already runs on {host}");
-    let noticed = format!("the data of {service} was last on {host}, which is dead");
-    assert!(
-        refusal.contains(&unnoticed) || refusal.contains(&noticed),
-        "{refusal}"
-    );
-}
-
 #[test]
 fn stand_in_keeps_its_clients_while_agent_and_proxy_are_away() {
     let lab = Lab::new(&["front", "back"]);
