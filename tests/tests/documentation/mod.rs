@@ -27,28 +27,28 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "README.md",
         "cargo run --profile demo -- demo",
-        "demo.rs::printed_commands_work_and_no_process_remains",
+        "commands/demo.rs::printed_commands_work_and_no_process_remains",
     ),
     ("README.md", "cargo test", "it is a part of the suite"),
     (
         "README.md",
         "packaging/pack deb",
-        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+        "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "README.md",
         "sudo apt-get install ~/sidecar_0.6.0_amd64.deb",
-        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+        "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "README.md",
         "sudo docker run -d --name whoami -l ServiceName=hello -l ServicePort_80=9500 -l HealthCheck=Tcp traefik/whoami",
-        "documentation.rs::readme_sets_up_private_cluster_in_four_commands",
+        "documentation/mod.rs::readme_sets_up_private_cluster_in_four_commands",
     ),
     (
         "README.md",
         "curl -s http://192.168.168.168:9500/ http://192.168.168.168:9500/ | grep Hostname",
-        "documentation.rs::readme_sets_up_private_cluster_in_four_commands",
+        "documentation/mod.rs::readme_sets_up_private_cluster_in_four_commands",
     ),
     (
         "README.md",
@@ -58,12 +58,12 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/tutorial.md",
         "sudo apt-get purge sidecar",
-        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+        "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "docs/install.md",
         "sudo apt-get install ./sidecar_0.6.0_amd64.deb",
-        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+        "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "docs/install.md",
@@ -73,7 +73,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/install.md",
         "sudo apt-get purge sidecar",
-        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+        "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "docs/compose.md",
@@ -123,17 +123,17 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/kubernetes.md",
         "curl http://192.168.168.168:10020/",
-        "kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
+        "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
     ),
     (
         "docs/kubernetes.md",
         "psql -h 192.168.168.168 -p 10432",
-        "kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
+        "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
     ),
     (
         "docs/deploys.md",
         "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
-        "schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
+        "deploys/schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
     ),
     (
         "docs/releases.md",
@@ -148,22 +148,22 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/deploys.md",
         "deploy.sh nginx:1.28",
-        "schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
+        "deploys/schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
     ),
     (
         "docs/hosts.md",
         "sidecar drain --host",
-        "documentation.rs::reboot_and_retirement_work_as_shown",
+        "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
     (
         "docs/hosts.md",
         "sidecar undrain --host",
-        "documentation.rs::reboot_and_retirement_work_as_shown",
+        "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
     (
         "docs/hosts.md",
         "sudo sidecar expel web-02",
-        "documentation.rs::reboot_and_retirement_work_as_shown",
+        "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
     (
         "docs/metrics.md",
