@@ -199,7 +199,10 @@ fn readiness_lists_awaited_engine() {
 fn profile_merges_agent_and_proxy() {
     let lab = Lab::new(&["alpha"]);
     let _responders = Responder::on_each(&lab, PORT);
-    let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_PROFILER", "true");
+    let program = std::env::var_os("SIDECAR_BIN_WITH_SYMBOLS").map_or_else(sidecar, Into::into);
+    let agent = AgentBuilder::new(&lab, 0)
+        .program(&program)
+        .env("SIDECAR_PROFILER", "true");
     let agent = agent.services(&[service("web", 9500)]).start();
     eventually("the proxy runs", SETTLED, || {
         serves(lab.host(0), 9500, "alpha")
@@ -220,7 +223,7 @@ fn profile_merges_agent_and_proxy() {
         fetching.join().unwrap()
     });
     // Both processes run the same binary. Its mappings must be merged into one.
-    let program = sidecar().canonicalize().unwrap().display().to_string();
+    let program = program.canonicalize().unwrap().display().to_string();
     assert_eq!(profile.matches(&program).count(), 1, "{profile}");
     // Only the agent runs the first module, and only the proxy the second.
     assert_contains(&profile, &["api::http", "proxy::builtin::http"]);
