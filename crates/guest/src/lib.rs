@@ -16,6 +16,8 @@
 
 mod delta_encoder;
 mod forwarding;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
 mod messages;
 mod mirror;
 mod ports;

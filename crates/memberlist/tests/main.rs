@@ -4,7 +4,6 @@
 mod cluster;
 #[cfg(feature = "driver")]
 mod conformance;
-mod corpora;
 #[cfg(feature = "driver")]
 mod driver;
 #[cfg(feature = "driver")]

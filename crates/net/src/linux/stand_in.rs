@@ -111,7 +111,8 @@ pub fn answer_connects(listener: BorrowedFd<'_>) {
 }
 
 impl Message {
-    fn parse(text: &str) -> Option<Self> {
+    /// Returns `None` for a packet of a later version.
+    pub fn parse(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(' ').unwrap_or((text, ""));
         let mut words = rest.split(' ');
         Some(match kind {

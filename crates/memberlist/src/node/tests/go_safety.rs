@@ -2,7 +2,7 @@
 //! the fork's format. The N numbers are those of `CONFORMANCE.md`.
 
 #[allow(unreachable_pub, reason = "there it is a library")]
-#[path = "../../../fuzz/src/fork.rs"]
+#[path = "../../../../../fuzz/src/fork.rs"]
 mod fork;
 
 use proptest::prelude::*;

@@ -7,7 +7,7 @@ use proptest::{collection::vec, prelude::*, sample::select};
 use super::{http1, tunnel};
 
 fn run_corpus(target: &str, body: fn(&[u8])) {
-    let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
+    let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
     let entries = Vec::from_iter(fs::read_dir(corpora.join(target)).unwrap());
     assert!(!entries.is_empty(), "{target} has no corpus");
     for entry in entries {

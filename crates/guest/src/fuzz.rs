@@ -1,0 +1,29 @@
+//! Body of the fuzz target `guest`. A finding is a panic.
+
+use std::time::Instant;
+
+use routes::Routes;
+
+use crate::{
+    messages::{News, Report},
+    mirror::Mirror,
+};
+
+/// Reads each line as a message of either side. The news have to give routes, and a report has to survive its encoding.
+pub fn run(input: &[u8]) {
+    let mut mirror = None;
+    for line in input.split(|byte| *byte == b'\n') {
+        if let Ok(report) = serde_json::from_slice::<Report>(line) {
+            assert!(serde_json::from_slice::<Report>(&host::json::encode(&report)).is_ok());
+        }
+        let Ok(news) = serde_json::from_slice::<News>(line) else {
+            continue;
+        };
+        mirror = mirror.or_else(|| news.welcome.clone().map(Mirror::new));
+        if let Some(mirror) = &mut mirror {
+            mirror.apply(news);
+            let snapshot = mirror.snapshot(1, |_| ([192, 0, 2, 1], 7946).into(), Instant::now());
+            drop(Routes::of(&snapshot));
+        }
+    }
+}

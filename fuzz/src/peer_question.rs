@@ -1,0 +1,73 @@
+//! The questions of other agents, with the answerers that need no network.
+
+use bytes::Bytes;
+use catalog::{Homes, Snapshot, Timestamp};
+use cluster::{
+    data_homes::machine_copy::Namesake,
+    locks::Grantor,
+    peer_query::{QueryResponder, Topic},
+    sync::anti_entropy::{Message, MessageHeader},
+};
+use history::History;
+use host::state_file::StateDirectory;
+use serde_json::Value;
+use tokio::sync::watch;
+
+/// Takes the input as one message, and each of its lines as a question. Every answer is JSON.
+pub fn run(input: &[u8]) {
+    let (responder, snapshot) = (responder(), Snapshot::empty("us", super::CLUSTER));
+    let input = Bytes::copy_from_slice(input);
+    responder.reply(&snapshot, &input);
+    for line in input.split(|byte| *byte == b'\n') {
+        let question = Message::Query {
+            question: input.slice_ref(line),
+        };
+        let message = question.encode(&MessageHeader::of(&snapshot, Timestamp::EPOCH));
+        if let Some(reply) = responder.reply(&snapshot, &message) {
+            let Ok((_, Message::QueryAnswer { answer })) = Message::decode(&reply) else {
+                panic!("{reply:?} is no answer");
+            };
+            serde_json::from_slice::<Value>(&answer).expect("an answer is JSON");
+        }
+    }
+}
+
+fn responder() -> QueryResponder {
+    let responder = QueryResponder::default();
+    let grantor = Grantor::load(StateDirectory::default());
+    responder.start(
+        Topic::Locks,
+        Box::new(move |question| grantor.answer(question)),
+    );
+    responder.start(
+        Topic::History,
+        Box::new(|question| {
+            history::collect::answer(
+                &History::default(),
+                &watch::Sender::default().subscribe(),
+                question,
+            )
+        }),
+    );
+    let own = Namesake {
+        name: "us".to_owned(),
+        address: [192, 0, 2, 1].into(),
+        is_copy: false,
+    };
+    responder.start(
+        Topic::Namesake,
+        Box::new(move |question| own.answer(question, &watch::Sender::default())),
+    );
+    responder.start(Topic::Homes, Box::new(merge_homes));
+    responder
+}
+
+/// Does with the table of a peer what the keeper does. A second merge must change nothing, or hosts would never agree.
+fn merge_homes(question: &Bytes) -> Option<Bytes> {
+    let question: Value = serde_json::from_slice(question).ok()?;
+    let theirs: Homes = serde_json::from_value(question.get("homes")?.clone()).ok()?;
+    let mut ours = theirs.clone();
+    ours.merge(&theirs);
+    assert_eq!(ours, theirs);
+    Some(host::json::encode(&ours).into())
+}
