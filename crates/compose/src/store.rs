@@ -212,3 +212,22 @@ fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Cho
     }
     Some(choice)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn choices_of_released_versions_are_read_and_written() {
+        for (release, text) in host::released::files("choice-labels.json") {
+            let labels: Value = serde_json::from_str(&text).unwrap();
+            let stored = StoredChoice::of_volume(&json!({ "Labels": labels })).unwrap();
+            assert_eq!(stored.label(), labels[LABEL], "{release}");
+            host::released::assert_messages_survive::<Choice>([stored
+                .body
+                .unwrap()
+                .decisions
+                .to_string()]);
+        }
+    }
+}

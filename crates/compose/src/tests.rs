@@ -545,15 +545,17 @@ fn override_files_of_released_versions_are_read_and_written() {
     let projects = BTreeMap::from_iter(host::released::files("compose.json"));
     for (release, recorded) in host::released::files("compose.override.yaml") {
         let project = Project::parse(&projects[&release]).unwrap();
-        let (previous, cluster) = (Choice::of_file(&recorded).unwrap(), cluster(&[]));
+        let (previous, mut cluster) = (Choice::of_file(&recorded).unwrap(), cluster(&[]));
+        cluster.has_locks = !previous.is_of_0_4_0();
         let containers = recreation::containers_of(&recorded);
-        let plan = Plan::new(
+        let mut plan = Plan::new(
             &project,
             previous.services.clone(),
             Some(&previous),
             &cluster,
             &containers,
         );
+        plan.choice.profiles.clone_from(&previous.profiles);
         let ours = override_file::render(&plan, "/run/alpha/stand-ins");
 
         let body = |file: &str| file.split_once("\nservices:\n").unwrap().1.to_owned();

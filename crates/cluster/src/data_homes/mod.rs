@@ -539,3 +539,18 @@ fn log_changes(before: &Homes, after: &Homes) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_and_messages_of_released_versions_are_read_and_written() {
+        use host::released::{assert_messages_survive, assert_state_survives, gossip};
+        assert_state_survives(FILE, |directory| {
+            FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
+        });
+        assert_messages_survive::<PeerQuestion>(gossip("homes-question"));
+        assert_messages_survive::<PeerAnswer>(gossip("homes-answer"));
+    }
+}

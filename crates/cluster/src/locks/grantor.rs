@@ -130,3 +130,18 @@ async fn is_machine_up(gossip: &Handle, address: SocketAddr) -> bool {
         Err(_) => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_and_messages_of_released_versions_are_read_and_written() {
+        use host::released::{assert_messages_survive, assert_state_survives, gossip};
+        assert_state_survives(FILE, |directory| {
+            FILE.encode(&*lock(&Grantor::load(directory.clone()).table))
+        });
+        assert_messages_survive::<LockQuestion>(gossip("lock-question"));
+        assert_messages_survive::<LockAnswer>(gossip("lock-answer"));
+    }
+}

@@ -165,3 +165,27 @@ async fn request(method: &str, path: &str, body: &Value) -> Result<Value, String
         None => Err("the engine does not answer".to_owned()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshots_of_released_versions_give_their_container() {
+        for (release, labels) in host::released::files("snapshot-labels.json") {
+            let labels: Value = serde_json::from_str(&labels).unwrap();
+            let snapshot =
+                Snapshot::new("saved", serde_json::from_str(text(&labels[LABEL])).unwrap());
+            let (settings, _) = snapshot.settings(&BTreeMap::new());
+            assert_eq!(
+                [&*snapshot.service, text(&settings["Cmd"][1])],
+                ["worker", "sleep"],
+                "{release}"
+            );
+            assert!(
+                settings["NetworkingConfig"]["EndpointsConfig"]["shop_default"].is_object(),
+                "{release}"
+            );
+        }
+    }
+}

@@ -232,4 +232,18 @@ mod tests {
         let job = &jobs.by_name["shop/migrate"];
         assert_eq!((job.starts, job.is_running), (1, false));
     }
+
+    #[test]
+    fn jobs_of_released_versions_are_recognised() {
+        for (release, text) in host::released::files("job-labels.json") {
+            let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
+            let listed = job_containers(&[parse(json!({ "Id": "0f", "Labels": labels }))]);
+            let job = &listed["0f"];
+            assert!(
+                job.job == "shop/migrate" && job.has_lock_container,
+                "{release}"
+            );
+            assert!(job.dependencies.iter().eq(["shop/worker"]), "{release}");
+        }
+    }
 }

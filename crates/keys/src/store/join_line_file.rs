@@ -68,4 +68,13 @@ mod tests {
         fs::write(&file, format!("{:?}", *token(1).encode())).unwrap();
         assert_eq!(read(directory).unwrap_err().to_string(), "it is damaged");
     }
+
+    #[test]
+    fn files_of_released_versions_are_read_and_written() {
+        host::released::assert_state_survives(LINE, |directory| {
+            let directory = directory.path().unwrap();
+            write(directory, &read(directory).unwrap().unwrap()).unwrap();
+            fs::read(directory.join(LINE_FILE)).unwrap()
+        });
+    }
 }
