@@ -97,6 +97,9 @@ pub(crate) fn output(command: &[&str]) -> Output {
     Command::new(&program)
         .args(&command[1..])
         .env("PATH", search_path())
+        // The program under test would take them for misspelt settings.
+        .env_remove("SIDECAR_BIN")
+        .env_remove("SIDECAR_BIN_WITH_SYMBOLS")
         .stdin(Stdio::null())
         .output()
         .unwrap_or_else(|error| panic!("cannot start `{}`: {error}", program.display()))
