@@ -65,6 +65,13 @@ impl Browser {
     /// When Chromium or its driver is not installed or does not start.
     pub fn start(lab: &Lab, host: usize) -> Self {
         let chromium = tools::require("chromium").display().to_string();
+        // A new interface gets its link-local address after a second or two. Chromium then aborts all requests with
+        // ERR_NETWORK_CHANGED, and a page that was loading starts again, without what a test has done to it.
+        eventually("the host has all its addresses", START, || {
+            let listed = lab.host(host).output(&["ip", "address", "show", "eth0"]);
+            let is_settled = listed.contains("fe80:") && !listed.contains("tentative");
+            is_settled.then_some(()).ok_or(listed)
+        });
         let title = format!("browser-{}", lab.host(host).name);
         let driver = lab.program(
             host,
