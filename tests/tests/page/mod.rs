@@ -76,6 +76,8 @@ impl Site {
     fn open(&self, section: &str) {
         let url = format!("http://127.0.0.1:{API_PORT}/ui/{section}");
         self.browser.open(&url);
+        // It loads again if a container has started meanwhile.
+        self.until("one('#tabs a') !== null");
     }
 
     /// Opens a section, and waits until the page has the four services of [`Site::cluster`].

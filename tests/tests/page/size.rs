@@ -11,7 +11,7 @@ const PAGE_BYTES: u64 = 260 * 1024;
 fn page_loads_from_own_agent_and_retries_failed_script() {
     let site = Site::single(&[service("web", 9600)]);
     site.browser.block(&["*/ui/store.js"]);
-    site.open("#services");
+    site.browser.open("http://127.0.0.1:7777/ui/#services");
     let tries = "Number(sessionStorage.getItem('sidecar-tries'))";
     site.until(&format!("{tries} >= 1"));
     site.browser.block(&[]);
