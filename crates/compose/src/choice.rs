@@ -4,10 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    objection::{Code, ObjectionId},
-    storage::Usage,
-};
+use crate::{objection::ObjectionId, storage::Usage};
 
 /// Beginning of the line with the choice. A later format needs to read this one.
 const MARK: &str = "# sidecar-compose-1: ";
@@ -103,13 +100,6 @@ impl Choice {
         let sentence = objection.released_sentence();
         self.overruled.contains(objection)
             || sentence.is_some_and(|sentence| self.insisted.contains(&sentence))
-    }
-
-    /// Whether the user has insisted on another place for the data of a service.
-    pub fn relocates(&self, name: &str) -> bool {
-        self.overruled
-            .iter()
-            .any(|id| id.is(Code::Relocation, name))
     }
 
     pub fn head(&self) -> String {

@@ -66,36 +66,32 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
     let owner = root
         .parent()
         .and_then(|parent| Some(parent.metadata().ok()?.uid()));
+    let modified = |file: &Metadata| file.modified().ok().map(Timestamp::from);
     let is_written = |file: &Metadata| {
-        let modified = file.modified().ok().map(Timestamp::from);
-        Some(file.uid()) != owner || since.is_some_and(|since| modified >= Some(since))
+        Some(file.uid()) != owner || since.is_some_and(|since| modified(file) >= Some(since))
     };
     contents.files = Files::None;
-    let found = find_file(root, |file| {
-        // Unlike the time of the content, a copy does not keep this one.
+    let mut written = None;
+    let outcome = visit_files(root, |path, file| {
+        // A copy may keep the time of the content. `chown` renews that of the last change, but not that of the birth.
         let changed = Timestamp::EPOCH.plus(Duration::from_secs(file.ctime().unsigned_abs()));
-        contents.made = contents.made.max(Some(changed));
+        let born = file.created().map_or(changed, Timestamp::from);
+        contents.made = contents.made.max(Some(born)).max(modified(file));
         contents.files = Files::Unwritten;
-        contents.shows_use = is_written(file)
-            && (file.ctime(), file.ctime_nsec()) == (file.mtime(), file.mtime_nsec());
-        is_written(file)
+        if written.is_none() && is_written(file) {
+            contents.shows_use =
+                (file.ctime(), file.ctime_nsec()) == (file.mtime(), file.mtime_nsec());
+            written = path.strip_prefix(root).ok().map(Path::to_owned);
+        }
     });
-    // A directory that this user cannot read is that of a database.
-    if !matches!(found, Ok(None)) {
+    // A directory that this user cannot read, or that changes meanwhile, is that of a database.
+    if written.is_some() || outcome.is_err() {
         contents.files = Files::Data;
     }
-    let written = found
-        .ok()
-        .flatten()
-        .and_then(|file| Some(file.strip_prefix(root).ok()?.to_owned()));
     (contents, written)
 }
 
-/// Shows the files of a tree to `is_wanted`, and returns the first that it wants.
-fn find_file(
-    root: &Path,
-    mut is_wanted: impl FnMut(&Metadata) -> bool,
-) -> io::Result<Option<PathBuf>> {
+fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Result<()> {
     let (mut open, mut room) = (vec![root.to_owned()], ENTRIES_MAX);
     while let Some(path) = open.pop() {
         let metadata = path.symlink_metadata()?;
@@ -108,11 +104,11 @@ fn find_file(
                     open.push(entry);
                 }
             }
-        } else if (path != root || metadata.len() > 0) && is_wanted(&metadata) {
-            return Ok(Some(path));
+        } else if path != root || metadata.len() > 0 {
+            visit(&path, &metadata);
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Returns a path without the symbolic links in the part of it that exists, such as `current` among release directories.

@@ -5,6 +5,7 @@
 
 use api::schema::{Home, Instance};
 use catalog::HomeReason;
+use discovery::docker::is_for_logs_or_sockets;
 
 use crate::{
     objection::Code, plan::Plan, programs::LocalContainer, project::Mount, storage::Files,
@@ -45,7 +46,9 @@ impl<'a> Plan<'a> {
             let is_kept = container.is_some_and(|own| {
                 own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
             });
-            !self.project.contents(mount).is_filled() && !is_kept
+            !self.project.contents(mount).is_filled()
+                && !is_kept
+                && !is_for_logs_or_sockets(&mount.target)
         })
     }
 

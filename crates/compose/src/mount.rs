@@ -55,6 +55,12 @@ impl Mount {
         Path::new(&self.target) == Path::new(path)
     }
 
+    /// Whether it reaches a place through a symbolic link.
+    pub(crate) fn is_link_to(&self, place: &Place) -> bool {
+        self.place.as_ref() == Some(place)
+            && matches!(place, Place::Path(path) if path != Path::new(&self.source))
+    }
+
     /// The directory of the host that it shows at a path below its own.
     pub(crate) fn place_below(&self, path: &str) -> Option<Place> {
         let Some(Place::Path(directory)) = &self.place else {

@@ -269,6 +269,11 @@ impl<'a> Plan<'a> {
         if let Some(home) = self.home(name) {
             return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
         }
+        // What an earlier release or agent took for data is of no account any more.
+        let mut running = self.elsewhere(name).peekable();
+        if running.peek().is_some() && !running.any(has_data) {
+            return None;
+        }
         let records = self.records(name).filter(|record| has_data(record));
         match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
             Some(record) => Some(&record.hostname),
@@ -327,7 +332,7 @@ pub(crate) fn usages(previous: Option<&Choice>, containers: &[LocalContainer]) -
         .unwrap_or_default();
     for container in containers
         .iter()
-        .filter(|container| container.started.is_some())
+        .filter(|container| container.last_run.is_some())
     {
         container
             .usages

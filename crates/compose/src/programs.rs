@@ -65,8 +65,10 @@ pub struct LocalContainer {
     pub has_writable_mount: bool,
     /// The places in which it may store data.
     pub(crate) usages: Vec<Usage>,
-    /// Its last start; `None` if it has never run.
-    pub(crate) started: Option<Timestamp>,
+    /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
+    pub(crate) path_variables: Vec<(String, String)>,
+    /// Its start if it runs, or else its end; `None` if it has never run.
+    pub(crate) last_run: Option<Timestamp>,
     /// ID of a volume for data without a name, such as one that only its image declares.
     pub anonymous_volume: Option<String>,
     /// Whether it has the labels that an override file gives to a local service.
@@ -375,7 +377,8 @@ fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
                 .iter()
                 .filter_map(|mount| usage(service, mount, created))
                 .collect(),
-            started: time(&state["StartedAt"]),
+            last_run: time(&state["StartedAt"]).max(time(&state["FinishedAt"])),
+            path_variables: path_variables(&container["Config"]["Env"]),
             hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
             image: container["Config"]["Image"].as_str().map(str::to_owned),
             entrypoint: container["Config"]["Entrypoint"].clone(),
@@ -426,6 +429,14 @@ fn usage(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<Usag
         since,
         is_former: false,
     })
+}
+
+fn path_variables(environment: &Value) -> Vec<(String, String)> {
+    let variables = networks::items(environment).filter_map(|entry| text(entry).split_once('='));
+    let paths = variables.filter(|(name, value)| name.contains("DATA") && value.starts_with('/'));
+    paths
+        .map(|(name, path)| (name.to_owned(), path.to_owned()))
+        .collect()
 }
 
 /// The engine gives the year 1 for "never".

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, io, process::Stdio, time::SystemTime};
 
+use catalog::Timestamp;
 use problem::Problem;
 use tokio::{process::Command, time::timeout};
 
@@ -198,18 +199,7 @@ async fn look_into_volumes(
             image::provide().await?;
             has_image = true;
         }
-        let made = run(
-            &[
-                "docker",
-                "volume",
-                "inspect",
-                "--format={{.CreatedAt}}",
-                name,
-            ],
-            &[],
-        )
-        .await;
-        let made = made.ok().and_then(|time| time.trim().parse().ok());
+        let made = time_of_volume(name).await;
         let has_data = volume_has_data(name).await;
         let files = if has_data == Ok(false) {
             Files::None
@@ -231,6 +221,21 @@ async fn look_into_volumes(
         ));
     }
     Ok(warnings)
+}
+
+/// The time at which a volume was filled. A user who cannot open its files learns only that of its creation.
+async fn time_of_volume(name: &str) -> Option<Timestamp> {
+    let inspect = [
+        "docker",
+        "volume",
+        "inspect",
+        "--format={{.CreatedAt}} {{.Mountpoint}}",
+        name,
+    ];
+    let described = run(&inspect, &[]).await.ok()?;
+    let (created, path) = described.trim().split_once(' ')?;
+    let (contents, _) = contents::of_path(path.as_ref(), None);
+    contents.made.or_else(|| created.parse().ok())
 }
 
 /// Only root can open the engine's files, but every user of the engine can copy from a container. That one never starts.

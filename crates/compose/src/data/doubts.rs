@@ -1,4 +1,4 @@
-//! Warnings for the steps that the rule cannot judge. After `down`, no engine remembers a directory, or when a service last ran.
+//! Warnings for the steps that the rule cannot judge. For example, no engine remembers after `down` when a service last ran.
 
 use host::text::some_of;
 use problem::Problem;
@@ -10,56 +10,94 @@ use crate::{plan::Plan, storage::Files};
 const NAMED_MAX: usize = 8;
 
 impl Plan<'_> {
-    /// Returns the warnings for the services that this host has not chosen before.
+    /// Returns at most one warning for each service.
     pub fn doubts(&self) -> Vec<Problem> {
-        let names = self.project.services.keys().filter(|name| {
-            self.may_have_data(name)
-                && !self.previous.services.contains(*name)
-                && !self.cluster.is_guest
-        });
+        let names = self
+            .project
+            .services
+            .keys()
+            .filter(|name| self.may_have_data(name) && !self.cluster.is_guest);
         let doubts = names.filter_map(|name| {
-            if self.local.contains(name.as_str()) {
-                self.unseen_data(name).or_else(|| self.undated_copy(name))
-            } else {
+            if !self.local.contains(name.as_str()) {
                 self.unexplained_files(name)
+            } else if self.previous.services.contains(name) {
+                self.second_replica(name)
+            } else {
+                self.unseen_data(name).or_else(|| self.unproven_copy(name))
             }
         });
         doubts.collect()
+    }
+
+    /// Replicas may share uploads, but not the files of a database. Nothing shows which it is.
+    fn second_replica(&self, name: &str) -> Option<Problem> {
+        let service = &self.project.services[name];
+        let is_single = self
+            .containers
+            .iter()
+            .filter(|container| container.service == name)
+            .count()
+            == 1;
+        let mount = service
+            .data_mounts()
+            .find(|mount| self.project.contents(mount).files == Files::Data)?;
+        (is_single && service.replicas() > 1).then(|| {
+            Problem::warning(
+                DATA_PART,
+                format!(
+                    "all replicas of {name} may write to {}",
+                    mount.title_with_path()
+                ),
+            )
+            .fix("if it is a database, run only one")
+        })
     }
 
     fn unseen_data(&self, name: &str) -> Option<Problem> {
         let mount = self
             .lost_mount(name)
             .filter(|_| self.remote_data(name).is_none())?;
-        let cause = match &self.cluster.inventories.unanswered[..] {
-            [] if mount.is_bind() => "no host shows earlier data, but `docker compose down` leaves no trace of a directory".to_owned(),
-            [] => return None,
-            hosts => format!("{} cannot be asked for earlier data: the host or its engine is away, or its agent is older than 0.6.0", some_of(hosts, NAMED_MAX)),
+        let stranger = self
+            .project
+            .survey
+            .strangers
+            .iter()
+            .find(|(_, usage)| usage.service == name);
+        let cause = match (stranger, &self.cluster.inventories.unanswered[..]) {
+            (Some((container, usage)), _) => format!("{container} has {}, but belongs to a project with another name", usage.place),
+            (_, []) if mount.is_bind() => "no host shows earlier data, but `docker compose down` leaves no trace of a directory".to_owned(),
+            (_, []) => return None,
+            (_, hosts) => format!("{} cannot be asked for earlier data: the host or its engine is away, or its agent is older than 0.6.0", some_of(hosts, NAMED_MAX)),
         };
         let problem = Problem::warning(
             DATA_PART,
             format!("{name} starts without data in {}", mount.title()),
         );
         Some(
-            problem
-                .because(cause)
-                .fix("if it has run elsewhere, name it there, or copy its data first"),
+            problem.because(cause).fix(
+                "if it is to go on with earlier data, run it where that is, or copy that first",
+            ),
         )
     }
 
-    fn undated_copy(&self, name: &str) -> Option<Problem> {
-        let from = self.remote_data(name).filter(|from| {
-            from.service.started.is_none() && !from.service.is_running && self.has_files(name)
-        })?;
+    fn unproven_copy(&self, name: &str) -> Option<Problem> {
+        let from = self
+            .remote_data(name)
+            .filter(|from| !from.service.is_running && self.has_files(name))?;
+        let host = some_of(&from.hosts, NAMED_MAX);
+        let cause = match (from.service.last_run, self.empty_mount(name)) {
+            (None, _) => format!("no container on {host} shows when it last ran"),
+            (Some(_), mount) => format!("{} is empty", mount?.title()),
+        };
         let problem = Problem::warning(
             DATA_PART,
-            format!("the copy of {name} on this host may lack later writes"),
+            format!("the copy of {name} on this host may be incomplete"),
+        );
+        Some(
+            problem
+                .because(cause)
+                .fix(format!("if {host} has more, copy again")),
         )
-        .because(format!(
-            "no container on {} shows when it last ran",
-            some_of(&from.hosts, NAMED_MAX)
-        ));
-        Some(problem.fix("if it has run there since the copy, copy again"))
     }
 
     fn unexplained_files(&self, name: &str) -> Option<Problem> {

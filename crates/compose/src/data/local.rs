@@ -83,9 +83,30 @@ impl Plan<'_> {
         let is_prepared = self
             .containers
             .iter()
-            .any(|container| container.started.is_none() && container.usages.iter().any(is_there));
-        self.usages.iter().any(is_there)
+            .any(|container| container.last_run.is_none() && container.usages.iter().any(is_there));
+        // The last call has chosen it, but the service still has its container from before.
+        let is_pending = |usage: &Usage| {
+            let earlier = self
+                .container(&usage.service)
+                .map_or(&[][..], |container| &container.usages);
+            !usage.is_former
+                && earlier.iter().any(|other| other.since < usage.since)
+                && !earlier.iter().any(is_there)
+        };
+        self.usages
+            .iter()
+            .any(|usage| is_there(usage) && !is_pending(usage))
             || (self.project.survey.of(Some(place)).shows_use && !is_prepared)
+    }
+
+    /// Whether a local service gets another place for data that it has.
+    pub fn relocates(&self, name: &str) -> bool {
+        self.local.contains(name)
+            && self.present_usages(name).iter().any(|usage| {
+                let place = Some(&usage.place);
+                self.project.survey.of(place).files == Files::Data
+                    && self.project.next_place(name, usage).as_ref() != place
+            })
     }
 
     /// Notes in the choice where the data is once the plan is applied.

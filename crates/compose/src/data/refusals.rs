@@ -34,7 +34,8 @@ pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Obje
                 missing_copy(name, &from, &place, gap)
             }
         }
-        Hazard::Relocation { from, to, gap } => relocation(name, &from, to, gap),
+        Hazard::Relocation { from, to, gap } => relocation(plan, name, &from, to, gap),
+        Hazard::Redirection { title, path } => redirection(name, &title, path),
         Hazard::Departure(place) => departure(plan, name, &place),
         Hazard::SecondWriter { container, usage } => second_writer(name, container, usage),
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
@@ -48,10 +49,10 @@ pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Obje
 /// Completes a sentence about a place.
 fn explained(gap: Gap) -> &'static str {
     match gap {
-        Gap::Empty => "is missing or empty",
+        Gap::Empty => "does not have the data",
         Gap::Running => "lacks what the running original still writes",
         Gap::Used => "has been in use itself, and may have other data",
-        Gap::Older => "was filled before the last start of the original",
+        Gap::Older => "was filled before the original stopped",
     }
 }
 
@@ -123,7 +124,7 @@ fn missing_copy(name: &str, from: &RemoteData, place: &str, gap: Gap) -> Objecti
     let (code, remedy) = match gap {
         Gap::Empty => (
             Code::EmptyCopy,
-            "name it on that host, or copy its data here; or insist, which makes this host its home, and then restore a backup",
+            "name it on that host, or copy all its mounts here, also empty ones; or insist, which makes this host its home, and then restore a backup",
         ),
         _ => (
             Code::OutdatedCopy,
@@ -152,43 +153,59 @@ fn earlier_name(name: &str, earlier: &str) -> String {
     format!(", if it is the former {earlier}")
 }
 
-fn relocation(name: &str, from: &Usage, to: Option<Place>, gap: Gap) -> Objection {
+fn relocation(plan: &Plan<'_>, name: &str, from: &Usage, to: Option<Place>, gap: Gap) -> Objection {
     let Usage {
         service,
         path,
         place,
         ..
     } = from;
-    let (new, cause) = match to {
-        Some(to) => (
-            to.to_string(),
-            format!(
-                "it may write to {path}, where it now gets {to}, which {}",
-                explained(gap)
-            ),
-        ),
-        None => (
-            String::new(),
-            format!("it may write to {path}, where the file no longer mounts that"),
-        ),
-    };
-    let copy = if gap == Gap::Used {
-        "copy the data, and insist"
-    } else {
-        "and copy the data; to go on without it, insist"
-    };
     let problem = Problem::failed(
         PART,
         format!(
             "{name} would leave its data in {place}{}",
             earlier_name(name, service)
         ),
-    )
-    .because(cause)
-    .fix(format!(
-        "mount that place at {path}; or stop {service}, {copy}"
-    ));
+    );
+    let problem = if let Some(to) = &to {
+        let end = if plan.was_used(to) {
+            ", and insist"
+        } else {
+            "; to go on without it, insist"
+        };
+        problem
+            .because(format!(
+                "it may write to {path}, where it now gets {to}, which {}",
+                explained(gap)
+            ))
+            .fix(format!(
+                "mount {place} there; or stop {service}, then empty the new place and copy the data{end}"
+            ))
+    } else {
+        problem
+            .because(format!(
+                "it may write to {path}, where the file no longer mounts that"
+            ))
+            .fix(format!(
+                "mount {place} there; if the program no longer looks at that path, insist"
+            ))
+    };
+    let new = to.map(|to| to.to_string()).unwrap_or_default();
     Objection::new(Code::Relocation, [name, &place.to_string(), &new], problem)
+}
+
+fn redirection(name: &str, title: &str, path: &str) -> Objection {
+    let problem = Problem::failed(
+        PART,
+        format!("{name} would look for its data in another place"),
+    )
+    .because(format!(
+        "it may write to {path}, and {title} leads elsewhere now"
+    ))
+    .fix(format!(
+        "change that back; or stop {name}, move the data, and insist"
+    ));
+    Objection::new(Code::Relocation, [name, path, title], problem)
 }
 
 fn departure(plan: &Plan<'_>, name: &str, place: &str) -> Objection {

@@ -85,7 +85,7 @@ impl<'a> Plan<'a> {
             }
         };
         let meant = inventory.services.iter().filter(is_meant);
-        if let Some(latest) = meant.max_by_key(|other| (other.is_running, other.started)) {
+        if let Some(latest) = meant.max_by_key(|other| (other.is_running, other.last_run)) {
             return Some(latest.clone());
         }
         // Only volumes outlast a plain `down`. One that the file has dropped may be that of any service.

@@ -3,9 +3,10 @@
 //! Callers can pass in three directions: from another host to this one, between two places of this host, and away from it. In the
 //! first two, [`gap`] judges the destination. In the third, the other host has done so, and its home records the verdict.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use catalog::Timestamp;
+use discovery::docker::is_for_logs_or_sockets;
 
 use super::remote::RemoteData;
 use crate::{
@@ -26,7 +27,7 @@ pub(crate) enum Gap {
     Running,
     /// A container has run on the place, so its files may be other data.
     Used,
-    /// The original was started after the place was filled.
+    /// The original has run after the place was filled.
     Older,
 }
 
@@ -45,6 +46,8 @@ pub(crate) enum Hazard<'a> {
         to: Option<Place>,
         gap: Gap,
     },
+    /// It keeps its mounts, but a variable or link with this title no longer leads to the data at `path`.
+    Redirection { title: String, path: &'a str },
     /// It leaves this host, which has data in the place with this title.
     Departure(String),
     /// It begins to write to the place of a container that keeps running.
@@ -60,15 +63,15 @@ pub(crate) enum Hazard<'a> {
 #[derive(Debug, Clone, Copy)]
 struct Original {
     is_running: bool,
-    started: Option<Timestamp>,
+    last_run: Option<Timestamp>,
 }
 
 /// A place has the data if it was filled for that purpose after the last run of the original.
 fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
     let is_older = copy
         .made
-        .zip(original.started)
-        .is_some_and(|(made, started)| made.plus(CLOCK_TOLERANCE) < started);
+        .zip(original.last_run)
+        .is_some_and(|(made, last_run)| made.plus(CLOCK_TOLERANCE) < last_run);
     if !copy.is_filled() {
         Some(Gap::Empty)
     } else if was_used {
@@ -112,6 +115,7 @@ pub(crate) fn hazards<'a>(
                 );
             }
         }
+        hazards.extend(container.and_then(|container| redirection(plan, container)));
         hazards.extend(second_writer(plan, name, containers));
     }
     hazards
@@ -121,7 +125,7 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
     let (project, service) = (plan.project, &plan.project.services[name]);
     let original = Original {
         is_running: from.service.is_running,
-        started: from.service.started,
+        last_run: from.service.last_run,
     };
     let was_here = plan.previous.services.contains(name) || plan.was_home(name);
     let gap_of = |mount: &Mount| {
@@ -139,8 +143,9 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
     let copied = copies.map(|mount| project.contents(mount).files).max();
     // No command can look into the mounts of the original. So beside a copy, the others may be settings, or empty there too.
     let is_excused = |mount: &Mount| match project.contents(mount).files {
+        _ if is_for_logs_or_sockets(&mount.target) => copied.is_some(),
         Files::Missing => mount.is_anonymous() && copied == Some(Files::Data),
-        Files::None => mount.is_named_volume() && copied == Some(Files::Data),
+        Files::None => copied == Some(Files::Data),
         Files::Unwritten => copied.is_some(),
         Files::Data => false,
     };
@@ -176,7 +181,7 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>
     let (survey, to) = (&plan.project.survey, plan.project.next_place(name, &from));
     let copy = survey.of(to.as_ref());
     let is_at_stake = match survey.of(Some(&from.place)).files {
-        _ if to.as_ref() == Some(&from.place) => false,
+        _ if to.as_ref() == Some(&from.place) || is_for_logs_or_sockets(&from.path) => false,
         Files::Missing | Files::None => false,
         // Each release may bring its own settings, or do without them.
         Files::Unwritten => to.is_some() && !copy.is_filled(),
@@ -185,7 +190,7 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>
     let container = plan.container(&from.service);
     let original = Original {
         is_running: container.is_some_and(|container| container.is_running),
-        started: container.and_then(|container| container.started),
+        last_run: container.and_then(|container| container.last_run),
     };
     let gap = gap(
         original,
@@ -193,6 +198,39 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>
         to.as_ref().is_some_and(|place| plan.was_used(place)),
     )?;
     is_at_stake.then_some(Hazard::Relocation { from, to, gap })
+}
+
+fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Hazard<'a>> {
+    let (project, service) = (plan.project, &plan.project.services[&container.service]);
+    for usage in &container.usages {
+        let files = project.survey.of(Some(&usage.place)).files;
+        // The engine has created the directory of a running container. So a link has changed, and no choice knows the old target.
+        let linked = service
+            .data_mounts()
+            .find(|mount| mount.is_link_to(&usage.place));
+        if let Some(mount) = linked.filter(|_| {
+            files == Files::Missing && container.is_running && plan.previous.usages.is_empty()
+        }) {
+            return Some(Hazard::Redirection {
+                title: mount.title(),
+                path: &usage.path,
+            });
+        }
+        for (variable, path) in &container.path_variables {
+            let next = service
+                .environment
+                .get(variable)
+                .and_then(|value| value.as_str());
+            let is_changed = next.is_some_and(|next| Path::new(next) != Path::new(path));
+            if is_changed && files == Files::Data && Path::new(path).starts_with(&usage.path) {
+                return Some(Hazard::Redirection {
+                    title: variable.clone(),
+                    path,
+                });
+            }
+        }
+    }
+    None
 }
 
 /// Returns the title of the place whose data the callers would no longer see.

@@ -34,6 +34,24 @@ fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
     project
 }
 
+/// The database, with this source at `/data`.
+fn running(source: &str) -> LocalContainer {
+    let usage = Usage {
+        service: "db".into(),
+        path: "/data".into(),
+        place: place(source),
+        since: Timestamp::EPOCH,
+        is_former: false,
+    };
+    LocalContainer {
+        service: "db".into(),
+        is_running: true,
+        last_run: Some(Timestamp::EPOCH),
+        usages: vec![usage],
+        ..LocalContainer::default()
+    }
+}
+
 fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalContainer]) -> bool {
     let plan = Plan::new(project, names("db"), None, cluster, containers);
     let objections = guards::objections(&plan, containers);
@@ -76,6 +94,12 @@ fn move_needs_the_data_of_every_mount() {
         ("/srv/init:/init", &[scripts], true),
         ("one:/wal two:/data", &[copy], true),
         ("one:/data two:/dumps", &[copy, ("two", Files::None)], false),
+        (
+            "one:/data /srv/dumps:/dumps",
+            &[copy, ("/srv/dumps", Files::None)],
+            false,
+        ),
+        ("one:/data two:/var/run/postgresql", &[copy], false),
         ("one:/data :/config", &[copy], false),
     ] {
         assert_eq!(
@@ -102,22 +126,12 @@ fn release_keeps_each_place_with_data_at_its_path() {
         (("/srv/1", Files::Unwritten), "", false),
         (("/srv/data", Files::Data), "/srv:/", false),
     ] {
-        let usage = Usage {
-            service: "db".into(),
-            path: "/data".into(),
-            place: place(old.0),
-            since: Timestamp::EPOCH,
-            is_former: false,
-        };
-        let running = LocalContainer {
-            service: "db".into(),
-            is_running: true,
-            started: Some(Timestamp::EPOCH),
-            usages: vec![usage],
-            ..LocalContainer::default()
-        };
         assert_eq!(
-            is_refused(&shop(mounts, &[old, checkout]), &cluster(&[]), &[running]),
+            is_refused(
+                &shop(mounts, &[old, checkout]),
+                &cluster(&[]),
+                &[running(old.0)]
+            ),
             expected,
             "{old:?} {mounts}"
         );
@@ -128,4 +142,47 @@ fn release_keeps_each_place_with_data_at_its_path() {
 fn anonymous_scratch_volume_needs_no_home() {
     assert!(!file(&shop(":/tmp", &[]), "db", "").contains("SidecarData"));
     assert!(file(&shop("one:/tmp", &[]), "db", "").contains("SidecarData"));
+}
+
+#[test]
+fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() {
+    let at = |seconds| Some(Timestamp::EPOCH.plus(std::time::Duration::from_secs(seconds)));
+    let (mut project, cluster) = (
+        shop("two:/data", &[("one", Files::Data), ("two", Files::Data)]),
+        cluster(&[]),
+    );
+    let stopped = [LocalContainer {
+        is_running: false,
+        last_run: at(20),
+        ..running("one")
+    }];
+    project.survey.at = at(40);
+    project.survey.contents[1].1.made = at(10);
+    assert!(is_refused(&project, &cluster, &stopped));
+    project.survey.contents[1].1.made = at(30);
+    let mut previous = None;
+    for _ in 0..2 {
+        let mut plan = Plan::new(&project, names("db"), previous.as_ref(), &cluster, &stopped);
+        assert!(guards::objections(&plan, &stopped).is_empty() && plan.relocates("db"));
+        plan.remember_usages();
+        previous = Some(plan.choice);
+    }
+}
+
+#[test]
+fn variable_with_the_path_of_the_data_has_to_stay() {
+    let container = [LocalContainer {
+        path_variables: vec![("PGDATA".into(), "/data".into())],
+        ..running("one")
+    }];
+    for (path, expected) in [("/data/", false), ("/data/pgdata", true)] {
+        let mut project = shop("one:/data", &[("one", Files::Data)]);
+        project
+            .services
+            .get_mut("db")
+            .unwrap()
+            .environment
+            .insert("PGDATA".into(), path.into());
+        assert_eq!(is_refused(&project, &cluster(&[]), &container), expected);
+    }
 }

@@ -71,8 +71,8 @@ pub struct DataService {
     pub service: String,
     /// Whether its container runs, is paused, or waits for a restart.
     pub is_running: bool,
-    /// The last start of that container; null without one.
-    pub started: Option<Timestamp>,
+    /// The start of that container if it runs, or else its end; null without one.
+    pub last_run: Option<Timestamp>,
     /// The paths at which it has volumes for data.
     pub volume_paths: Vec<String>,
     /// The same for directories of the host.

@@ -47,13 +47,13 @@ pub async fn take(
     containers.retain(may_have_data);
     containers.truncate(ENTRIES_MAX);
     for container in &containers {
-        let started = match client.inspect(&container.id).await {
+        let last_run = match client.inspect(&container.id).await {
             Err(error) if error.is_not_found() => None,
-            inspected => inspected?.started_at,
+            inspected => inspected.map(|state| state.running_since.or(state.ended_at))?,
         };
         inventory
             .services
-            .extend(started.map(|nanos| describe(container, nanos)));
+            .extend(last_run.map(|nanos| describe(container, nanos)));
     }
     if let Some(stored) =
         StoredChoice::latest(&client.volumes(choice::LABEL).await?).remove(project)
@@ -105,7 +105,7 @@ fn may_have_data(container: &Container) -> bool {
         && labelled.unwrap_or_else(has_mount)
 }
 
-fn describe(container: &Container, started: i64) -> DataService {
+fn describe(container: &Container, last_run: i64) -> DataService {
     let paths = |is_wanted: fn(&ContainerMount) -> bool| {
         let mounts = container.mounts().into_iter().filter(is_wanted);
         mounts.map(|mount| mount.destination).collect()
@@ -116,7 +116,7 @@ fn describe(container: &Container, started: i64) -> DataService {
             .unwrap_or_default()
             .to_owned(),
         is_running: !container.is_stopped(),
-        started: Some(Timestamp::from_unix_nanos(started.into())),
+        last_run: Some(Timestamp::from_unix_nanos(last_run.into())),
         volume_paths: paths(ContainerMount::is_data_volume),
         directory_paths: paths(project::is_data_directory),
     }

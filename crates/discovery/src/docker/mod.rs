@@ -69,7 +69,7 @@ pub use self::{
     endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     labels::LabelRules,
     names::Naming,
-    types::{ContainerMount, is_scratch_path},
+    types::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
 };
 
 /// Settings for the discovery of containers.

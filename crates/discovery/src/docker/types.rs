@@ -20,5 +20,5 @@ pub(super) use self::{
 };
 pub use self::{
     event::CHOICE_PREFIX,
-    mount::{ContainerMount, is_scratch_path},
+    mount::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
 };

@@ -36,7 +36,7 @@ struct Database {
     place: usize,
     is_plain: bool,
     is_running: bool,
-    started: u64,
+    last_run: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -213,7 +213,7 @@ impl World {
             place,
             is_plain,
             is_running: true,
-            started: clock,
+            last_run: clock,
         });
         host.has_run_on[place] = true;
         let empty = Data {
@@ -420,12 +420,12 @@ impl World {
             service: database.name.into(),
             is_running: database.is_running,
             has_labels: !database.is_plain,
-            started: Some(at(database.started)),
+            last_run: Some(at(database.last_run)),
             usages: vec![Usage {
                 service: database.name.into(),
                 path: "/data".into(),
                 place: self.place(database.place),
-                since: at(database.started),
+                since: at(database.last_run),
                 is_former: false,
             }],
             ..LocalContainer::default()
@@ -459,7 +459,7 @@ impl World {
         let service = |database: &Database| DataService {
             service: database.name.into(),
             is_running: database.is_running,
-            started: Some(at(database.started)),
+            last_run: Some(at(database.last_run)),
             volume_paths: vec!["/data".into()],
             directory_paths: Vec::new(),
         };

@@ -18,8 +18,6 @@ pub(crate) struct Inspected {
     /// Start of the current run by the engine's clock, in nanoseconds since the epoch; `None` if the container
     /// does not run.
     pub(crate) running_since: Option<i64>,
-    /// The same for the last run, even if that has ended.
-    pub(crate) started_at: Option<i64>,
     /// The container's stop signal, if it is not the default one.
     pub(crate) stop_signal: Option<u8>,
     /// Grace period after the stop signal, in seconds, if it is not the default one; negative means no limit.
@@ -184,9 +182,7 @@ pub(crate) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
         .network_settings
         .iter()
         .flat_map(NetworkSettings::subnets);
-    let started_at = nanos(state.started_at);
     Ok(Inspected {
-        started_at,
         addresses: subnets.map(|(_, subnet)| subnet.addr()).collect(),
         resolv_conf: raw.resolv_conf_path.unwrap_or_default().into(),
         removes_itself: host_config.auto_remove == Some(true),
@@ -197,7 +193,7 @@ pub(crate) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
         ports: fixed.chain(others).collect(),
         ended_at: nanos(state.finished_at),
         is_out_of_memory: state.is_out_of_memory == Some(true),
-        running_since: started_at.filter(|_| state.running == Some(true)),
+        running_since: nanos(state.started_at).filter(|_| state.running == Some(true)),
         stop_signal: config.stop_signal.and_then(|signal| match signal {
             Value::String(text) => parse_signal(&text),
             other => parse_signal(&other.to_string()),

@@ -55,11 +55,18 @@ impl ContainerMount {
 
 /// Whether an anonymous volume at this path of a container is scratch space. Whoever names a volume wants to keep it.
 pub fn is_scratch_path(path: &str) -> bool {
-    let path = Path::new(path);
     // Not the paths below these: Kafka keeps its messages in `/tmp/kafka-logs`.
-    let is_temporary = ["/tmp", "/var/tmp"].map(Path::new).contains(&path);
-    let mut trees = ["/run", "/var/run", "/var/log"].iter();
-    is_temporary || trees.any(|tree| path.starts_with(tree)) || path.ends_with("node_modules")
+    let is_temporary = ["/tmp", "/var/tmp"]
+        .map(Path::new)
+        .contains(&Path::new(path));
+    is_temporary || is_for_logs_or_sockets(path) || Path::new(path).ends_with("node_modules")
+}
+
+/// Whether a path of a container is for files that its program does not need at its next start.
+pub fn is_for_logs_or_sockets(path: &str) -> bool {
+    ["/run", "/var/run", "/var/log"]
+        .iter()
+        .any(|tree| Path::new(path).starts_with(tree))
 }
 
 #[cfg(test)]

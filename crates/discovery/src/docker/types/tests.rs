@@ -159,7 +159,6 @@ fn parses_full_and_empty_inspections() {
         addresses: vec![[172, 17, 0, 2].into()],
         is_restarted: false,
         running_since: Some(1_000_000_005),
-        started_at: Some(1_000_000_005),
         stop_signal: Some(3),
         stop_timeout: Some(30),
         health: Some(EngineHealth {

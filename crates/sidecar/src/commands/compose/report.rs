@@ -162,7 +162,7 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for (name, drawback) in &plan.recreated {
         let reason = drawback.as_ref().map(explained);
-        if plan.choice.relocates(name) {
+        if plan.relocates(name) {
             notes.push(format!("Warning: `up` recreates {name} with another place for its data. The old one is not deleted."));
         } else if plan.has_data_here(name) {
             let reason = reason.as_deref().unwrap_or("its settings have changed");
