@@ -259,7 +259,12 @@ impl Agent {
         let traffic = self.start_traffic(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
-        let is_current_rx = self.start_attachment(&handle, &views_rx, &commands_tx, keys.clone());
+        // No change reaches a copy, so it is never ready, and serves no guest.
+        let is_current_rx = if is_copy {
+            watch::channel(false).1
+        } else {
+            self.start_attachment(&handle, &views_rx, &commands_tx, keys.clone())
+        };
         let catalog = (views_rx.clone(), is_current_rx.clone());
         self.start_guests(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
         let (join_state_rx, is_excluded_rx) = self.start_join_state(&handle, keys.clone());

@@ -427,8 +427,7 @@ fn copy_of_the_home_stays_out_whichever_boots_first() {
     let stays_out = |copy: &Agent| {
         let problem = format!("the machine at {} is a copy of old", copy.host.ip);
         run_until(&copy.host, "doctor", 1, &[&problem]);
-        wait_ready(copy);
-        assert_eq!(copy.expect_members(&["old"]), Ok(()));
+        assert!(copy.expect_ready().is_err());
     };
 
     // So far, this is a change of the address.
@@ -444,8 +443,12 @@ fn copy_of_the_home_stays_out_whichever_boots_first() {
     let mut copy = copy.start();
     stays_out(&copy);
     stop(&mut agents[0], Signal::TERM);
-    replace(&mut copy, &sidecar());
+    stop(&mut copy, Signal::TERM);
+    copy.restart();
     stays_out(&copy);
+    // One of its seeds is the address of the copy.
+    replace(&mut agents[1], &sidecar());
+    assert_eq!(agents[1].expect_members(&["front"]), Ok(()));
 
     copy.set("SIDECAR_NODE_NAME", "renamed");
     replace(&mut copy, &sidecar());

@@ -81,7 +81,10 @@ impl Agent {
         })?;
         startup_log::log_gossip(advertised, &handle);
         let namesake = self.start_copy_test(&handle, &responder, stored).await;
-        if !namesake.is_copy {
+        if namesake.is_copy {
+            // Members may have its address as a seed.
+            handle.set_detached(true).await;
+        } else {
             self.start_known_members(&handle, stored).await;
         }
         let status_tx = &self.statuses.cluster_tx;
