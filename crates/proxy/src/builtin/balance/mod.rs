@@ -34,7 +34,7 @@ use routes::Destination;
 use self::affinity::{Affinity, Score};
 use super::{
     limits::Limits,
-    upstream::{Upstream, silent_host_wait::Wait},
+    upstream::{Upstream, silence::Wait},
 };
 use crate::lock;
 
@@ -494,7 +494,7 @@ impl SelectedEndpoint {
         self.endpoint.destination
     }
 
-    /// Records that its host has not answered. Returns whether the client [waits](super::upstream::silent_host_wait) for it.
+    /// Records that its host has not answered. Returns whether the client [waits](super::upstream::silence) for it.
     pub(super) fn is_awaited(&self, wait: &mut Wait, now: Instant) -> bool {
         let endpoint = &self.endpoint;
         // No network lies between this host and its own containers.

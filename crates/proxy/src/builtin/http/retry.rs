@@ -5,7 +5,7 @@
 //! repeated once, as it may be the cause. If its host has vanished, the other endpoints are tried as well: several hosts
 //! can lose their power together.
 //!
-//! A request that no other endpoint can serve as well [waits](crate::builtin::upstream::silent_host_wait) for a host that does not answer.
+//! A request that no other endpoint can serve as well [waits](crate::builtin::upstream::silence) for a host that does not answer.
 
 use std::{
     borrow::Cow,
@@ -29,7 +29,7 @@ use crate::{
         tcp::connection,
         upstream::{
             Upstream,
-            silent_host_wait::{RETRY_PAUSE, Wait},
+            silence::{RETRY_PAUSE, Wait},
         },
     },
     lost_host_signs::is_host_unreachable,

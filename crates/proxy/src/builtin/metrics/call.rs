@@ -21,7 +21,7 @@ pub(in crate::builtin) struct Call<'a> {
     instance: Option<Arc<Meter>>,
     started: Instant,
     stage: Stage,
-    pub(in crate::builtin) instance_wait: InstanceWait,
+    pub(in crate::builtin) deadline: ClientDeadline,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,14 +34,14 @@ enum Stage {
     Over,
 }
 
-/// Time for which a client waits, as far as its request shows.
+/// Time at which a client gives up, as far as its request shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::builtin) enum InstanceWait {
+pub(in crate::builtin) enum ClientDeadline {
     Unknown,
     /// A gRPC call with a deadline. If it is cancelled from this time on, its status is `DEADLINE_EXCEEDED`.
-    Until(Instant),
+    At(Instant),
     /// A gRPC call without one. It may be a subscription, whose response can begin at any time.
-    Unlimited,
+    Never,
 }
 
 impl<'a> Call<'a> {
@@ -53,7 +53,7 @@ impl<'a> Call<'a> {
             instance: None,
             started,
             stage: Stage::Waiting,
-            instance_wait: InstanceWait::Unknown,
+            deadline: ClientDeadline::Unknown,
         }
     }
 
@@ -78,8 +78,7 @@ impl<'a> Call<'a> {
 
     /// Returns the time at which to call [`Self::set_overdue`], if that is still to be done.
     pub(in crate::builtin) fn overdue_at(&self) -> Option<Instant> {
-        let is_expected =
-            self.stage == Stage::Waiting && self.instance_wait != InstanceWait::Unlimited;
+        let is_expected = self.stage == Stage::Waiting && self.deadline != ClientDeadline::Never;
         is_expected.then(|| self.started + OVERDUE_AFTER)
     }
 
@@ -149,9 +148,9 @@ impl<'a> Call<'a> {
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        match (self.stage, self.instance_wait) {
+        match (self.stage, self.deadline) {
             (Stage::Waiting | Stage::Overdue, _) => self.fail(),
-            (Stage::Answered, InstanceWait::Until(deadline)) if deadline <= Instant::now() => {
+            (Stage::Answered, ClientDeadline::At(deadline)) if deadline <= Instant::now() => {
                 self.fail();
             }
             _ => {}

@@ -114,17 +114,17 @@ impl ScrapeServer {
     async fn connect(&self, target: &ScrapeTarget) -> io::Result<Link> {
         let no_way = || io::Error::other("its host is dead, or has no tunnel");
         let destination = target.destination().ok_or_else(no_way)?;
-        let (shared, instance_wait) = (&self.shared, self.shared.limits.connect_timeout_last);
+        let (shared, connect_timeout) = (&self.shared, self.shared.limits.connect_timeout_last);
         Ok(match destination.tunnel {
             Some(tunnel) => {
                 let opening = shared
                     .tunnels
-                    .open(destination.address, tunnel.tag, instance_wait);
+                    .open(destination.address, tunnel.tag, connect_timeout);
                 Link::Tunnel(opening.await?)
             }
             None => {
                 let upstream = Upstream::new(destination);
-                Link::Tcp(timeout(instance_wait, connect_directly(&upstream, shared)).await??)
+                Link::Tcp(timeout(connect_timeout, connect_directly(&upstream, shared)).await??)
             }
         })
     }

@@ -35,7 +35,7 @@ use crate::builtin::{
 };
 
 /// Time for which clients wait in the sockets while their service is down. Most often it is being deployed or moved.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time for a stand-in to say hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for open connections when their stand-in stops.
@@ -62,7 +62,7 @@ struct LentPort {
     served: Arc<ServedPort>,
     listener: Listener,
     /// End of the wait of its clients, while no instance serves it or starts.
-    patience_end: Option<Instant>,
+    wait_end: Option<Instant>,
     /// Whether new clients wait in their `connect`.
     ignores_connects: bool,
 }
@@ -177,7 +177,7 @@ impl StandInSession {
             self.request(*port).await?;
         }
         let mut reported = None;
-        let mut patience_end = None;
+        let mut wait_end = None;
         loop {
             let routes = self.service.routes_rx.borrow_and_update().clone();
             let service = routes.get(&self.service.name).cloned().unwrap_or_default();
@@ -202,22 +202,20 @@ impl StandInSession {
                 // Only such a stand-in undoes this when its proxy has gone.
                 self.ports.iter_mut().for_each(LentPort::delay_connects);
             }
-            patience_end = (service.availability == Availability::Down)
-                .then(|| patience_end.unwrap_or(now + PATIENCE));
+            wait_end = (service.availability == Availability::Down)
+                .then(|| wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
             // Without a verdict, the health of the stand-in stays.
             let verdict = match service.availability {
                 Availability::Routed => Some(Message::Routed),
-                _ => patience_end
-                    .filter(|end| *end <= now)
-                    .map(|_| Message::Down),
+                _ => wait_end.filter(|end| *end <= now).map(|_| Message::Down),
             };
             if let Some(verdict) = verdict.filter(|verdict| reported.as_ref() != Some(verdict)) {
                 self.channel.send(&verdict, None).await?;
                 reported = Some(verdict);
                 self.shared.news.notify_one();
             }
-            let ends = self.ports.iter().filter_map(|port| port.patience_end);
-            let next_end = ends.chain(patience_end).filter(|end| *end > now).min();
+            let ends = self.ports.iter().filter_map(|port| port.wait_end);
+            let next_end = ends.chain(wait_end).filter(|end| *end > now).min();
             tokio::select! {
                 _ = self.service.routes_rx.changed() => {}
                 _ = self.service.scrapes_rx.changed() => {}
@@ -287,7 +285,7 @@ impl StandInSession {
             let yields = port.key.0 == Protocol::Tcp
                 && !service.serves(port.key)
                 && self.service.has_partner_at(port.key, routes);
-            yields || (!stays && port.patience_end.is_some_and(|end| end <= now))
+            yields || (!stays && port.wait_end.is_some_and(|end| end <= now))
         };
         while let Some(index) = self.ports.iter().position(is_due) {
             self.ports[index].served.instance_wait.set(Outlook::None);
@@ -334,7 +332,7 @@ impl StandInSession {
                     key: port,
                     served,
                     listener,
-                    patience_end: None,
+                    wait_end: None,
                     ignores_connects: false,
                 });
             }
@@ -361,8 +359,8 @@ impl LentPort {
     async fn follow(&mut self, service: &NamedService, now: Instant) {
         let is_served = service.serves(self.key);
         let is_down = !is_served && service.availability != Availability::Starting;
-        self.patience_end = is_down.then(|| self.patience_end.unwrap_or(now + PATIENCE));
-        let outlook = match self.patience_end {
+        self.wait_end = is_down.then(|| self.wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
+        let outlook = match self.wait_end {
             _ if is_served => Outlook::Routed,
             Some(end) if end <= now => Outlook::None,
             _ => Outlook::Expected,

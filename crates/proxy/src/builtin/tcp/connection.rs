@@ -29,7 +29,7 @@ use crate::{
         socket_options::{set_socket_options, within},
         upstream::{
             Upstream,
-            silent_host_wait::{RETRY_PAUSE, SLOW_CONNECT, Silence, Wait},
+            silence::{RETRY_PAUSE, SLOW_CONNECT, Silence, Wait},
             source_ports::is_taken,
         },
     },
@@ -152,7 +152,7 @@ pub(in crate::builtin) async fn relay(
 }
 
 /// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once, unless the client
-/// [waits](crate::builtin::upstream::silent_host_wait) for a silent host.
+/// [waits](crate::builtin::upstream::silence) for a silent host.
 ///
 /// # Errors
 /// When none accepts before the deadline, or the route no longer admits the client.
@@ -202,7 +202,7 @@ pub(in crate::builtin) async fn dial(
     let limits = &shared.limits;
     let destination = selected.destination();
     let address = destination.address;
-    let instance_wait = selected.connect_timeout(limits);
+    let connect_timeout = selected.connect_timeout(limits);
     let silence = &selected.upstream().silence;
     let began = Instant::now();
     let was_untried = silence.is_untried();
@@ -211,13 +211,16 @@ pub(in crate::builtin) async fn dial(
     let attempt = loop {
         let attempt = match destination.tunnel {
             // Boxed, so that a tunnel takes no room in the task of every connection.
-            Some(tunnel) => Box::pin(shared.tunnels.open(address, tunnel.tag, instance_wait))
+            Some(tunnel) => Box::pin(shared.tunnels.open(address, tunnel.tag, connect_timeout))
                 .await
                 .map(Link::Tunnel),
-            None => within(instance_wait, connect_directly(selected.upstream(), shared))
-                .await
-                .and_then(|stream| reject_loop(stream, port))
-                .map(Link::Tcp),
+            None => within(
+                connect_timeout,
+                connect_directly(selected.upstream(), shared),
+            )
+            .await
+            .and_then(|stream| reject_loop(stream, port))
+            .map(Link::Tcp),
         };
         match attempt {
             // Without a free descriptor no other endpoint could be reached either, so wait for this one.

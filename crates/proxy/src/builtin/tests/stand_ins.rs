@@ -80,7 +80,7 @@ async fn lend(rig: &mut Rig, directory: &TempDir, socket: &TcpListener) -> Stand
     channel
 }
 
-async fn exhaust_patience() {
+async fn outlast_accept_wait() {
     tokio::time::pause();
     // A paused clock advances only when all tasks have seen the latest routes.
     tokio::time::sleep(Duration::from_secs(31)).await;
@@ -96,7 +96,7 @@ async fn port_opens_with_an_instance_and_closes_when_the_service_stays_down() {
         !status.stand_ins.services.is_empty()
     })
     .await;
-    exhaust_patience().await;
+    outlast_accept_wait().await;
     assert_eq!(next(&channel).await, Message::Down);
     for _ in 0..2 {
         let (socket, _) = listen().await;
@@ -108,7 +108,7 @@ async fn port_opens_with_an_instance_and_closes_when_the_service_stays_down() {
             .unwrap();
         assert_eq!(next(&channel).await, Message::Routed);
         route_database(&mut rig, &[]).await;
-        exhaust_patience().await;
+        outlast_accept_wait().await;
         assert_eq!(next(&channel).await, Message::Close(PORT));
         assert_eq!(next(&channel).await, Message::Down);
     }
@@ -167,7 +167,7 @@ async fn clients_of_a_service_that_stays_down_get_a_reset() {
     let mut rig = proxy(&directory, &[]).await;
     let channel = lend(&mut rig, &directory, &socket).await;
     let mut client = TcpStream::connect(address).await.unwrap();
-    exhaust_patience().await;
+    outlast_accept_wait().await;
     assert_eq!(next(&channel).await, Message::Down);
     assert_eq!(read_to_end(&mut client).await, RESET);
 }

@@ -81,7 +81,7 @@ impl Session {
     pub(in crate::builtin) fn open(
         slot: &CarrierSlot,
         (address, tag): (SocketAddr, u64),
-        instance_wait: Duration,
+        connect_timeout: Duration,
         refused: &CancellationToken,
         tunnels: &Arc<Tunnels>,
         unheard_max: Duration,
@@ -113,7 +113,7 @@ impl Session {
             tokio::spawn(carrier.clone().run(
                 address,
                 tag,
-                instance_wait,
+                connect_timeout,
                 tunnels.clone(),
                 unheard_max,
             ));
@@ -157,12 +157,12 @@ impl Carrier {
         self: Arc<Self>,
         address: SocketAddr,
         tag: u64,
-        instance_wait: Duration,
+        connect_timeout: Duration,
         tunnels: Arc<Tunnels>,
         unheard_max: Duration,
     ) {
         let carrying = async {
-            let stream = tunnels.open(address, tag, instance_wait).await?;
+            let stream = tunnels.open(address, tag, connect_timeout).await?;
             let channel = stream.channel();
             set_socket_options(Socket::Tunnel(channel).tcp(), Some(unheard_max));
             let deliver = |number, reply: Option<&[u8]>| {

@@ -74,7 +74,7 @@ struct IdleChannel {
 }
 
 impl Tunnels {
-    /// Opens a stream to the port with this `tag` on the host at `address`. Each round trip may take `patience`, so a distant
+    /// Opens a stream to the port with this `tag` on the host at `address`. Each round trip may take `step_timeout`, so a distant
     /// host is as reachable as without a tunnel, and a dead one fails as soon.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ impl Tunnels {
         &self,
         address: SocketAddr,
         tag: u64,
-        instance_wait: Duration,
+        step_timeout: Duration,
     ) -> io::Result<Stream> {
         let pool = lock(&self.pools)
             .entry(address)
@@ -100,7 +100,7 @@ impl Tunnels {
                 None => {
                     attempts += 1;
                     // Boxed, so that a handshake takes no room in the task of every connection.
-                    Box::pin(self.add_channel(address, &pool, instance_wait)).await
+                    Box::pin(self.add_channel(address, &pool, step_timeout)).await
                 }
             };
             let requested = async {
@@ -117,7 +117,7 @@ impl Tunnels {
                         }
                     }
                 };
-                let verdict = within(instance_wait, answered).await?;
+                let verdict = within(step_timeout, answered).await?;
                 Ok::<_, io::Error>((channel, verdict))
             };
             let requested = requested.await;
@@ -139,7 +139,7 @@ impl Tunnels {
                 }
                 Err(error) => {
                     // The other connections may be dead, too, unless they have just worked.
-                    pool.keep_younger(instance_wait);
+                    pool.keep_younger(step_timeout);
                     return Err(error);
                 }
             }
@@ -180,15 +180,15 @@ impl Tunnels {
         &self,
         address: SocketAddr,
         pool: &Pool,
-        instance_wait: Duration,
+        step_timeout: Duration,
     ) -> io::Result<Arc<Channel>> {
         let connecting = async {
             if let Some(channel) = pool.take() {
                 return Ok(channel);
             }
-            self.connect(address, &pool.handshakes, instance_wait).await
+            self.connect(address, &pool.handshakes, step_timeout).await
         };
-        pool.handshakes.run(instance_wait, connecting).await
+        pool.handshakes.run(step_timeout, connecting).await
     }
 
     /// Connects to a host with the first key that it accepts. Its passes may be still to come.
@@ -199,14 +199,14 @@ impl Tunnels {
         &self,
         address: SocketAddr,
         queue: &HandshakeQueue,
-        instance_wait: Duration,
+        step_timeout: Duration,
     ) -> io::Result<Arc<Channel>> {
         let mut rejection =
             io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
         for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
             // The first message is ready before the connection, so that the peer's agent need not wait for it.
             let client = client?;
-            let tcp = match within(instance_wait, self.connect_tcp(address)).await {
+            let tcp = match within(step_timeout, self.connect_tcp(address)).await {
                 Ok(tcp) => tcp,
                 // A local firewall also causes `PermissionDenied`. Callers take that kind for a rejected key,
                 // so report another one.
@@ -217,7 +217,7 @@ impl Tunnels {
             };
             set_socket_options(&tcp, None);
             match queue
-                .wait(instance_wait, Channel::establish(tcp, client, address))
+                .wait(step_timeout, Channel::establish(tcp, client, address))
                 .await
             {
                 Ok(channel) => {

@@ -39,15 +39,15 @@ impl HandshakeQueue {
     /// Runs a handshake in its turn. The handshake limits its own time.
     ///
     /// # Errors
-    /// Those of the handshake; `TimedOut` if none has succeeded during the last `patience` of the wait.
+    /// Those of the handshake; `TimedOut` if none has succeeded during the last `stall_timeout` of the wait.
     pub(super) async fn run<T>(
         &self,
-        instance_wait: Duration,
+        stall_timeout: Duration,
         handshake: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let queued = Instant::now();
         let _turn = self.turns.acquire().await;
-        if queued.max(*lock(&self.last_success)).elapsed() >= instance_wait {
+        if queued.max(*lock(&self.last_success)).elapsed() >= stall_timeout {
             return Err(ErrorKind::TimedOut.into());
         }
         let connection = handshake.await?;
@@ -58,19 +58,19 @@ impl HandshakeQueue {
     /// Waits for the answer to a handshake, which may be in a queue of the other host.
     ///
     /// # Errors
-    /// Those of the answer; `TimedOut` if no handshake has succeeded during the last `patience` of the wait.
+    /// Those of the answer; `TimedOut` if no handshake has succeeded during the last `stall_timeout` of the wait.
     pub(super) async fn wait<T>(
         &self,
-        instance_wait: Duration,
+        stall_timeout: Duration,
         answer: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let (start, mut answer) = (Instant::now(), pin!(answer));
-        let mut deadline = start + instance_wait;
+        let mut deadline = start + stall_timeout;
         while Instant::now() < deadline {
             if let Ok(answer) = timeout_at(deadline, &mut answer).await {
                 return answer;
             }
-            deadline = (*lock(&self.last_success) + instance_wait).min(start + ANSWER_TIME_MAX);
+            deadline = (*lock(&self.last_success) + stall_timeout).min(start + ANSWER_TIME_MAX);
         }
         Err(ErrorKind::TimedOut.into())
     }
@@ -83,7 +83,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(800);
+    const STALL_TIMEOUT: Duration = Duration::from_millis(800);
 
     /// Returns the number of successes in a burst of 1,000 handshakes, and its duration.
     async fn burst(queue: &HandshakeQueue, takes: Duration, succeeds: bool) -> (usize, Duration) {
@@ -94,16 +94,19 @@ mod tests {
                 .ok_or_else(|| ErrorKind::TimedOut.into())
         };
         let began = Instant::now();
-        let outcomes = join_all((0..1000).map(|_| queue.run(PATIENCE, handshake()))).await;
+        let outcomes = join_all((0..1000).map(|_| queue.run(STALL_TIMEOUT, handshake()))).await;
         (outcomes.iter().flatten().count(), began.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
     async fn burst_waits_for_a_slow_host_but_not_for_a_dead_one() {
         let queue = HandshakeQueue::new();
-        assert_eq!(burst(&queue, PATIENCE, false).await, (0, PATIENCE));
+        assert_eq!(
+            burst(&queue, STALL_TIMEOUT, false).await,
+            (0, STALL_TIMEOUT)
+        );
         // Two round trips.
-        let slow = PATIENCE * 3 / 2;
+        let slow = STALL_TIMEOUT * 3 / 2;
         assert_eq!(burst(&queue, slow, true).await, (1000, slow * 16));
     }
 
@@ -112,11 +115,11 @@ mod tests {
         let queue = HandshakeQueue::new();
         let wait = async || {
             let (start, never) = (Instant::now(), std::future::pending::<io::Result<()>>());
-            queue.wait(PATIENCE, never).await.unwrap_err();
+            queue.wait(STALL_TIMEOUT, never).await.unwrap_err();
             start.elapsed()
         };
-        assert_eq!(wait().await, PATIENCE);
-        let (waited, (_, took)) = tokio::join!(wait(), burst(&queue, PATIENCE / 8, true));
-        assert_eq!(waited, took + PATIENCE);
+        assert_eq!(wait().await, STALL_TIMEOUT);
+        let (waited, (_, took)) = tokio::join!(wait(), burst(&queue, STALL_TIMEOUT / 8, true));
+        assert_eq!(waited, took + STALL_TIMEOUT);
     }
 }

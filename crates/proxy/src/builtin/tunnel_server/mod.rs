@@ -121,7 +121,7 @@ async fn establish(
 async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
     let tunnels = &shared.tunnels;
     // The first request follows the handshake at once.
-    let mut instance_wait = HANDSHAKE_TIMEOUT;
+    let mut idle_timeout = HANDSHAKE_TIMEOUT;
     let mut retiring = pin!(shared.retiring.cancelled());
     let mut cut_off = pin!(shared.cut_off.cancelled());
     loop {
@@ -129,7 +129,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
         let request = tokio::select! {
             biased;
             () = &mut retiring => return Ok(()),
-            request = timeout(instance_wait, channel.read_array()) => request??.map(Request::decode),
+            request = timeout(idle_timeout, channel.read_array()) => request??.map(Request::decode),
         };
         drop(idle);
         // A retired connection, such as one whose key is no longer valid, gets no further stream.
@@ -160,7 +160,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
         if tunnels.idle_inbound.load(Relaxed) >= tunnels.idle_max as u64 {
             return Ok(());
         }
-        instance_wait = IDLE_TIME_MAX;
+        idle_timeout = IDLE_TIME_MAX;
     }
 }
 
@@ -172,7 +172,7 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
     let Some((protocol, upstream)) = target.filter(|_| shared.tunnels.may_use(channel, tag)) else {
         return refuse(channel, counts, Verdict::Unknown).await;
     };
-    let (destination, instance_wait) = (upstream.destination, shared.limits.connect_timeout_last);
+    let (destination, connect_timeout) = (upstream.destination, shared.limits.connect_timeout_last);
     let connecting = async {
         let permit = wait_for_turn(destination.address, shared).await;
         let instance = match (destination.tunnel, protocol) {
@@ -180,7 +180,7 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
             (Some(tunnel), _) => {
                 let opening = shared
                     .tunnels
-                    .open(destination.address, tunnel.tag, instance_wait);
+                    .open(destination.address, tunnel.tag, connect_timeout);
                 Some(Link::Tunnel(Box::pin(opening).await?))
             }
             (None, Protocol::Tcp) => Some(Link::Tcp(
@@ -191,7 +191,7 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
         };
         Ok::<_, io::Error>((permit, instance))
     };
-    let Ok(Ok((_permit, instance))) = timeout(instance_wait, connecting).await else {
+    let Ok(Ok((_permit, instance))) = timeout(connect_timeout, connecting).await else {
         return refuse(channel, counts, Verdict::Refused).await;
     };
     let _open = Tally::new(&counts.open);

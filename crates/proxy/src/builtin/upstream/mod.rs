@@ -3,7 +3,7 @@
 
 pub(super) mod h1_pool;
 pub(super) mod h2_pool;
-pub(super) mod silent_host_wait;
+pub(super) mod silence;
 pub(super) mod source_ports;
 
 use std::{
@@ -18,7 +18,7 @@ use routes::Destination;
 use tokio::net::TcpStream;
 
 use self::{h1_pool::H1Pool, h2_pool::H2Pool};
-use self::{silent_host_wait::Silence, source_ports::SourcePorts};
+use self::{silence::Silence, source_ports::SourcePorts};
 use super::{
     cancel_flag::CancelFlag,
     metrics::{call_meter::Holder, requests::RequestMetrics},

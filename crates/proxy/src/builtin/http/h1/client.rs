@@ -366,8 +366,8 @@ impl RequestRest<'_> {
             let reading = poll_fn(|cx| self.from.poll_fill(cx, false));
             let count = reading.await.map_err(|_| ProxyError::ClientGone)?;
             if count == 0 {
-                let has_waited = waiting_since.elapsed() > HALF_CLOSE_WITHIN;
-                progress.has_given_up.store(has_waited, Relaxed);
+                let has_given_up = waiting_since.elapsed() > HALF_CLOSE_WITHIN;
+                progress.has_given_up.store(has_given_up, Relaxed);
                 boxed_cold(tokio::time::sleep(EOF_FORWARD_DELAY)).await;
                 progress.is_half_closed.store(true, Relaxed);
                 to.half

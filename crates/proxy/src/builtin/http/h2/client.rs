@@ -119,7 +119,7 @@ impl ClientConnection {
         if client.is_grpc {
             // A subscription may take any time to begin its response.
             exchange.response_timeout = Duration::ZERO;
-            exchange.call.instance_wait = grpc::instance_wait(&head.headers, started);
+            exchange.call.deadline = grpc::deadline(&head.headers, started);
         }
         exchange.run(&mut client, &mut request).await;
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use h2::Reason;
 use hyper::HeaderMap;
 
-use crate::builtin::metrics::call::InstanceWait;
+use crate::builtin::metrics::call::ClientDeadline;
 
 /// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`, `RESOURCE_EXHAUSTED`,
 /// `PERMISSION_DENIED`). The other codes are errors of the instance.
@@ -24,13 +24,13 @@ pub(super) fn has_failed(fields: &HeaderMap) -> bool {
     status.is_some_and(|status| matches!(status.as_bytes(), b"2" | b"4" | b"13" | b"14"))
 }
 
-/// Returns the patience of a request with these fields.
-pub(super) fn instance_wait(fields: &HeaderMap, started: Instant) -> InstanceWait {
+/// Returns the deadline of a request with these fields.
+pub(super) fn deadline(fields: &HeaderMap, started: Instant) -> ClientDeadline {
     let timeout = fields.get("grpc-timeout");
     let timeout = timeout.and_then(|value| parse_timeout(value.to_str().ok()?));
     // The client's clock began earlier, and the request may have been delayed more than its cancellation.
     let deadline = timeout.and_then(|timeout| started.checked_add(timeout - timeout / 10));
-    deadline.map_or(InstanceWait::Unlimited, InstanceWait::Until)
+    deadline.map_or(ClientDeadline::Never, ClientDeadline::At)
 }
 
 fn parse_timeout(text: &str) -> Option<Duration> {

@@ -5,7 +5,7 @@
 //! agent is away or a firewall drops the packets for one port.
 //!
 //! Primary and standby may have changed roles during the outage, and the news needs a moment after it. So the clients of such a
-//! service wait for [`NEWS_TIME`] more: all that have gathered would otherwise write to the wrong one.
+//! service wait for [`ROLE_SYNC_TIME`] more: all that have gathered would otherwise write to the wrong one.
 //!
 //! With a backup or `OnUnhealthy=close`, clients wait for 3 s more after the return, since the roles may have changed
 //! meanwhile.
@@ -31,7 +31,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 /// Time of a connect that has probably met an interruption.
 pub(in crate::builtin) const SLOW_CONNECT: Duration = Duration::from_millis(500);
 /// Time in which a returning host and its peers exchange their records, and a check runs again.
-const NEWS_TIME: Duration = Duration::from_secs(3);
+const ROLE_SYNC_TIME: Duration = Duration::from_secs(3);
 
 /// Silence of one endpoint.
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ impl Silence {
         let mut presence = lock(&self.presence);
         *presence = match *presence {
             // A request from the time of the outage may time out after it.
-            Presence::Returned(at) if now < at + NEWS_TIME => return,
+            Presence::Returned(at) if now < at + ROLE_SYNC_TIME => return,
             Presence::Declared => return,
             _ if !is_answered => Presence::Missed(now),
             Presence::Missed(at) if now < at + SILENCE_GRACE => Presence::Returned(now),
@@ -98,7 +98,7 @@ impl Silence {
         match *lock(&self.presence) {
             Presence::Untried | Presence::Answering | Presence::Missed(_) => true,
             Presence::Declared => false,
-            Presence::Returned(at) => now >= at + NEWS_TIME || !self.has_roles.load(Relaxed),
+            Presence::Returned(at) => now >= at + ROLE_SYNC_TIME || !self.has_roles.load(Relaxed),
         }
     }
 
@@ -162,7 +162,7 @@ mod tests {
             silence.declare(false, has_roles, now);
             silence.note_connect(true, now);
             assert_eq!(silence.admits(now), !has_roles);
-            assert!(silence.admits(now + NEWS_TIME));
+            assert!(silence.admits(now + ROLE_SYNC_TIME));
         }
     }
 
