@@ -51,7 +51,7 @@ struct AccessLine {
     status: Option<u16>,
     /// Absent when the proxy itself responded.
     endpoint: Option<String>,
-    attempts: usize,
+    attempts: u32,
     head_ms: Option<f64>,
     duration_ms: f64,
     response_bytes: u64,
@@ -109,7 +109,7 @@ impl AccessRecord {
         &mut self,
         status: u16,
         endpoint: Option<Destination>,
-        attempts: usize,
+        attempts: u32,
     ) {
         let after = millis(self.started.elapsed());
         if let Some(line) = &mut self.line {

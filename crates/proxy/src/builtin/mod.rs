@@ -25,6 +25,7 @@
 mod access_log;
 mod balance;
 mod cancel_flag;
+mod client_wait;
 mod close_on_failure;
 mod dial_in_namespace;
 #[cfg(any(test, feature = "fuzz"))]

@@ -32,10 +32,7 @@ use std::{
 use routes::Destination;
 
 use self::affinity::{Affinity, Score};
-use super::{
-    limits::Limits,
-    upstream::{Upstream, silence::Wait},
-};
+use super::{limits::Limits, upstream::Upstream};
 use crate::lock;
 
 /// Ejection time after the first failure, during which an endpoint is selected last; doubles with each failed trial.
@@ -494,14 +491,9 @@ impl SelectedEndpoint {
         self.endpoint.destination
     }
 
-    /// Records that its host has not answered. Returns whether the client [waits](super::upstream::silence) for it.
-    pub(super) fn is_awaited(&self, wait: &mut Wait, now: Instant) -> bool {
-        let endpoint = &self.endpoint;
-        // No network lies between this host and its own containers.
-        let is_remote = endpoint.destination.residence.is_none();
-        (self.last || self.is_sticky)
-            && is_remote
-            && wait.goes_on(&endpoint.silence, endpoint.last_contact(), now)
+    /// Returns whether another endpoint can serve the client as well.
+    pub(super) fn has_substitute(&self) -> bool {
+        !self.last && !self.is_sticky
     }
 
     /// Time for it to accept a connection; longer if no other endpoint is left.

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
+    client_wait::ClientWait,
     link::Socket,
     metrics::{call::Call, call_meter::Meter},
     proxy_state::Shared,
@@ -47,7 +48,10 @@ pub(super) async fn serve_silent(
     shared: &Shared,
 ) -> Option<TcpStream> {
     let greeting = async {
-        let (endpoint, selected) = connection::connect(caller, port, shared).await.ok()?;
+        let mut wait = ClientWait::of_connection();
+        let (endpoint, selected) = connection::connect(caller, &mut wait, port, shared)
+            .await
+            .ok()?;
         let mut beginning = [0; RESPONSE.len()];
         let count = endpoint.socket().read(&mut beginning).await.ok()?;
         (count > 0 && beginning != RESPONSE)

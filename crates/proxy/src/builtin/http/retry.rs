@@ -5,7 +5,7 @@
 //! repeated once, as it may be the cause. If its host has vanished, the other endpoints are tried as well: several hosts
 //! can lose their power together.
 //!
-//! A request that no other endpoint can serve as well [waits](crate::builtin::upstream::silence) for a host that does not answer.
+//! A request that is safe to send again may also [wait](ClientWait) for a silent host or for an instance.
 
 use std::{
     borrow::Cow,
@@ -23,14 +23,12 @@ use crate::{
             SelectedEndpoint,
             affinity::{Affinity, RequestFields, Stickiness},
         },
+        client_wait::{ClientWait, Decision, Failure},
         link::Link,
         proxy_state::Shared,
         served_port::ServedPort,
         tcp::connection,
-        upstream::{
-            Upstream,
-            silence::{RETRY_PAUSE, Wait},
-        },
+        upstream::Upstream,
     },
     lost_host_signs::is_host_unreachable,
 };
@@ -143,7 +141,7 @@ pub(super) struct Attempts<'a> {
     /// Start of the next attempt.
     now: Instant,
     /// Number of attempts so far.
-    pub(super) count: usize,
+    pub(super) count: u32,
     /// Endpoints that could not be reached.
     tried: Vec<Destination>,
     /// Endpoints that lost the request.
@@ -152,9 +150,7 @@ pub(super) struct Attempts<'a> {
     was_repeated: bool,
     /// Whether only endpoints are left that lost the request.
     is_last_resort: bool,
-    /// Whether it has waited for an instance, which it does once.
-    has_waited: bool,
-    host_wait: Wait,
+    wait: ClientWait,
     sticky: Option<StickyRequest>,
     /// Endpoint for the first attempt, at which the client has authenticated its connection.
     pub(super) bound: Option<Arc<Upstream>>,
@@ -178,8 +174,7 @@ impl<'a> Attempts<'a> {
             lost: Vec::new(),
             was_repeated: false,
             is_last_resort: false,
-            has_waited: false,
-            host_wait: Wait::default(),
+            wait: ClientWait::of_request(),
             sticky: None,
             bound: None,
         }
@@ -258,15 +253,7 @@ impl<'a> Attempts<'a> {
             error,
             ProxyError::NoEndpoint | ProxyError::Unreachable { .. }
         );
-        if self.has_waited
-            || !(is_unsent || self.is_repeatable)
-            || !self.port.instance_wait.wait().await
-        {
-            return false;
-        }
-        self.has_waited = true;
-        self.begin_anew();
-        true
+        (is_unsent || self.is_repeatable) && self.wait_after(Failure::NoEndpoint).await
     }
 
     /// Pauses after a failed attempt, if the request waits for the endpoint's host. Returns whether it does.
@@ -280,26 +267,28 @@ impl<'a> Attempts<'a> {
             AttemptError::Vanished => self.is_repeatable,
             _ => false,
         };
-        if !may_wait
-            || !attempt
-                .selected
-                .is_awaited(&mut self.host_wait, Instant::now())
-        {
-            return false;
-        }
-        // Only a new connection shows that the host is back without sending the request.
-        attempt.upstream().h1_pool.clear();
-        tokio::time::sleep(RETRY_PAUSE).await;
-        self.lost.clear();
-        self.begin_anew();
-        true
+        may_wait
+            && self
+                .wait_after(Failure::SilentHost(&attempt.selected))
+                .await
     }
 
-    /// Gives all endpoints another attempt after a wait, which does not count for the deadline.
-    fn begin_anew(&mut self) {
+    /// Waits if that may help. Returns whether all endpoints get another attempt.
+    async fn wait_after(&mut self, failure: Failure<'_>) -> bool {
+        let decision = self.wait.decide(failure, Instant::now());
+        if let (Failure::SilentHost(selected), Decision::RetryAfterPause) = (failure, decision) {
+            // Only a new connection shows that the host is back without sending the request.
+            selected.upstream().h1_pool.clear();
+            self.lost.clear();
+        }
+        if !decision.wait(&self.port.outlook_tx).await {
+            return false;
+        }
         self.tried.clear();
         self.now = Instant::now();
+        // The wait does not count for the deadline.
         self.started = self.now;
+        true
     }
 
     /// Returns the error for the client when no further attempt is possible.

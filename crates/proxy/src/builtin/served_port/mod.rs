@@ -1,6 +1,5 @@
 //! One ServicePort: its current route, its endpoints and its status.
 
-pub(super) mod instance_wait;
 pub(super) mod observed_protocol;
 
 use std::{
@@ -20,17 +19,16 @@ use std::{
 use catalog::ProxyMode;
 use host::repeated_failure::RepeatedFailure;
 use routes::{Destination, Endpoint, Route};
+use tokio::sync::watch;
 
-use self::{
-    instance_wait::{InstanceWait, Outlook},
-    observed_protocol::ObservedProtocol,
-};
+use self::observed_protocol::ObservedProtocol;
 use super::{
     EndpointStatus, PortStatus,
     balance::{
         EndpointPool, Identity, SelectedEndpoint,
         affinity::{Affinity, Stickiness},
     },
+    client_wait::Outlook,
     metrics::port_counters::{GENERATED_STATUSES, PortCounters},
 };
 use crate::{calls::InstanceName, client_acl::Gate, is_listener, lock};
@@ -43,7 +41,7 @@ pub(super) struct ServedPort {
     pub(super) gate: Gate,
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedProtocol,
-    pub(super) instance_wait: InstanceWait,
+    pub(super) outlook_tx: watch::Sender<Outlook>,
     owner: Mutex<RouteInfo>,
     /// Whether the owner has a stickiness. It spares the requests of other routes the lock.
     is_sticky: AtomicBool,
@@ -72,7 +70,7 @@ impl ServedPort {
             gate: Gate::default(),
             counts: PortCounters::default(),
             protocol: ObservedProtocol::default(),
-            instance_wait: InstanceWait::default(),
+            outlook_tx: watch::Sender::default(),
             owner: Mutex::default(),
             is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -92,7 +90,7 @@ impl ServedPort {
     pub(super) fn retire(&self) {
         self.set_closed(true);
         self.pool.retire();
-        self.instance_wait.set(Outlook::None);
+        self.outlook_tx.send_replace(Outlook::None);
     }
 
     /// Logs that a response of `endpoint` exceeds a limit.

@@ -28,14 +28,13 @@ use super::{
     services::{Registration, StandInServices},
 };
 use crate::builtin::{
+    client_wait::{ACCEPT_WAIT_MAX, Outlook},
     listen::listener::{self, Listener, OpenSocket, Tether},
     proxy_state::Shared,
-    served_port::{ServedPort, instance_wait::Outlook},
+    served_port::ServedPort,
     udp::{IDLE_TIMEOUT_SINGLE, ServiceSocket},
 };
 
-/// Time for which clients wait in the sockets while their service is down. Most often it is being deployed or moved.
-const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time for a stand-in to say hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for open connections when their stand-in stops.
@@ -288,7 +287,10 @@ impl StandInSession {
             yields || (!stays && port.wait_end.is_some_and(|end| end <= now))
         };
         while let Some(index) = self.ports.iter().position(is_due) {
-            self.ports[index].served.instance_wait.set(Outlook::None);
+            self.ports[index]
+                .served
+                .outlook_tx
+                .send_replace(Outlook::None);
             self.ports[index].listener.pause().await;
             let LentPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
@@ -365,7 +367,7 @@ impl LentPort {
             Some(end) if end <= now => Outlook::None,
             _ => Outlook::Expected,
         };
-        self.served.instance_wait.set(outlook);
+        self.served.outlook_tx.send_replace(outlook);
         match outlook {
             Outlook::Expected => self.listener.pause().await,
             Outlook::Routed | Outlook::None => self.listener.resume(),

@@ -22,6 +22,7 @@ use super::copy;
 use crate::{
     builtin::{
         balance::SelectedEndpoint,
+        client_wait::{ClientWait, Failure},
         link::{Link, Socket},
         metrics::{call::Call, call_meter::Meter},
         proxy_state::{SHORTAGE_PAUSE, Shared},
@@ -29,7 +30,7 @@ use crate::{
         socket_options::{set_socket_options, within},
         upstream::{
             Upstream,
-            silence::{RETRY_PAUSE, SLOW_CONNECT, Silence, Wait},
+            silence::{SLOW_CONNECT, Silence},
             source_ports::is_taken,
         },
     },
@@ -94,16 +95,16 @@ pub(in crate::builtin) async fn serve_tcp(
     shared: &Shared,
 ) {
     let connecting = async {
-        let mut has_waited = false;
+        let mut wait = ClientWait::of_connection();
         loop {
-            let unserved = match connect(caller, port, shared).await {
+            let unserved = match connect(caller, &mut wait, port, shared).await {
                 Ok(connected) => return Ok(connected),
                 Err(unserved) => unserved,
             };
-            if has_waited || !Box::pin(port.instance_wait.wait()).await {
+            let decision = wait.decide(Failure::NoEndpoint, Instant::now());
+            if !decision.wait(&port.outlook_tx).await {
                 return Err(unserved);
             }
-            has_waited = true;
         }
     };
     let connected = tokio::select! {
@@ -152,18 +153,18 @@ pub(in crate::builtin) async fn relay(
 }
 
 /// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once, unless the client
-/// [waits](crate::builtin::upstream::silence) for a silent host.
+/// [waits](ClientWait) for a silent host.
 ///
 /// # Errors
 /// When none accepts before the deadline, or the route no longer admits the client.
 pub(in crate::builtin) async fn connect(
     caller: Caller,
+    wait: &mut ClientWait,
     port: &ServedPort,
     shared: &Shared,
 ) -> Result<(Link, SelectedEndpoint), Unserved> {
     let limits = &shared.limits;
     let mut start = Instant::now();
-    let mut wait = Wait::default();
     let mut tried = Vec::new();
     let mut last_tried = None;
     let affinity = shared.affinity(caller.address.ip(), port);
@@ -179,10 +180,12 @@ pub(in crate::builtin) async fn connect(
             Err(error) => is_host_unreachable(&error),
         };
         tried.push(selected.destination());
-        if is_unanswered && selected.is_awaited(&mut wait, Instant::now()) {
-            tokio::time::sleep(RETRY_PAUSE).await;
-            tried.clear();
-            start = Instant::now();
+        if is_unanswered {
+            let decision = wait.decide(Failure::SilentHost(&selected), Instant::now());
+            if decision.wait(&port.outlook_tx).await {
+                tried.clear();
+                start = Instant::now();
+            }
         }
         last_tried = Some(selected.upstream().clone());
     }

@@ -1,0 +1,250 @@
+//! The wait of a client that no instance can serve at the moment, in all modes.
+//!
+//! | a client waits | for | at most |
+//! |---|---|---|
+//! | at a stand-in, before it is accepted | a service that is down | 30 s, `ACCEPT_WAIT_MAX` |
+//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has ended | 1 s, [`ROUTE_UPDATE_TIME`] |
+//! | after that | the next instance, if one is expected | 60 s, [`INSTANCE_WAIT_MAX`] |
+//! | at any port, if no other endpoint can serve it as well | a host that does not answer | 20 s, [`HOST_WAIT_MAX`] |
+//! | within that time, if the service has a primary | the roles after the host's return | 3 s, see [`super::upstream::silence`] |
+//!
+//! After each delay the client begins its attempts anew. So the routes decide: it reaches the endpoint when that is back, and
+//! whatever they offer instead when they have given it up. The limit for a host applies when the routes do not change, as
+//! while the agent is away or a firewall drops the packets for one port.
+
+use std::time::{Duration, Instant};
+
+use catalog::SILENCE_GRACE;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::balance::SelectedEndpoint;
+
+/// Time for which clients wait in the sockets of a stand-in while their service is down. Most often it is being deployed or
+/// moved.
+#[cfg(target_os = "linux")]
+pub(super) const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Time in which the routes show that an instance which refuses connections has ended.
+const ROUTE_UPDATE_TIME: Duration = Duration::from_secs(1);
+/// Longest wait for an expected instance, which may be starting for any time.
+const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The time in which gossip declares a death, and that for which the routes keep the instance afterwards.
+const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE);
+/// Pause between the attempts at a silent host. One fails at once while the network has no way to the host.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Prospect of a client that has reached no instance. Only stand-ins give their ports one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Outlook {
+    /// It fails at once.
+    #[default]
+    None,
+    /// The service has a healthy instance, as far as this host knows.
+    Routed,
+    /// An instance is expected soon.
+    Expected,
+}
+
+/// A failed attempt that is safe to repeat.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Failure<'a> {
+    /// The host of this endpoint has not answered.
+    SilentHost(&'a SelectedEndpoint),
+    /// No endpoint is left, or no time to try one.
+    NoEndpoint,
+}
+
+/// What a client does after a [`Failure`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(super) enum Decision {
+    /// It tries all endpoints again after [`RETRY_PAUSE`].
+    RetryAfterPause,
+    /// It tries all endpoints again if the port gets an instance in time.
+    RetryAfterInstance,
+    /// It does not wait. Endpoints that it has not tried may still serve it.
+    GiveUp,
+}
+
+/// The waits of one connection or request.
+#[derive(Debug)]
+pub(super) struct ClientWait {
+    /// Beginning of its wait for silent hosts.
+    host_wait_start: Option<Instant>,
+    /// Whether it gets [`HOST_WAIT_MAX`] again for the instance that it has waited for.
+    renews_host_wait: bool,
+    has_waited_for_instance: bool,
+}
+
+impl ClientWait {
+    pub(super) fn of_request() -> Self {
+        Self {
+            host_wait_start: None,
+            renews_host_wait: false,
+            has_waited_for_instance: false,
+        }
+    }
+
+    pub(super) fn of_connection() -> Self {
+        Self {
+            renews_host_wait: true,
+            ..Self::of_request()
+        }
+    }
+
+    /// Records a failure, also for the other clients of its endpoint, and decides whether this one waits.
+    pub(super) fn decide(&mut self, failure: Failure<'_>, now: Instant) -> Decision {
+        match failure {
+            Failure::SilentHost(selected) => self.decide_for_host(selected, now),
+            Failure::NoEndpoint if self.has_waited_for_instance => Decision::GiveUp,
+            Failure::NoEndpoint => {
+                self.has_waited_for_instance = true;
+                if self.renews_host_wait {
+                    self.host_wait_start = None;
+                }
+                Decision::RetryAfterInstance
+            }
+        }
+    }
+
+    fn decide_for_host(&mut self, selected: &SelectedEndpoint, now: Instant) -> Decision {
+        let upstream = selected.upstream();
+        // No network lies between this host and its own containers.
+        let is_local = upstream.destination.residence.is_some();
+        if is_local || selected.has_substitute() {
+            return Decision::GiveUp;
+        }
+        let outage_start = upstream.silence.record_outage(upstream.last_contact(), now);
+        let wait_start = *self.host_wait_start.get_or_insert(now);
+        // The wait of earlier clients counts, too, so that a lasting fault does not delay every client.
+        if now < outage_start.min(wait_start) + HOST_WAIT_MAX {
+            Decision::RetryAfterPause
+        } else {
+            Decision::GiveUp
+        }
+    }
+}
+
+impl Decision {
+    /// Waits as decided, at a port with this outlook. Returns whether the client begins its attempts anew.
+    pub(super) async fn wait(self, outlook_tx: &watch::Sender<Outlook>) -> bool {
+        match self {
+            Self::RetryAfterPause => {
+                sleep(RETRY_PAUSE).await;
+                true
+            }
+            Self::RetryAfterInstance => {
+                wait_while(outlook_tx, Outlook::Routed, ROUTE_UPDATE_TIME).await;
+                wait_while(outlook_tx, Outlook::Expected, INSTANCE_WAIT_MAX).await;
+                *outlook_tx.borrow() == Outlook::Routed
+            }
+            Self::GiveUp => false,
+        }
+    }
+}
+
+async fn wait_while(outlook_tx: &watch::Sender<Outlook>, passing: Outlook, limit: Duration) {
+    let mut outlook_rx = outlook_tx.subscribe();
+    drop(timeout(limit, outlook_rx.wait_for(|outlook| *outlook != passing)).await);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::{Decision::*, Failure::*, *};
+    use crate::builtin::balance::EndpointPool;
+
+    /// Selects one of so many endpoints on other hosts.
+    fn one_of(count: u8) -> SelectedEndpoint {
+        let pool = EndpointPool::default();
+        let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
+        pool.replace(&(1..=count).map(endpoint).collect());
+        pool.pick(&[], Instant::now()).unwrap()
+    }
+
+    #[test]
+    fn client_waits_only_for_a_host_without_a_substitute() {
+        for (count, expected) in [(1, RetryAfterPause), (2, GiveUp)] {
+            let (selected, mut wait) = (one_of(count), ClientWait::of_request());
+            assert_eq!(wait.decide(SilentHost(&selected), Instant::now()), expected);
+        }
+    }
+
+    #[test]
+    fn new_clients_wait_only_at_the_beginning_of_an_outage() {
+        let (selected, start) = (one_of(1), Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        let decide = |second| ClientWait::of_request().decide(SilentHost(&selected), at(second));
+        assert_eq!(
+            [1, 20, 21, 70].map(decide),
+            [RetryAfterPause, RetryAfterPause, GiveUp, GiveUp]
+        );
+        selected.upstream().record_contact(at(71));
+        assert_eq!(decide(72), RetryAfterPause, "it has answered in between");
+        assert_eq!(decide(200), RetryAfterPause, "it may have been back");
+    }
+
+    #[test]
+    fn wait_ends_although_the_endpoint_answers_others() {
+        let (selected, start) = (one_of(1), Instant::now());
+        let (mut wait, end) = (ClientWait::of_request(), start + HOST_WAIT_MAX);
+        assert_eq!(wait.decide(SilentHost(&selected), start), RetryAfterPause);
+        selected.upstream().record_contact(end);
+        assert_eq!(wait.decide(SilentHost(&selected), end), GiveUp);
+    }
+
+    #[test]
+    fn client_waits_for_an_instance_once() {
+        for mut wait in [ClientWait::of_connection(), ClientWait::of_request()] {
+            assert_eq!(wait.decide(NoEndpoint, Instant::now()), RetryAfterInstance);
+            assert_eq!(wait.decide(NoEndpoint, Instant::now()), GiveUp);
+        }
+    }
+
+    #[test]
+    fn only_a_connection_waits_anew_for_the_host_of_the_next_instance() {
+        for (mut wait, expected) in [
+            (ClientWait::of_connection(), RetryAfterPause),
+            (ClientWait::of_request(), GiveUp),
+        ] {
+            let (old, new, start) = (one_of(1), one_of(1), Instant::now());
+            let end = start + HOST_WAIT_MAX;
+            assert_eq!(wait.decide(SilentHost(&old), start), RetryAfterPause);
+            assert_eq!(wait.decide(NoEndpoint, end), RetryAfterInstance);
+            assert_eq!(wait.decide(SilentHost(&new), end), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_follows_the_outlook_within_its_limits() {
+        use Outlook::{Expected, None, Routed};
+        // The outlook at the start, after 0.5 s and after 5 s; whether the client retries, and after how many milliseconds.
+        for (decision, outlooks, expected) in [
+            (GiveUp, [Expected; 3], (false, 0)),
+            (RetryAfterPause, [None; 3], (true, 250)),
+            (RetryAfterInstance, [None; 3], (false, 0)),
+            (RetryAfterInstance, [Routed; 3], (true, 1000)),
+            (RetryAfterInstance, [Expected; 3], (false, 60_000)),
+            (RetryAfterInstance, [Routed, Expected, Routed], (true, 5000)),
+            (RetryAfterInstance, [Routed, Expected, None], (false, 5000)),
+        ] {
+            let outlook_tx = watch::Sender::new(outlooks[0]);
+            let start = tokio::time::Instant::now();
+            let waiting = async {
+                let retries = decision.wait(&outlook_tx).await;
+                (retries, start.elapsed().as_millis())
+            };
+            let changing = async {
+                for (millis, outlook) in [(500, outlooks[1]), (4500, outlooks[2])] {
+                    sleep(Duration::from_millis(millis)).await;
+                    outlook_tx.send_replace(outlook);
+                }
+            };
+            let (outcome, ()) = tokio::join!(waiting, changing);
+            assert_eq!(outcome, expected, "{decision:?} {outlooks:?}");
+        }
+    }
+}
