@@ -26,11 +26,6 @@ const ACCEPTED_CYCLES: &[(&str, &str)] = &[
         "The core starts the streams, and each stream queues work for the core, which owns the node.",
     ),
     (
-        "proxy/builtin: link tunnel upstream",
-        "An upstream keeps idle links, a link may be a stream in a tunnel, and the tunnels keep an upstream for each \
-         target. A break would add generics to the path of a request.",
-    ),
-    (
         "proxy/builtin/http: h1 h2",
         "`h1/bridge.rs` serves clients of HTTP/2 from endpoints of HTTP/1.1, and needs the internals of both.",
     ),

@@ -2,7 +2,7 @@
 
 use std::{
     future::poll_fn,
-    io::{self, ErrorKind, Read as _},
+    io::{self, ErrorKind},
     net::Shutdown,
     sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
@@ -10,9 +10,10 @@ use std::{
 };
 
 use socket2::SockRef;
-use tokio::{io::Interest, net::TcpStream};
+use tokio::net::TcpStream;
 
 use super::{
+    nonblocking::{is_blocked, try_read},
     socket_options::set_socket_options,
     tunnel::{Channel, Stream},
 };
@@ -75,11 +76,10 @@ impl Link {
 impl<'a> Socket<'a> {
     /// The TCP connection that carries it, for options and addresses.
     pub(super) fn tcp(self) -> &'a TcpStream {
-        if let Self::Tunnel(channel) = self {
-            // The caller may change options, which the next stream must not inherit.
-            channel.has_other_options.store(true, Relaxed);
+        match self {
+            Self::Tcp(stream) => stream,
+            Self::Tunnel(channel) => channel.tcp_for_options(),
         }
-        self.carrier()
     }
 
     /// Like [`Self::tcp`], but does not record a change of its options.
@@ -96,24 +96,15 @@ impl<'a> Socket<'a> {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        loop {
-            let read = match self {
-                Self::Tcp(stream) => {
-                    ready!(stream.poll_read_ready(cx))?;
-                    try_read(stream, buffer)
+        match self {
+            Self::Tcp(stream) => loop {
+                ready!(stream.poll_read_ready(cx))?;
+                let read = try_read(stream, buffer);
+                if !is_blocked(&read) {
+                    return Poll::Ready(read);
                 }
-                Self::Tunnel(channel) => {
-                    // Before the wait: the channel may hold data that has left the socket.
-                    let read = channel.try_read(buffer);
-                    if is_blocked(&read) {
-                        ready!(channel.tcp().poll_read_ready(cx))?;
-                    }
-                    read
-                }
-            };
-            if !is_blocked(&read) {
-                return Poll::Ready(read);
-            }
+            },
+            Self::Tunnel(channel) => channel.poll_read(cx, buffer),
         }
     }
 
@@ -219,25 +210,4 @@ impl<'a> Socket<'a> {
             Self::Tunnel(channel) => channel.request_acknowledgement(),
         }
     }
-}
-
-/// Reads once. A short read means that the socket is now empty, which saves another call.
-pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
-    let socket = SockRef::from(from);
-    let mut partial = None;
-    let outcome = from.try_io(Interest::READABLE, || {
-        let count = (&*socket).read(buffer)?;
-        if (1..buffer.len()).contains(&count) {
-            partial = Some(count);
-            // Only this error makes the runtime clear the readiness of the socket.
-            return Err(ErrorKind::WouldBlock.into());
-        }
-        Ok(count)
-    });
-    partial.map_or(outcome, Ok)
-}
-
-/// Returns whether an operation has to wait for its socket.
-pub(super) fn is_blocked<T>(outcome: &io::Result<T>) -> bool {
-    matches!(outcome, Err(error) if error.kind() == ErrorKind::WouldBlock)
 }

@@ -40,6 +40,7 @@ mod meter_registry;
 mod metrics;
 #[cfg(not(target_os = "linux"))]
 mod non_linux;
+mod nonblocking;
 mod plane;
 mod proxy_state;
 mod served_port;
@@ -51,6 +52,7 @@ mod tcp;
 mod tests;
 mod tunnel;
 mod tunnel_server;
+mod tunnel_targets;
 mod udp;
 mod upstream;
 

@@ -82,7 +82,11 @@ impl Plane for BuiltinPlane {
         *lock(&self.shared.host) = view.routes.host;
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.follow(&tunnels.namespaces);
-        self.shared.tunnels.follow(tunnels);
+        if !self.shared.tunnels.has_settings(tunnels) {
+            // Before the keys: a peer that waits for those asks for its target at once.
+            self.shared.tunnel_targets.follow(tunnels);
+            self.shared.tunnels.follow(tunnels);
+        }
         self.shared.close_signals.extend(&view.routes);
         self.stand_ins.follow(&view.routes);
         let changed = self.ports.follow(&before, &view.routes).await;
@@ -296,7 +300,7 @@ impl BuiltinPlane {
         self.stand_ins.close().await;
         self.ports.release_redirects().await;
         self.ports.close_all().await;
-        self.shared.tunnels.retire_targets();
+        self.shared.tunnel_targets.retire();
         self.publish();
         // Only now does a client that reconnects reach the successor.
         self.shared.retiring.cancel();

@@ -30,6 +30,7 @@ use super::{
     metrics::port_counters::Tally,
     served_port::ServedPort,
     tunnel::Tunnels,
+    tunnel_targets::TunnelTargets,
 };
 use crate::{client_acl::ClientAcl, lock};
 
@@ -46,6 +47,7 @@ pub(super) struct Shared {
     pub(super) sessions: Arc<SessionBudget>,
     pub(super) connections: TaskTracker,
     pub(super) tunnels: Arc<Tunnels>,
+    pub(super) tunnel_targets: TunnelTargets,
     pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: Meters,
     pub(super) close_signals: CloseSignals,
@@ -92,6 +94,7 @@ impl Shared {
             sessions: Arc::new(SessionBudget::new()),
             connections: TaskTracker::new(),
             tunnels: Arc::new(Tunnels::new(options, descriptors)),
+            tunnel_targets: TunnelTargets::default(),
             namespaces: ContainerNamespaces::new(),
             meters: Meters::default(),
             close_signals: CloseSignals::default(),

@@ -32,8 +32,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     balance::SelectedEndpoint,
     limits::udp_sessions::Seat,
-    link::is_blocked,
     metrics::call_meter::Meter,
+    nonblocking::is_blocked,
     proxy_state::Shared,
     served_port::ServedPort,
     tcp::{

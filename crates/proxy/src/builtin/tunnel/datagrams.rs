@@ -22,7 +22,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Channel, Socket, Stream, Tunnels};
+use super::{Channel, Stream, Tunnels};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
 /// Length that no datagram has.
@@ -164,7 +164,7 @@ impl Carrier {
         let carrying = async {
             let stream = tunnels.open(address, tag, connect_timeout).await?;
             let channel = stream.channel();
-            set_socket_options(Socket::Tunnel(channel).tcp(), Some(unheard_max));
+            set_socket_options(channel.tcp_for_options(), Some(unheard_max));
             let deliver = |number, reply: Option<&[u8]>| {
                 self.is_retired.store(channel.is_retired(), Relaxed);
                 let mut sessions = lock(&self.sessions);
@@ -231,22 +231,21 @@ pub(in crate::builtin) async fn exchange(
     mut deliver: impl FnMut(u32, Option<&[u8]>),
     is_done: impl Fn() -> bool,
 ) -> io::Result<()> {
-    let socket = Socket::Tunnel(channel);
     let sending = async {
         loop {
             queue.filled.notified().await;
             let messages = std::mem::take(&mut *lock(&queue.bytes));
-            socket.write(&messages).await?;
+            channel.write(&messages).await?;
             if is_done() {
                 // The last session may have sent its datagrams during the write.
                 let messages = std::mem::take(&mut *lock(&queue.bytes));
-                return socket.write(&messages).await;
+                return channel.write(&messages).await;
             }
         }
     };
     let receiving = async {
         let (mut buffer, mut bytes) = (vec![0; READ_BYTES], Vec::new());
-        while let count @ 1.. = socket.read(&mut buffer).await? {
+        while let count @ 1.. = channel.read(&mut buffer).await? {
             bytes.extend_from_slice(&buffer[..count]);
             let mut rest = &bytes[..];
             while let Some((number, datagram)) = next_message(&mut rest) {

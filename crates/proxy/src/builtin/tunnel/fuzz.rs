@@ -13,13 +13,14 @@ use std::{
     sync::LazyLock,
 };
 
-use super::{Channel, Socket, datagrams::next_message, tls_config::Keyring};
+use super::{Channel, datagrams::next_message, tls_config::Keyring};
 use crate::builtin::{
     fuzz_support::{
         input::Input,
         scripted_peer::{self, Wire},
     },
-    link::is_blocked,
+    link::Socket,
+    nonblocking::is_blocked,
 };
 
 /// Maximum length of the plain text in a TLS record.

@@ -32,7 +32,7 @@ mod tls_channel;
 mod tls_config;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, Weak,
@@ -41,10 +41,8 @@ use std::{
     time::Instant,
 };
 
-use catalog::{Fingerprint, Protocol};
-
+use catalog::Fingerprint;
 use net::host_key::Pass;
-use routes::Destination;
 use tokio::sync::watch;
 
 pub use self::guests::Paths;
@@ -56,9 +54,7 @@ pub(super) use self::{
 use super::{
     TunnelStatus,
     limits::{Options, client_capacity},
-    link::Socket,
     metrics::port_counters::PortCounters,
-    upstream::Upstream,
 };
 use crate::lock;
 
@@ -92,8 +88,6 @@ pub(super) struct Tunnels {
     settings: Mutex<Arc<routes::Tunnels>>,
     /// `None` without keys.
     pub(super) keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
-    /// Ports of this host by tag, and those to which it leads guests on. [`Self::may_use`] decides who gets which.
-    pub(super) targets: Mutex<BTreeMap<u64, (Protocol, Arc<Upstream>)>>,
     /// Idle connections by the address of their server.
     pools: Mutex<HashMap<SocketAddr, Arc<Pool>>>,
     /// All connections, for changes of the keys.
@@ -140,13 +134,14 @@ impl Tunnels {
         }
     }
 
-    /// Applies the keys and targets of new routes.
+    /// Returns whether these very settings are in force.
+    pub(super) fn has_settings(&self, settings: &Arc<routes::Tunnels>) -> bool {
+        Arc::ptr_eq(&lock(&self.settings), settings)
+    }
+
+    /// Applies the keys and the trust of new routes.
     pub(super) fn follow(self: &Arc<Self>, settings: &Arc<routes::Tunnels>) {
         let before = std::mem::replace(&mut *lock(&self.settings), settings.clone());
-        if Arc::ptr_eq(&before, settings) {
-            return;
-        }
-        self.follow_targets(settings);
         let host_key = settings.trust.host_key.as_ref();
         let has_other_identity = before.trust.host_key.as_ref() != host_key;
         let have_keys_changed = before.keys != settings.keys;
@@ -162,34 +157,6 @@ impl Tunnels {
         }
         if have_keys_changed || before.trust != settings.trust {
             self.review(have_keys_changed);
-        }
-    }
-
-    fn follow_targets(&self, settings: &routes::Tunnels) {
-        let own = settings.targets.iter();
-        let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));
-        let onward = settings.guest_targets.iter().filter_map(|(tag, target)| {
-            let onward = target.onward?;
-            Some((*tag, (onward.protocol, onward.into())))
-        });
-        let wanted = BTreeMap::from_iter(own.chain(onward));
-        let mut targets = lock(&self.targets);
-        let is_gone = |tag: &u64, (protocol, upstream): &mut (Protocol, Arc<Upstream>)| {
-            wanted.get(tag) != Some(&(*protocol, upstream.destination))
-        };
-        for (_, (_, gone)) in targets.extract_if(.., is_gone) {
-            gone.retire();
-        }
-        for (tag, (protocol, destination)) in wanted {
-            let new = || (protocol, Arc::new(Upstream::new(destination)));
-            targets.entry(tag).or_insert_with(new);
-        }
-    }
-
-    /// Retires all targets, as no further route will show that one has left. Their open streams go on.
-    pub(super) fn retire_targets(&self) {
-        for (_, upstream) in lock(&self.targets).values() {
-            upstream.retire();
         }
     }
 

@@ -18,8 +18,7 @@ use std::{
 use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
 use super::{
-    Channel, Request, Socket, Tunnels, Verdict, outbound_handshakes::HandshakeQueue,
-    tls_channel::Identity,
+    Channel, Request, Tunnels, Verdict, outbound_handshakes::HandshakeQueue, tls_channel::Identity,
 };
 use crate::{
     builtin::socket_options::{REST_DELAY, set_socket_options, within},
@@ -248,7 +247,7 @@ impl Tunnels {
 
     /// Sends a request, and returns the byte of the verdict.
     async fn request(&self, channel: &Channel, request: Request) -> io::Result<u8> {
-        Socket::Tunnel(channel).write(&request.encode()).await?;
+        channel.write(&request.encode()).await?;
         self.check_passes(channel).await?;
         let [verdict] = channel
             .read_array()

@@ -21,7 +21,7 @@ use net::host_key::Pass;
 use tokio::time::{sleep_until, timeout};
 
 use super::{
-    Channel, Socket, Tunnels,
+    Channel, Tunnels,
     guests::valid_guest,
     outbound_handshakes::HandshakeQueue,
     tls_channel::{Identity, Passes},
@@ -113,8 +113,8 @@ impl Tunnels {
             Ok(false) => {}
             Err(error) => {
                 // With unread data the close would be a reset, and the client would not learn that a retry is useless.
-                let _ = Socket::Tunnel(&channel).write(&[0]).await;
-                while let Ok(1..) = Socket::Tunnel(&channel).read(&mut [0; 64]).await {}
+                let _ = channel.write(&[0]).await;
+                while let Ok(1..) = channel.read(&mut [0; 64]).await {}
                 return Err(error);
             }
         }
@@ -131,7 +131,7 @@ impl Tunnels {
         let passes = passes.unwrap_or_default();
         let mut bytes = vec![u8::try_from(passes.len()).map_err(io::Error::other)?];
         bytes.extend(passes.iter().flat_map(|pass| pass.0));
-        Socket::Tunnel(channel).write(&bytes).await
+        channel.write(&bytes).await
     }
 
     /// Reads and checks the peer's passes, if they are due. Returns whether they were.

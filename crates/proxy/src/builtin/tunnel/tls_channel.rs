@@ -9,7 +9,10 @@ use std::{
     future::poll_fn,
     io::{self, BufRead as _, ErrorKind, IoSlice, Write},
     net::{Shutdown, SocketAddr},
-    sync::{Arc, Mutex, atomic::AtomicBool},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
 };
 
@@ -20,7 +23,7 @@ use tokio::net::TcpStream;
 
 use super::tls_config::HOSTS;
 use crate::{
-    builtin::link::{is_blocked, try_read},
+    builtin::nonblocking::{is_blocked, try_read},
     lock,
 };
 
@@ -168,8 +171,14 @@ impl Channel {
         &self.tcp
     }
 
+    /// Like [`Self::tcp`], for a caller that may change options, which the next stream must not inherit.
+    pub(in crate::builtin) fn tcp_for_options(&self) -> &TcpStream {
+        self.has_other_options.store(true, Relaxed);
+        &self.tcp
+    }
+
     /// Reads data of the stream. Returns 0 after its end.
-    pub(in crate::builtin) fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut state = lock(&self.state);
         let unread = state.unread.take();
         let mut count = unread.map_or(Ok(0), |unread| state.decrypt(&unread, buffer))?;
@@ -185,6 +194,27 @@ impl Channel {
         Ok(count)
     }
 
+    /// Like [`Self::try_read`], but waits for data.
+    pub(in crate::builtin) fn poll_read(
+        &self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            // Before the wait: the channel may hold data that has left the socket.
+            let read = self.try_read(buffer);
+            if !is_blocked(&read) {
+                return Poll::Ready(read);
+            }
+            ready!(self.tcp.poll_read_ready(cx))?;
+        }
+    }
+
+    /// Reads into `buffer`, as [`Self::poll_read`].
+    pub(super) fn read(&self, buffer: &mut [u8]) -> impl Future<Output = io::Result<usize>> {
+        poll_fn(move |cx| self.poll_read(cx, buffer))
+    }
+
     /// Reads a message of a fixed length. Returns `None` if the stream ends before its first byte.
     pub(in crate::builtin) async fn read_array<const N: usize>(
         &self,
@@ -192,10 +222,7 @@ impl Channel {
         let mut bytes = [0; N];
         let mut filled = 0;
         while filled < N {
-            match super::Socket::Tunnel(self)
-                .read(&mut bytes[filled..])
-                .await?
-            {
+            match self.read(&mut bytes[filled..]).await? {
                 0 if filled == 0 => return Ok(None),
                 0 => return Err(ErrorKind::UnexpectedEof.into()),
                 count => filled += count,
@@ -218,6 +245,23 @@ impl Channel {
             state.may_request_acknowledgement = true;
         }
         Ok(data.len())
+    }
+
+    /// Writes and flushes all bytes.
+    pub(in crate::builtin) fn write(
+        &self,
+        mut bytes: &[u8],
+    ) -> impl Future<Output = io::Result<()>> {
+        poll_fn(move |cx| {
+            while !bytes.is_empty() {
+                ready!(self.tcp.poll_write_ready(cx))?;
+                let written = self.try_write(bytes);
+                if !is_blocked(&written) {
+                    bytes = &bytes[written?..];
+                }
+            }
+            self.poll_flush(cx)
+        })
     }
 
     pub(in crate::builtin) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -294,7 +338,7 @@ impl Channel {
     /// # Errors
     /// If the peer sends further data, as it would get a reset from a closed socket. The connection is then useless.
     pub(in crate::builtin) fn poll_finish(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let ended = super::Socket::Tunnel(self).poll_read(cx, &mut [0])?;
+        let ended = self.poll_read(cx, &mut [0])?;
         if let Poll::Ready(1..) = ended {
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
         }

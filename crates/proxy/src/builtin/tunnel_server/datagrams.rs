@@ -10,19 +10,16 @@ use std::{
 use tokio::{io::Interest, net::UdpSocket, task::coop};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{
-    builtin::{
-        limits::udp_sessions::Seat,
-        proxy_state::Shared,
-        tcp::copy::byte_counters,
-        tunnel::{
-            Channel,
-            datagrams::{Queue, exchange},
-        },
-        udp::{connect, is_refusal, receive, send, take_error},
-        upstream::Upstream,
+use crate::builtin::{
+    limits::udp_sessions::Seat,
+    proxy_state::Shared,
+    tcp::copy::byte_counters,
+    tunnel::{
+        Channel,
+        datagrams::{Queue, exchange},
     },
-    lock,
+    udp::{connect, is_refusal, receive, send, take_error},
+    upstream::Upstream,
 };
 
 /// Server side of one session.
@@ -54,7 +51,7 @@ pub(super) async fn serve(
         let known = known.filter(|session| !session.seat.evicted().is_cancelled());
         let session = known.or_else(|| {
             // The stream may be older than the present way to the instance.
-            let destination = lock(&shared.tunnels.targets).get(&tag)?.1.destination;
+            let destination = shared.tunnel_targets.get(tag)?.1.destination;
             // The host of a guest's instance may require a tunnel by now.
             let destination = Some(destination).filter(|way| way.tunnel.is_none())?;
             let session = Arc::new(InstanceSocket {

@@ -168,7 +168,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
 async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::Result<()> {
     let counts = &shared.tunnels.counts;
     counts.total.fetch_add(1, Relaxed);
-    let target = lock(&shared.tunnels.targets).get(&tag).cloned();
+    let target = shared.tunnel_targets.get(tag);
     let Some((protocol, upstream)) = target.filter(|_| shared.tunnels.may_use(channel, tag)) else {
         return refuse(channel, counts, Verdict::Unknown).await;
     };
@@ -198,8 +198,7 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
     match instance {
         Some(instance) => relay(channel, &instance, &upstream, shared).await,
         None => {
-            let client = Socket::Tunnel(channel);
-            client.write(&[Verdict::Connected as u8]).await?;
+            channel.write(&[Verdict::Connected as u8]).await?;
             Box::pin(datagrams::serve(channel, tag, &upstream, shared)).await
         }
     }
@@ -207,7 +206,7 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
 
 async fn refuse(channel: &Channel, counts: &PortCounters, verdict: Verdict) -> io::Result<()> {
     counts.unserved.fetch_add(1, Relaxed);
-    Socket::Tunnel(channel).write(&[verdict as u8]).await
+    channel.write(&[verdict as u8]).await
 }
 
 /// Relays a stream until both sides have closed their half. Any other end resets the connection to the instance.

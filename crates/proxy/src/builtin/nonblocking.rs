@@ -1,0 +1,27 @@
+//! Operations on sockets that return at once.
+
+use std::io::{self, ErrorKind, Read as _};
+
+use socket2::SockRef;
+use tokio::{io::Interest, net::TcpStream};
+
+/// Reads once. A short read means that the socket is now empty, which saves another call.
+pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+    let socket = SockRef::from(from);
+    let mut partial = None;
+    let outcome = from.try_io(Interest::READABLE, || {
+        let count = (&*socket).read(buffer)?;
+        if (1..buffer.len()).contains(&count) {
+            partial = Some(count);
+            // Only this error makes the runtime clear the readiness of the socket.
+            return Err(ErrorKind::WouldBlock.into());
+        }
+        Ok(count)
+    });
+    partial.map_or(outcome, Ok)
+}
+
+/// Returns whether an operation has to wait for its socket.
+pub(super) fn is_blocked<T>(outcome: &io::Result<T>) -> bool {
+    matches!(outcome, Err(error) if error.kind() == ErrorKind::WouldBlock)
+}

@@ -1,0 +1,52 @@
+//! The endpoints to which streams of other hosts lead: the ports of this host, and those to which it leads guests on.
+//! [`super::tunnel::Tunnels::may_use`] decides who gets which.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use catalog::Protocol;
+use routes::Destination;
+
+use super::upstream::Upstream;
+use crate::lock;
+
+/// The targets by their tags.
+#[derive(Debug, Default)]
+pub(super) struct TunnelTargets(Mutex<BTreeMap<u64, (Protocol, Arc<Upstream>)>>);
+
+impl TunnelTargets {
+    pub(super) fn get(&self, tag: u64) -> Option<(Protocol, Arc<Upstream>)> {
+        lock(&self.0).get(&tag).cloned()
+    }
+
+    /// Applies the targets of new routes.
+    pub(super) fn follow(&self, settings: &routes::Tunnels) {
+        let own = settings.targets.iter();
+        let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));
+        let onward = settings.guest_targets.iter().filter_map(|(tag, target)| {
+            let onward = target.onward?;
+            Some((*tag, (onward.protocol, onward.into())))
+        });
+        let wanted: BTreeMap<_, _> = own.chain(onward).collect();
+        let mut targets = lock(&self.0);
+        let is_gone = |tag: &u64, (protocol, upstream): &mut (Protocol, Arc<Upstream>)| {
+            wanted.get(tag) != Some(&(*protocol, upstream.destination))
+        };
+        for (_, (_, gone)) in targets.extract_if(.., is_gone) {
+            gone.retire();
+        }
+        for (tag, (protocol, destination)) in wanted {
+            let new = || (protocol, Arc::new(Upstream::new(destination)));
+            targets.entry(tag).or_insert_with(new);
+        }
+    }
+
+    /// Retires all targets, as no further route will show that one has left. Their open streams go on.
+    pub(super) fn retire(&self) {
+        for (_, upstream) in lock(&self.0).values() {
+            upstream.retire();
+        }
+    }
+}
