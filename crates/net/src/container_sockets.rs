@@ -11,7 +11,10 @@ use std::{
     sync::LazyLock,
 };
 
-use crate::port_owner::{PROCESSES_MAX, processes_in, socket_address};
+use crate::{
+    port_owner::{PROCESSES_MAX, processes_in},
+    socket_table::{LISTEN, Socket, UNCONNECTED},
+};
 
 /// Place of the host's `/proc` in the container of an agent.
 pub const HOST_PROC: &str = "/host/proc";
@@ -19,9 +22,6 @@ pub const HOST_PROC: &str = "/host/proc";
 const LINES_MAX: usize = 4096;
 /// Room for a file of counters. The longest has about 1,500 bytes.
 const COUNTERS_BYTES_MAX: usize = 4096;
-/// States of a listening TCP socket, and of a UDP socket without a peer.
-const LISTENING: &str = "0A";
-const UNCONNECTED: &str = "07";
 
 static ROOT: LazyLock<&str> = LazyLock::new(|| match Path::new(HOST_PROC).join("self").exists() {
     true => HOST_PROC,
@@ -84,7 +84,7 @@ impl ContainerProcess {
         let mut sockets = BoundSockets::default();
         let ipv6 = self.counters("sockstat6").unwrap_or_default();
         for (addresses, table, state, ipv6_title) in [
-            (&mut sockets.tcp, "tcp", LISTENING, "TCP6:"),
+            (&mut sockets.tcp, "tcp", LISTEN, "TCP6:"),
             (&mut sockets.udp, "udp", UNCONNECTED, "UDP6:"),
         ] {
             addresses.extend(self.table(table, state).ok()?);
@@ -109,20 +109,17 @@ impl ContainerProcess {
         str::from_utf8(&buffer[..length]).ok().map(str::to_owned)
     }
 
-    /// Local addresses of the sockets in one state: columns 2 and 4.
-    fn table(self, name: &str, state: &str) -> io::Result<Vec<SocketAddr>> {
+    /// Local addresses of the sockets in one state.
+    fn table(self, name: &str, state: u8) -> io::Result<Vec<SocketAddr>> {
         let mut addresses = Vec::new();
         for line in BufReader::new(self.open(name)?)
             .lines()
             .skip(1)
             .take(LINES_MAX)
         {
-            let line = line?;
-            let mut columns = line.split_ascii_whitespace();
-            let local = columns.nth(1);
-            if columns.nth(1) == Some(state) {
-                addresses.extend(local.and_then(socket_address));
-            } else if state == LISTENING {
+            if let Some(socket) = Socket::parse(&line?).filter(|socket| socket.state == state) {
+                addresses.push(socket.local);
+            } else if state == LISTEN {
                 // Listeners precede all connections.
                 break;
             }

@@ -23,6 +23,8 @@ pub mod port_trouble;
 pub mod public_address;
 pub mod residence;
 pub mod resolver;
+#[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+mod socket_table;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_tls;
 pub mod trusted_certs;

@@ -1,12 +1,11 @@
 //! Program that uses a port, as far as this user may see. Linux only; elsewhere the result is `None`.
 
-use std::{
-    fs,
-    net::{IpAddr, SocketAddr},
-    path::Path,
-};
+use std::{fs, net::SocketAddr, path::Path};
 
 use catalog::Protocol;
+
+#[cfg(target_os = "linux")]
+use crate::socket_table::{LISTEN, Socket};
 
 /// Maximum number of processes to inspect.
 pub(crate) const PROCESSES_MAX: usize = 32_768;
@@ -83,17 +82,18 @@ pub fn of(_protocol: Protocol, _address: SocketAddr) -> Option<Owner> {
 fn obstacles(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> {
     let wanted = address.ip().to_canonical();
     let (mut certain, mut possible) = (Vec::new(), Vec::new());
-    let sockets = tables
-        .lines()
-        .filter_map(|line| bound_socket(line, protocol));
-    for (bound, inode) in sockets.filter(|(bound, _)| bound.port() == address.port()) {
-        let ips = [bound.ip().to_canonical(), wanted];
+    let has_port = |socket: &Socket| {
+        socket.local.port() == address.port()
+            && (protocol == Protocol::Udp || socket.state == LISTEN)
+    };
+    for Socket { local, inode, .. } in tables.lines().filter_map(Socket::parse).filter(has_port) {
+        let ips = [local.ip().to_canonical(), wanted];
         if ips[0].is_ipv4() != wanted.is_ipv4() {
             // `::` includes IPv4, unless its socket is for IPv6 only. The tables do not show that.
             if ips.iter().any(|ip| ip.is_ipv6() && ip.is_unspecified()) {
                 possible.push(inode);
             }
-        } else if ips[0] == wanted || ips.iter().any(IpAddr::is_unspecified) {
+        } else if ips[0] == wanted || ips.iter().any(|ip| ip.is_unspecified()) {
             certain.push(inode);
         }
     }
@@ -102,35 +102,6 @@ fn obstacles(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> 
     } else {
         certain
     }
-}
-
-/// Address and inode of the socket in a line: column 2 is the local address, 4 the state, 10 the inode. Of TCP sockets, only
-/// those count that listen (`0A`).
-#[cfg(target_os = "linux")]
-fn bound_socket(line: &str, protocol: Protocol) -> Option<(SocketAddr, u64)> {
-    let columns: Vec<&str> = line.split_whitespace().collect();
-    let (local, state, inode) = (columns.get(1)?, columns.get(3)?, columns.get(9)?);
-    if protocol == Protocol::Tcp && *state != "0A" {
-        return None;
-    }
-    Some((socket_address(local)?, inode.parse().ok()?))
-}
-
-/// Parses an address in a table of `/proc/net`.
-pub(crate) fn socket_address(text: &str) -> Option<SocketAddr> {
-    let (ip, port) = text.split_once(':')?;
-    // The address is printed as words of 32 bits, in the byte order of this host.
-    let mut bytes = Vec::new();
-    for start in (0..ip.len()).step_by(8) {
-        let word = u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?;
-        bytes.extend(word.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(bytes) {
-        Ok(bytes) => IpAddr::from(bytes),
-        Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
-    };
-    let port = u16::from_str_radix(port, 16).ok()?;
-    Some(SocketAddr::new(ip, port))
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -10,15 +10,10 @@ use std::{
 use super::{Connection, InstancePort};
 use crate::{
     bind_address,
-    port_owner::{PROCESSES_MAX, process_name, processes, socket_address, socket_inodes},
+    port_owner::{PROCESSES_MAX, process_name, processes, socket_inodes},
+    socket_table::{CLOSE_WAIT, ESTABLISHED, FIN_WAIT_1, LISTEN, SYN_RECEIVED, Socket},
 };
 
-/// States of sockets, as the kernel numbers them.
-const ESTABLISHED: u8 = 1;
-const SYN_RECEIVED: u8 = 3;
-const FIN_WAIT_1: u8 = 4;
-const CLOSE_WAIT: u8 = 8;
-const LISTEN: u8 = 10;
 /// Programs of engines that hold a published port, whose connections bypass them.
 const PORT_HOLDERS: [&str; 3] = ["docker-proxy", "dockerd", "conmon"];
 /// Length of the ID of a container, and of its beginning in a record.
@@ -34,14 +29,6 @@ pub(super) enum Filter {
     Accepted(SocketAddr),
     /// Those that the container of this process has accepted from outside. A record lacks the port inside the container.
     Container(u32),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Socket {
-    local: SocketAddr,
-    peer: SocketAddr,
-    state: u8,
-    inode: u64,
 }
 
 /// What the visible processes have.
@@ -177,23 +164,11 @@ fn read(process: &str) -> Option<Vec<Socket>> {
 /// The kernel writes a table in pieces, and repeats lines if sockets are opened between two of them.
 fn distinct_sockets(tables: &str) -> Vec<Socket> {
     let mut seen = BTreeSet::new();
-    let sockets = tables.lines().filter_map(socket);
+    let sockets = tables
+        .lines()
+        .filter_map(Socket::parse)
+        .map(Socket::to_canonical);
     sockets.filter(|socket| seen.insert(*socket)).collect()
-}
-
-/// Parses a line: columns 2 and 3 are the addresses, 4 the state, 10 the inode.
-fn socket(line: &str) -> Option<Socket> {
-    let canonical = |text| {
-        let address = socket_address(text)?;
-        Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
-    };
-    let mut columns = line.split_whitespace().skip(1);
-    Some(Socket {
-        local: canonical(columns.next()?)?,
-        peer: canonical(columns.next()?)?,
-        state: u8::from_str_radix(columns.next()?, 16).ok()?,
-        inode: columns.nth(5)?.parse().ok()?,
-    })
 }
 
 #[cfg(test)]
