@@ -8,7 +8,7 @@
 //!
 //! In tcp mode connections are balanced, retried on the next endpoint, and counted. There is no idle timeout, because
 //! a database connection may be silent for hours; keep-alive probes detect the dead ones.
-//! When an endpoint has left the routes, its host may be gone: [`crate::tcp_acks`] show that within seconds.
+//! When an endpoint has left the routes, its host may be gone: missing [acknowledgements](crate::tcp_acks) show that within seconds.
 //!
 //! Datagrams of UDP ports are relayed by `udp`, one session per client.
 //!

@@ -45,7 +45,7 @@ pub struct Limits {
     /// Drain timeout of connections at shutdown; 5 s.
     pub drain_deadline: Duration,
     /// Maximum number of concurrent connections, over all ServicePorts; 65,536, or fewer if the process's file
-    /// descriptors do not suffice: see [`super::limits::client_capacity`]. One more per ServicePort is accepted and waits for its turn;
+    /// descriptors do not suffice: see [`client_capacity`]. One more per ServicePort is accepted and waits for its turn;
     /// the rest wait in the listener's backlog.
     pub connections_max: usize,
     /// Response timeout, from the last byte of the request to the beginning of the response; 60 s, zero for none. The
