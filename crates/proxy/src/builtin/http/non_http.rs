@@ -9,8 +9,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
+    balance::SelectedEndpoint,
     client_wait::ClientWait,
-    link::Socket,
+    link::{Link, Socket},
     metrics::{call::Call, call_meter::Meter},
     proxy_state::Shared,
     served_port::ServedPort,
@@ -47,22 +48,12 @@ pub(super) async fn serve_silent(
     meter: &Meter,
     shared: &Shared,
 ) -> Option<TcpStream> {
-    let greeting = async {
-        let mut wait = ClientWait::of_connection();
-        let (endpoint, selected) = connection::connect(caller, &mut wait, port, shared)
-            .await
-            .ok()?;
-        let mut beginning = [0; RESPONSE.len()];
-        let count = endpoint.socket().read(&mut beginning).await.ok()?;
-        (count > 0 && beginning != RESPONSE)
-            .then(|| (endpoint, selected, beginning[..count].to_vec()))
-    };
     let first = async {
         tokio::select! {
             biased;
             _ = client.readable() => None,
             () = shared.closing.cancelled() => None,
-            greeting = greeting => greeting,
+            greeting = read_greeting(caller, port, shared) => greeting,
         }
     };
     let greeting = timeout(shared.limits.client_timeout, first).await.ok()?;
@@ -80,6 +71,21 @@ pub(super) async fn serve_silent(
     let _ = Socket::Tcp(&client).write(&beginning).await;
     connection::relay(client, endpoint, &selected, call, port, shared).await;
     None
+}
+
+/// Connects to an endpoint, and waits for its first bytes. Returns `None` if it fails or speaks HTTP.
+async fn read_greeting(
+    caller: Caller,
+    port: &ServedPort,
+    shared: &Shared,
+) -> Option<(Link, SelectedEndpoint, Vec<u8>)> {
+    let mut wait = ClientWait::of_connection();
+    let (endpoint, selected) = connection::connect(caller, &mut wait, port, shared)
+        .await
+        .ok()?;
+    let mut beginning = [0; RESPONSE.len()];
+    let count = endpoint.socket().read(&mut beginning).await.ok()?;
+    (count > 0 && beginning != RESPONSE).then(|| (endpoint, selected, beginning[..count].to_vec()))
 }
 
 #[cfg(test)]
