@@ -13,7 +13,6 @@ pub mod metrics;
 #[cfg(target_os = "linux")]
 pub mod profiler;
 pub mod schema;
-pub mod selection;
 pub mod webhooks;
 
 use std::io::Write as _;

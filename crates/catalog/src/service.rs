@@ -232,6 +232,13 @@ impl Service {
         self
     }
 
+    /// The tag of the image reference, or nothing. It is the version in `/api/v2`.
+    pub fn image_tag(&self) -> &str {
+        let tag = self.image.rsplit_once(':').map(|(_, tag)| tag);
+        // A colon before the last slash belongs to the port of a registry.
+        tag.filter(|tag| !tag.contains('/')).unwrap_or_default()
+    }
+
     /// The version part of the image reference: the tag after the last `/`, a shortened digest, or
     /// the whole reference.
     pub fn version(&self) -> &str {

@@ -106,7 +106,7 @@ impl Choice {
         format!(
             "# Written by `sidecar compose` for this host. Do not edit or commit it.\n\
              # Run the command again after each change of the project.\n{MARK}{}\n",
-            api::schema::encode(self)
+            host::json::encode_text(self)
         )
     }
 }

@@ -3,9 +3,9 @@
 //! The agents record a first start. The command moves a home only for a service that the user adds to this host. A repeated
 //! choice never does, not even with `--force`: the deploy script of a returning host must not take the callers back.
 
-use api::schema::{Home, Instance};
 use catalog::HomeReason;
 use discovery::docker::is_for_logs_or_sockets;
+use documents::{Home, Instance};
 
 use crate::{
     objection::Code, plan::Plan, programs::LocalContainer, project::Mount, storage::Files,

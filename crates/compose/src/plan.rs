@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::{AgentStatus, Homes, Instance, Inventories};
+use documents::{AgentStatus, Homes, Instance, Inventories};
 
 use crate::{
     choice::{Choice, StandInChoice},

@@ -6,13 +6,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use api::{schema::StandInDirectory, selection::short_id};
 use catalog::Timestamp;
 use discovery::docker::{
     ContainerMount,
     choice::FILES,
     project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
 };
+use documents::{StandInDirectory, selection::short_id};
 use problem::{Problem, shell_word};
 use serde_json::Value;
 

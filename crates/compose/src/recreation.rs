@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::Instance;
+use documents::Instance;
 use net::linux::stand_in::port_text;
 
 use crate::{

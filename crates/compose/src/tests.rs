@@ -9,7 +9,7 @@ mod recreation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::{Instance, ProjectPart};
+use documents::{Instance, ProjectPart};
 use serde_json::{Value, json};
 
 use crate::{

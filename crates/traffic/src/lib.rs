@@ -24,7 +24,7 @@ mod totals;
 pub use self::{
     collect::ClusterTraffic,
     guests::{GuestCalls, GuestTraffic},
-    recorder::{HostTraffic, Recorder, version_of},
+    recorder::{HostTraffic, Recorder},
     report::{Question, WINDOWS},
     summary::{
         CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary, VersionTraffic,

@@ -285,7 +285,7 @@ fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
     let unit = Unit::default();
     // An instance that has gone keeps a record for hours.
     let record = catalog.service(&name.host, &name.id);
-    let version = record.map_or("", |record| version_of(&record.image));
+    let version = record.map_or("", |record| record.image_tag());
     let mut row = InstanceRow {
         host: name.host,
         id: name.id,
@@ -303,13 +303,6 @@ fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
         row.unobserved = if calls.is_unobserved { calls.total } else { 0 };
         sample.calls.row(&name.service, unit).add_instance(&row);
     }
-}
-
-/// Returns the version of an instance with this image: its tag, or nothing.
-pub fn version_of(image: &str) -> &str {
-    let tag = image.rsplit_once(':').map(|(_, tag)| tag);
-    // A colon before the last slash belongs to the port of a registry.
-    tag.filter(|tag| !tag.contains('/')).unwrap_or_default()
 }
 
 #[cfg(test)]

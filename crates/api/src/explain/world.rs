@@ -10,17 +10,15 @@ use discovery::{
     SourceName,
     docker::{ContainerDiagnosis, EngineEndpoint, Naming, diagnose_containers},
 };
+use documents::selection::{by_id, by_name};
 
 use net::{public_address::is_public, resolver::Resolver};
 use problem::{Code, Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, as_step, port_of};
-use crate::{
-    schema::{
-        CheckStatus, Failures, Homes, Host, Instance, Local, Overview, Proxy, Route, Routes,
-        SourceStatus,
-    },
-    selection::{by_id, by_name},
+use crate::schema::{
+    CheckStatus, Failures, Homes, Host, Instance, Local, Overview, Proxy, Route, Routes,
+    SourceStatus,
 };
 
 /// Timeout for listing the containers of the engine.

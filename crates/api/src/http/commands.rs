@@ -13,6 +13,7 @@ use axum::{
     response::Response,
 };
 use catalog::{Snapshot, Status};
+use documents::selection::{FULL_ID_CHARS, short_id};
 use tokio::sync::oneshot;
 
 use super::{
@@ -22,10 +23,7 @@ use super::{
     request_handler::RequestHandler,
     response::{JSON, Outcome, body, go_string, reject},
 };
-use crate::{
-    schema,
-    selection::{FULL_ID_CHARS, short_id},
-};
+use crate::schema;
 use cluster::{
     replica::Commanded,
     route_ack::Applied,

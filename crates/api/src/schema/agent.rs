@@ -3,14 +3,16 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use catalog::Timestamp;
-use cluster::readiness;
 use control::kernel::KernelStatus;
 use control::{envoy::EnvoyStatus, haproxy::HaproxyStatus};
 use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CheckStatus, ClusterStatus, Counts, GuestStatus, HostCounts, Remarked, SourceStatus};
+use super::{
+    AgentStatus, CheckStatus, ClusterStatus, Counts, GuestStatus, HostCounts, Remarked,
+    SourceStatus, StandInDirectory,
+};
 use crate::webhooks::ListenerStatus;
 
 /// Summary of an agent and its cluster.
@@ -42,37 +44,6 @@ pub struct Overview {
     pub guest: Option<GuestStatus>,
 }
 
-/// Status of an agent. Without `ready`, a document is not that of an agent.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct AgentStatus {
-    pub ready: bool,
-    /// The parts that are not ready yet.
-    #[serde(default)]
-    pub awaited: Vec<String>,
-    /// Whether gossip is encrypted. Older agents do not report it.
-    pub encrypted: Option<bool>,
-    #[serde(default)]
-    pub sources: BTreeMap<String, SourceStatus>,
-    /// Current problems of this agent, one sentence each.
-    #[serde(default)]
-    pub trouble: Vec<String>,
-    /// Number of the problems in `/api/v2/local`; missing for an agent without that list.
-    pub problems: Option<usize>,
-}
-
-impl AgentStatus {
-    /// Returns the warning for readers of the catalog, if no changes reach it.
-    pub fn staleness(&self) -> Option<Problem> {
-        let is_stale = self.awaited.iter().any(|part| part == readiness::CHANGES);
-        is_stale.then(|| {
-            Problem::warning("cluster", "this view of the cluster may be out of date")
-                .because("no member answers")
-                .fix("check this machine's network")
-                .run("sidecar doctor")
-        })
-    }
-}
-
 /// The data plane of a host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -84,18 +55,6 @@ pub struct Plane {
     /// Missing for an agent without a state directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stand_ins: Option<StandInDirectory>,
-}
-
-/// The directory that stand-ins mount to reach the proxy.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct StandInDirectory {
-    /// Its path, as the agent sees it.
-    pub path: String,
-    /// ID of the agent's container; null if it runs in none.
-    pub container: Option<String>,
-    /// Whether jobs can ask for their locks there. Guests and older agents have none.
-    pub locks: bool,
 }
 
 /// Status of each part of an agent.

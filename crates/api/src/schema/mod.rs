@@ -6,21 +6,19 @@
 
 mod admissions;
 mod agent;
-mod commands;
 mod condition;
 mod explanation;
-mod homes;
 mod hosts;
-mod instances;
 mod news;
 mod routing;
+mod services;
 
-pub use cluster::inventories::Inventories;
 pub use cluster::status::{
     ClosedPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus, UnreachableInstance,
     UnreachablePeer,
 };
 pub use discovery::{Remarked, SourceStatus};
+pub use documents::*;
 pub use guest::{GuestPort, GuestStatus, PortState};
 pub use health::CheckStatus;
 pub use host::json::encode_text as encode;
@@ -32,8 +30,7 @@ pub use traffic::{
 
 pub(crate) use self::condition::Expected;
 pub use self::{
-    admissions::*, agent::*, commands::*, explanation::*, homes::*, hosts::*, instances::*,
-    news::*, routing::*,
+    admissions::*, agent::*, explanation::*, hosts::*, news::*, routing::*, services::*,
 };
 
 /// Encodes a document that people read, too, as indented JSON.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::selection::SHORT_ID_CHARS;
+use documents::selection::SHORT_ID_CHARS;
 use problem::Problem;
 
 use super::{engine::Engine, release::Release};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use api::schema::Instance;
 use discovery::docker::project::STAND_IN;
+use documents::Instance;
 
 use super::settings::GRACE_PERIOD;
 use crate::{

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use api::selection::short_id;
+use documents::selection::short_id;
 use net::percent_encoded;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::Instance;
+use documents::Instance;
 
 use super::{
     order,

@@ -1,6 +1,6 @@
 //! The steps of `sidecar deploy`, and the reading of Compose's dry run.
 
-use api::schema::Port;
+use documents::Port;
 
 use super::*;
 use crate::deploy::{

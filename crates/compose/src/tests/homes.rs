@@ -1,7 +1,7 @@
 //! Decisions on the home of a database.
 
-use api::schema::{Home, Homes};
 use catalog::HomeReason;
+use documents::{Home, Homes};
 
 use super::*;
 

@@ -5,10 +5,8 @@
 //!
 //! If the choice between the two matters, a message gives the container's ID.
 
-use api::{
-    schema::{Container, Named},
-    selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id},
-};
+use api::schema::{Container, Named};
+use documents::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 use net::percent_encoded;
 
 use super::agent::Agent;

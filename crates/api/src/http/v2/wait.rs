@@ -11,6 +11,7 @@ use cluster::{
     route_ack::Applied,
     writer::{InstanceKey, RoutingRequest},
 };
+use documents::selection::begins_id;
 
 use routes::{Exclusion, Routes, View};
 use tokio::{
@@ -27,7 +28,6 @@ use crate::{
         response::Outcome,
     },
     schema::{ConfirmedHost, Instance, Waited, WaitedInstance, encode},
-    selection::begins_id,
 };
 
 /// Timeout without a parameter, and the longest one.

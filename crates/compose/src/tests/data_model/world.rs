@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use api::schema::{Home, Homes};
 use catalog::{HomeReason, Timestamp};
 use discovery::docker::{choice::DataService, inventory::Inventory};
+use documents::{Home, Homes};
 
 use super::*;
 use crate::{coverage::is_stray, plan, storage::Usage, store, volumes};

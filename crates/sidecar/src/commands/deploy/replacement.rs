@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use api::selection::short_id;
 use compose::{
     deploy::{engine, snapshots::Snapshot},
     programs::LocalContainer,
 };
+use documents::selection::short_id;
 
 use super::{
     report,

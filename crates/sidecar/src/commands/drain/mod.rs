@@ -6,6 +6,7 @@ mod host;
 use std::time::Duration;
 
 use clap::Args;
+use documents::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 
 use crate::{
     api_client::{
@@ -24,7 +25,6 @@ use ::host::{
     values::{parse_duration, print_duration},
 };
 use api::schema::{Applied, Commanded, Hosts, Instance, Instances, Overview};
-use api::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 
 use net::percent_encoded;
 use problem::shell_word;

@@ -1,6 +1,6 @@
 //! Selection of instances by a name or an ID that a user has typed. Pure.
 
-use crate::schema::Instance;
+use crate::Instance;
 
 /// Minimum length of an ID prefix.
 pub const PREFIX_CHARS_MIN: usize = 4;

@@ -1,0 +1,149 @@
+//! Summaries of services.
+
+use std::collections::BTreeSet;
+
+use catalog::{Service, Snapshot, Status};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Number of instances by status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename = "ByStatus")]
+pub struct Counts {
+    pub alive: u64,
+    pub unhealthy: u64,
+    pub unknown: u64,
+    pub draining: u64,
+    pub tombstone: u64,
+    /// Those of `tombstone` that were not removed: their host is dead.
+    pub down: u64,
+}
+
+/// State of a service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceState {
+    /// It has a healthy instance.
+    #[default]
+    Up,
+    /// It has instances, perhaps on dead hosts, and none is healthy.
+    Down,
+    /// All its instances were stopped or removed.
+    Removed,
+}
+
+/// How commands and the page show a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Condition {
+    /// It has a healthy instance, and none that fails or is on a dead host.
+    Up,
+    /// It has a healthy instance, and one that fails or is on a dead host.
+    Degraded,
+    /// It should run, or has callers, and no instance is healthy.
+    Down,
+    /// No instance is healthy, and none is expected to be.
+    Idle,
+}
+
+impl Counts {
+    /// Headings of [`Counts::cells`].
+    pub const HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
+
+    /// Counts instances of a snapshot.
+    pub(crate) fn of<'a>(
+        snapshot: &Snapshot,
+        instances: impl Iterator<Item = &'a std::sync::Arc<Service>>,
+    ) -> Self {
+        let mut counts = Self::default();
+        for instance in instances {
+            counts.add(snapshot, instance);
+        }
+        counts
+    }
+
+    /// Counts one more instance of a snapshot.
+    pub(crate) fn add(&mut self, snapshot: &Snapshot, instance: &Service) {
+        *match instance.status {
+            Status::Alive => &mut self.alive,
+            Status::Unhealthy => &mut self.unhealthy,
+            Status::Unknown => &mut self.unknown,
+            Status::Draining => &mut self.draining,
+            Status::Tombstone => &mut self.tombstone,
+        } += 1;
+        self.down += u64::from(snapshot.is_down(instance));
+    }
+
+    /// Returns the state of a service with these instances.
+    pub fn state(self) -> ServiceState {
+        if self.alive > 0 {
+            ServiceState::Up
+        } else if self.unhealthy + self.unknown + self.draining + self.down > 0 {
+            ServiceState::Down
+        } else {
+            ServiceState::Removed
+        }
+    }
+
+    /// Whether there were instances, and all of them are removed.
+    pub fn are_removed(self) -> bool {
+        self.tombstone > 0 && self.state() == ServiceState::Removed
+    }
+
+    /// Returns the numbers as cells of a table. Scripts find them by position, so `down` has none of its own.
+    pub fn cells(self) -> [String; 5] {
+        [
+            self.alive,
+            self.unhealthy,
+            self.unknown,
+            self.draining,
+            self.tombstone,
+        ]
+        .map(|count| count.to_string())
+    }
+}
+
+/// All services, sorted by name.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Services {
+    /// Number of changes that this agent has seen. Of two documents from one agent, the one with the greater number is newer.
+    #[serde(default)]
+    pub version: u64,
+    pub services: Vec<ServiceSummary>,
+}
+
+/// Summary of a service.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ServiceSummary {
+    pub name: String,
+    pub state: ServiceState,
+    /// Missing before version 0.5.0. The traffic's `down` adds the stopped services whose calls fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Condition")]
+    pub condition: Option<Condition>,
+    pub instances: Counts,
+    /// Hosts with at least one instance that is not a tombstone.
+    pub hosts: usize,
+    /// Dead hosts that had instances of it.
+    pub dead_hosts: BTreeSet<String>,
+    /// Hosts, alive or dead, with a copy of its data that gets no callers, since another host is its home; missing if there
+    /// are none.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub second_copies: BTreeSet<String>,
+    /// The home of its data, if no instance is there; otherwise missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub empty_home: Option<String>,
+    /// Hosts that keep it in mode `tcp`, although others have the mode `http`; missing if there are none.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub tcp_hosts: BTreeSet<String>,
+    pub service_ports: BTreeSet<u16>,
+    /// Ports at which the other services of its project reach it; missing if there are none.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub named_ports: BTreeSet<u16>,
+    /// Mode of the service; instances with another one are not routed.
+    pub mode: String,
+    /// Name of its project, for a service of `sidecar compose`; otherwise missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+}

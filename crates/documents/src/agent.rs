@@ -1,0 +1,52 @@
+//! Readiness of an agent, and its directory for stand-ins.
+
+use std::collections::BTreeMap;
+
+use cluster::readiness;
+use discovery::SourceStatus;
+use problem::Problem;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Status of an agent. Without `ready`, a document is not that of an agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AgentStatus {
+    pub ready: bool,
+    /// The parts that are not ready yet.
+    #[serde(default)]
+    pub awaited: Vec<String>,
+    /// Whether gossip is encrypted. Older agents do not report it.
+    pub encrypted: Option<bool>,
+    #[serde(default)]
+    pub sources: BTreeMap<String, SourceStatus>,
+    /// Current problems of this agent, one sentence each.
+    #[serde(default)]
+    pub trouble: Vec<String>,
+    /// Number of the problems in `/api/v2/local`; missing for an agent without that list.
+    pub problems: Option<usize>,
+}
+
+impl AgentStatus {
+    /// Returns the warning for readers of the catalog, if no changes reach it.
+    pub fn staleness(&self) -> Option<Problem> {
+        let is_stale = self.awaited.iter().any(|part| part == readiness::CHANGES);
+        is_stale.then(|| {
+            Problem::warning("cluster", "this view of the cluster may be out of date")
+                .because("no member answers")
+                .fix("check this machine's network")
+                .run("sidecar doctor")
+        })
+    }
+}
+
+/// The directory that stand-ins mount to reach the proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct StandInDirectory {
+    /// Its path, as the agent sees it.
+    pub path: String,
+    /// ID of the agent's container; null if it runs in none.
+    pub container: Option<String>,
+    /// Whether jobs can ask for their locks there. Guests and older agents have none.
+    pub locks: bool,
+}
