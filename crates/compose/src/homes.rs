@@ -107,9 +107,9 @@ impl<'a> Plan<'a> {
             .homes
             .as_ref()
             .map_or(&[][..], |homes| &homes.silent);
-        self.other_copies(name).into_iter().any(|copy| {
-            !copy.is_gone() && copy.status != "Unhealthy" && !silent.contains(&copy.hostname)
-        })
+        self.other_copies(name)
+            .into_iter()
+            .any(|copy| !copy.is_gone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname))
     }
 
     /// Notes the services that the user has forced beside a working copy. Their callers are balanced over both. Such a copy

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use documents::{AgentStatus, Homes, Instance, Inventories};
+use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 
 use crate::{
     choice::{Choice, StandInChoice},
@@ -128,7 +128,7 @@ impl<'a> Plan<'a> {
     pub fn inherit_modes(&mut self) {
         for name in &self.local {
             let mut others = self.elsewhere(name).peekable();
-            let is_http = others.peek().is_some() && others.all(|other| other.mode == "http");
+            let is_http = others.peek().is_some() && others.all(|other| other.mode == Mode::Http);
             let is_labelled = self.project.services[*name].label("ProxyMode").is_some();
             if is_http && !is_labelled && !self.previous.services.contains(*name) {
                 self.choice.http.insert((*name).to_owned());

@@ -6,7 +6,7 @@ use catalog::{Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Instance;
+use super::{Instance, InstanceStatus, TurnOutcome, WaitOutcome};
 
 /// Outcome of a drain or undrain.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -15,7 +15,7 @@ pub struct Commanded {
     pub name: String,
     pub hostname: String,
     #[schemars(with = "Status")]
-    pub status: String,
+    pub status: InstanceStatus,
     /// End of the drain, if it has one.
     pub until: Option<Timestamp>,
     /// Null for a request without `wait`.
@@ -36,8 +36,8 @@ pub struct Commanded {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Turn {
     /// `granted`: this host has it for 15 s. `held`: another host has it. `failed`: a host that grants it does not answer.
-    #[schemars(extend("enum" = ["granted", "held", "failed", "ended"]))]
-    pub outcome: String,
+    #[schemars(extend("enum" = TurnOutcome::WORDS))]
+    pub outcome: TurnOutcome,
     /// Reason why it is not granted.
     pub reason: Option<String>,
 }
@@ -65,7 +65,7 @@ pub struct HostInstance {
     pub id: String,
     pub name: String,
     #[schemars(with = "Status")]
-    pub status: String,
+    pub status: InstanceStatus,
     /// TCP connections that were still open at the end of a drain. Null if the agent cannot see them, and after an undrain.
     pub connections: Option<usize>,
     /// Up to four addresses from which they come.
@@ -87,8 +87,8 @@ pub struct Applied {
 pub struct Waited {
     /// `confirmed`: every host has confirmed. `unconfirmed`: not every host. `unhealthy`: an instance is not healthy, or has
     /// not gone. `excluded`: a healthy instance is left out of a route. `missing`: there are fewer instances.
-    #[schemars(extend("enum" = ["confirmed", "unconfirmed", "unhealthy", "excluded", "missing"]))]
-    pub outcome: String,
+    #[schemars(extend("enum" = WaitOutcome::WORDS))]
+    pub outcome: WaitOutcome,
     pub instances: Vec<WaitedInstance>,
     /// Hosts that have confirmed.
     pub hosts: Vec<ConfirmedHost>,

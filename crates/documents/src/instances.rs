@@ -7,6 +7,8 @@ use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::{InstanceStatus, Mode, PrivateAccess, RouteObstacle, Transport};
+
 /// Instances, sorted by host and ID.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Instances<I = Instance> {
@@ -31,7 +33,7 @@ pub struct Instance {
     pub version: String,
     pub hostname: String,
     #[schemars(with = "Status")]
-    pub status: String,
+    pub status: InstanceStatus,
     /// True for a tombstone that was not removed: its host is dead. Otherwise missing, as it is in events.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
@@ -41,7 +43,7 @@ pub struct Instance {
     #[schemars(with = "Timestamp")]
     pub updated: String,
     /// `http`, `tcp` or `ws`. Other values in a record are returned unchanged, but not routed.
-    pub mode: String,
+    pub mode: Mode,
     #[schemars(range(min = 1))]
     pub weight: u8,
     pub ports: Vec<Port>,
@@ -77,7 +79,7 @@ pub struct ProjectPart {
 pub struct Port {
     /// `tcp` or `udp`.
     #[serde(rename = "type")]
-    pub kind: String,
+    pub kind: Transport,
     pub port: u16,
     /// 0 if it has none. A private port without one is a named port, to which stand-ins lead.
     pub service_port: u16,
@@ -85,7 +87,7 @@ pub struct Port {
     /// Only for a private port, whose address is valid on its own host alone: `tunnel` if other hosts reach it through a
     /// tunnel, `local` if its host has no gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub private: Option<String>,
+    pub private: Option<PrivateAccess>,
     /// True for a named port that its container does not declare; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub observed: bool,
@@ -103,14 +105,14 @@ impl From<&Service> for Instance {
             .enumerate()
             .map(|(index, port)| Port {
                 observed: index >= declared,
-                kind: port.kind.clone(),
+                kind: port.kind.as_str().into(),
                 port: port.port,
                 service_port: port.service_port,
                 ip: port.ip.clone(),
                 private: match port.access {
                     Access::Public => None,
-                    Access::Tunnel => Some("tunnel".to_owned()),
-                    Access::Local => Some("local".to_owned()),
+                    Access::Tunnel => Some(PrivateAccess::Tunnel),
+                    Access::Local => Some(PrivateAccess::Local),
                 },
             });
         Self {
@@ -119,7 +121,7 @@ impl From<&Service> for Instance {
             image: service.image.clone(),
             version: service.image_tag().to_owned(),
             hostname: service.hostname.clone(),
-            status: service.status.to_string(),
+            status: service.status.into(),
             down: false,
             created: service.created.to_string(),
             updated: service.updated.to_string(),
@@ -142,19 +144,11 @@ impl From<&Service> for Instance {
     }
 }
 
-/// Returns a status as commands show it. The API has one word for instances that were stopped and for those of a dead host.
-pub fn shown_status(status: &str, is_host_dead: bool) -> &str {
-    match status {
-        "Tombstone" if is_host_dead => "Down",
-        "Tombstone" => "Gone",
-        status => status,
-    }
-}
-
 /// Returns the mode in which the instance is routed; an unknown mode is returned unchanged.
-pub fn mode_of(service: &Service) -> String {
-    let mode = service.mode().map(catalog::ProxyMode::as_str);
-    mode.unwrap_or(&service.proxy_mode).to_owned()
+pub fn mode_of(service: &Service) -> Mode {
+    service
+        .mode()
+        .map_or_else(|| service.proxy_mode.as_str().into(), Mode::from)
 }
 
 impl Instance {
@@ -173,12 +167,12 @@ impl Instance {
 
     /// Returns whether the instance is gone and only its tombstone is left.
     pub fn is_gone(&self) -> bool {
-        self.status == "Tombstone"
+        self.status == InstanceStatus::Tombstone
     }
 
     /// Returns its status as commands show it.
     pub fn shown_status(&self) -> &str {
-        shown_status(&self.status, self.down)
+        self.status.shown(self.down)
     }
 
     /// Returns the name of its service in the Compose file, if it is part of a project.
@@ -187,9 +181,19 @@ impl Instance {
         self.name.strip_prefix(project)?.strip_prefix('/')
     }
 
+    /// Returns whether it is healthy and not drained.
+    pub fn is_alive(&self) -> bool {
+        self.status == InstanceStatus::Alive
+    }
+
+    /// Returns whether it or its host is drained.
+    pub fn is_draining(&self) -> bool {
+        self.status == InstanceStatus::Draining
+    }
+
     /// Returns whether its check fails, or its container has crashed.
     pub fn is_unhealthy(&self) -> bool {
-        self.status == "Unhealthy"
+        self.status == InstanceStatus::Unhealthy
     }
 
     /// Returns whether the instance is a pod of Kubernetes: only these have a UUID as their ID.
@@ -214,7 +218,7 @@ impl Instance {
     pub fn lacks_tunnel(&self) -> bool {
         self.ports
             .iter()
-            .any(|port| port.private.as_deref() == Some("local"))
+            .any(|port| port.private == Some(PrivateAccess::Local))
     }
 
     /// Returns the claimed service ports.
@@ -246,7 +250,7 @@ pub struct InstanceRoute {
     pub service_port: u16,
     pub routed: bool,
     /// `not-alive`, `reserve`, `standby`, `pending`, or the reason of an exclusion; null if the instance is routed.
-    pub reason: Option<String>,
+    pub reason: Option<RouteObstacle>,
     /// The same reason as a sentence.
     pub explanation: Option<String>,
 }
@@ -260,7 +264,7 @@ pub struct Container {
     pub service: String,
     /// Status of its instance; null if the agent has no record of it.
     #[schemars(with = "Option<Status>")]
-    pub status: Option<String>,
+    pub status: Option<InstanceStatus>,
 }
 
 /// The meanings of a name on the agent's host.

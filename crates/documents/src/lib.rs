@@ -6,7 +6,8 @@ mod commands;
 mod homes;
 mod instances;
 pub mod selection;
+mod words;
 
 pub use cluster::inventories::Inventories;
 
-pub use self::{agent::*, commands::*, homes::*, instances::*};
+pub use self::{agent::*, commands::*, homes::*, instances::*, words::*};

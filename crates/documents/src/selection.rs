@@ -46,7 +46,7 @@ mod tests {
         Instance {
             id: id.to_owned(),
             name: name.to_owned(),
-            status: status.to_owned(),
+            status: status.into(),
             ..Instance::default()
         }
     }

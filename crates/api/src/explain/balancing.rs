@@ -5,7 +5,7 @@ use host::text::some_of;
 use problem::{Finding, Problem};
 
 use super::{LISTED_MAX, World};
-use crate::schema::{Endpoint, Host, Instance, Route};
+use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 
 /// Releases that do not know the labels.
 const OLDER_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
@@ -134,7 +134,7 @@ fn names_a_session(cookie: &str) -> bool {
 
 fn older_hosts(world: &World) -> Option<Finding> {
     let is_older = |host: &&Host| {
-        host.kind == "go-sidecar"
+        host.kind == HostKind::GoSidecar
             || OLDER_VERSIONS
                 .iter()
                 .any(|older| host.agent_version.starts_with(older))
@@ -142,7 +142,7 @@ fn older_hosts(world: &World) -> Option<Finding> {
     let older = world
         .hosts
         .iter()
-        .filter(|host| host.state == "alive")
+        .filter(|host| host.state == HostState::Alive)
         .filter(is_older);
     let names = Vec::from_iter(older.map(|host| &host.name));
     (!names.is_empty()).then(|| {

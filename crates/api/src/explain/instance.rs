@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     durations::{age, millis, span},
-    schema::{CheckStatus, Endpoint, Instance, Part, Port},
+    schema::{CheckStatus, Endpoint, HostState, Instance, InstanceStatus, Part, Port, Transport},
 };
 
 pub(super) fn explain(instance: &Instance, world: &World) -> Part {
@@ -175,9 +175,9 @@ fn record(instance: &Instance, world: &World) -> Finding {
         true => String::new(),
         false => format!("on {hostname}"),
     };
-    let outcome = match status {
-        "Alive" => return Finding::from(record).passed(),
-        "Draining" => {
+    let outcome = match instance.status {
+        InstanceStatus::Alive => return Finding::from(record).passed(),
+        InstanceStatus::Draining => {
             if let Some(drain) = world.host_drain().filter(|_| is_own) {
                 return record.because(&drain.what).run(&drain.command).into();
             }
@@ -186,8 +186,8 @@ fn record(instance: &Instance, world: &World) -> Finding {
                 .run(format!("sidecar undrain {}", shell_word(id)))
                 .into();
         }
-        "Gone" => return removed(instance, record.fix(place), world).into(),
-        "Unhealthy" => match world.failures.get(&(hostname.clone(), id.clone())) {
+        InstanceStatus::Tombstone => return removed(instance, record.fix(place), world).into(),
+        InstanceStatus::Unhealthy => match world.failures.get(&(hostname.clone(), id.clone())) {
             Some(failure) => format!("fails: {failure}"),
             None => "fails".to_owned(),
         },
@@ -202,8 +202,8 @@ fn record(instance: &Instance, world: &World) -> Finding {
 
 /// Adds the reason for a tombstone.
 fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
-    let cause = match world.host(&instance.hostname).map(|host| &*host.state) {
-        Some("alive") => {
+    let cause = match world.host(&instance.hostname).map(|host| &host.state) {
+        Some(HostState::Alive) => {
             let start = match instance.project {
                 Some(_) => project::UP.to_owned(),
                 None => format!("docker start {}", shell_word(&instance.id)),
@@ -212,7 +212,7 @@ fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
                 .because("it was stopped or removed; it stays listed for 3 h")
                 .run(kubectl_get("pods", instance).unwrap_or(start));
         }
-        Some("left") => "its host has left the cluster".to_owned(),
+        Some(HostState::Left) => "its host has left the cluster".to_owned(),
         Some(state) => format!("its host is {state}"),
         None => "its host is not a member of the cluster".to_owned(),
     };
@@ -239,9 +239,13 @@ fn host(instance: &Instance, world: &World) -> Finding {
         };
     };
     let address = host.address.as_deref().unwrap_or("an unknown address");
-    let verb = if host.state == "left" { "has" } else { "is" };
+    let verb = if host.state == HostState::Left {
+        "has"
+    } else {
+        "is"
+    };
     let mut what = format!("{name} at {address} {verb} {}", host.state);
-    if host.state == "alive" {
+    if host.state == HostState::Alive {
         return match world.unreachable_address() {
             Some(problem) if world.is_own(instance) => as_step("host", Mark::Warning, problem),
             _ => Finding::ok("host", what),
@@ -251,11 +255,11 @@ fn host(instance: &Instance, world: &World) -> Finding {
         Some(time) => format!(", last heard {} ago", age(time, &world.overview.now)),
         None => ", its last contact is unknown".to_owned(),
     });
-    Finding::from(match &*host.state {
-        "suspect" => {
+    Finding::from(match host.state {
+        HostState::Suspect => {
             examine(Problem::warning("host", what).because("it did not answer the last probes"))
         }
-        "left" => examine(
+        HostState::Left => examine(
             Problem::failed("host", what)
                 .because("its agent was stopped or cannot be reached, or an operator has forgotten or expelled the host"),
         ),
@@ -312,10 +316,11 @@ fn claim(claim: &Port) -> Finding {
     let (ip, port) = (&claim.ip, claim.port);
     let private = claim.private.as_ref().map_or("", |_| ", a private port");
     let what = format!("service port {service_port} leads to {ip}:{port}{private}");
-    match &**kind {
-        "tcp" | "" => Finding::ok("ports", what),
-        "udp" => Finding::ok("ports", format!("UDP {what}")),
-        _ => Problem::warning(
+    match kind {
+        Transport::Tcp => Finding::ok("ports", what),
+        Transport::Other(word) if word.is_empty() => Finding::ok("ports", what),
+        Transport::Udp => Finding::ok("ports", format!("UDP {what}")),
+        Transport::Other(_) => Problem::warning(
             "ports",
             format!("service port {service_port} is of type {kind}"),
         )
@@ -343,8 +348,8 @@ fn exclusions(instance: &Instance, world: &World) -> Vec<Finding> {
 /// Reports whether this host routes a service port to the instance.
 fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
     let port = claim.service_port;
-    let routes = match &*claim.kind {
-        "udp" => &world.routes.udp_routes,
+    let routes = match claim.kind {
+        Transport::Udp => &world.routes.udp_routes,
         _ => &world.routes.routes,
     };
     let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;

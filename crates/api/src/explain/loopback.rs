@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use problem::{Finding, Problem};
 
-use crate::schema::{Instance, Port};
+use crate::schema::{Instance, Port, PrivateAccess};
 
 /// Tells which hosts use such an instance at a service port, if one of `instances` is one.
 pub(super) fn users<'a>(
@@ -13,7 +13,7 @@ pub(super) fn users<'a>(
 ) -> Option<Finding> {
     let is_tunnel_to_loopback = |claim: &&Port| {
         claim.service_port == service_port
-            && claim.private.as_deref() == Some("tunnel")
+            && claim.private == Some(PrivateAccess::Tunnel)
             && claim.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
     let existing = instances.into_iter().filter(|instance| !instance.is_gone());

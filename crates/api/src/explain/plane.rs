@@ -8,20 +8,21 @@ use problem::{Finding, Mark, Problem, shell_word};
 use routes::Intake;
 
 use super::{DOCTOR, World, local_ports};
-use crate::schema::{Endpoint, ProxyPort, Route};
+use crate::schema::{Endpoint, Mode, PlaneKind, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
 pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
-    let (name, port) = (&*world.overview.proxy.plane, route.service_port);
+    let (plane, port) = (&world.overview.proxy.plane, route.service_port);
     if let Some(guest) = &world.overview.guest {
-        return local_ports::serving(guest, &route.service, port, route.mode == "udp");
+        return local_ports::serving(guest, &route.service, port, route.mode == Mode::Udp);
     }
     let ip = world.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
     // The built-in proxy serves UDP, private routes, and the ports that another data plane leaves to it.
-    let other = other_trouble(name, world).filter(|_| route.mode != "udp" && !needs_builtin(route));
+    let other =
+        other_trouble(plane, world).filter(|_| route.mode != Mode::Udp && !needs_builtin(route));
     let mut steps = match (listener(route, world), other) {
-        _ if name == "none" => {
+        _ if *plane == PlaneKind::None => {
             let absent = Problem::warning("proxy", "this host has no data plane")
                 .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
                 .fix("to serve it here, restart the agent with");
@@ -34,7 +35,11 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
                 Some(Intake::Direct) => ", bound to that number",
                 None => "",
             };
-            let protocol = if route.mode == "udp" { " for UDP" } else { "" };
+            let protocol = if route.mode == Mode::Udp {
+                " for UDP"
+            } else {
+                ""
+            };
             let what = format!("the built-in proxy listens at {at}{protocol}{way}");
             vec![Finding::ok("proxy", what)]
         }
@@ -45,10 +50,10 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
                 Problem::failed("proxy", what).because(cause.unwrap_or("it is opening the port"));
             world.fault("services", &port.to_string(), plain.run(DOCTOR))
         }
-        (None, Some(None)) => vec![Finding::ok("proxy", format!("{name} serves {at}"))],
+        (None, Some(None)) => vec![Finding::ok("proxy", format!("{plane} serves {at}"))],
         (None, Some(Some(trouble))) => {
-            let plain = Problem::failed("proxy", format!("{name} does not serve {at} correctly"));
-            world.fault(name, "", plain.because(trouble).run(DOCTOR))
+            let plain = Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
+            world.fault(plane.as_str(), "", plain.because(trouble).run(DOCTOR))
         }
         (None, None) => {
             let plain = Problem::failed("proxy", format!("no data plane listens at {at}"))
@@ -57,7 +62,7 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             world.fault("proxy", "", plain.run(DOCTOR))
         }
     };
-    if ["tcp", "udp"].contains(&&*route.mode) && !needs_builtin(route) {
+    if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin(route) {
         steps.extend(kernel_fault(world));
     }
     steps
@@ -68,14 +73,14 @@ fn needs_builtin(route: &Route) -> bool {
 }
 
 /// Returns the trouble of a data plane other than the built-in proxy; `None` if it serves nothing.
-fn other_trouble<'a>(name: &str, world: &'a World) -> Option<Option<&'a str>> {
+fn other_trouble<'a>(plane: &PlaneKind, world: &'a World) -> Option<Option<&'a str>> {
     let local = &world.local;
-    match (name, &local.haproxy, &local.kernel, &local.envoy) {
-        ("haproxy", Some(haproxy), ..) => Some(haproxy.trouble.as_deref()),
-        ("kernel", _, Some(kernel), _) if kernel.state != KernelState::Unusable => {
+    match (plane, &local.haproxy, &local.kernel, &local.envoy) {
+        (PlaneKind::Haproxy, Some(haproxy), ..) => Some(haproxy.trouble.as_deref()),
+        (PlaneKind::Kernel, _, Some(kernel), _) if kernel.state != KernelState::Unusable => {
             Some(kernel.trouble.as_deref())
         }
-        ("envoy", .., Some(envoy)) => {
+        (PlaneKind::Envoy, .., Some(envoy)) => {
             let absent = envoy.streams.is_empty().then_some("no Envoy is connected");
             Some(envoy.trouble.as_deref().or(absent))
         }
@@ -84,8 +89,8 @@ fn other_trouble<'a>(name: &str, world: &'a World) -> Option<Option<&'a str>> {
 }
 
 fn listener<'a>(route: &Route, world: &'a World) -> Option<&'a ProxyPort> {
-    let ports = match &*route.mode {
-        "udp" => &world.proxy.udp_ports,
+    let ports = match route.mode {
+        Mode::Udp => &world.proxy.udp_ports,
         _ => &world.proxy.ports,
     };
     ports
@@ -111,8 +116,8 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
     let port = route.service_port;
     let mut steps = Vec::new();
     let kernel = world.local.kernel.as_ref();
-    let in_kernel = kernel.and_then(|kernel| match &*route.mode {
-        "udp" => kernel.udp_ports.get(&port),
+    let in_kernel = kernel.and_then(|kernel| match route.mode {
+        Mode::Udp => kernel.udp_ports.get(&port),
         _ => kernel.ports.get(&port),
     });
     if let Some(served) = in_kernel.filter(|served| !served.endpoints.is_empty()) {
@@ -127,7 +132,7 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
         steps.push(Finding::ok("kernel", what));
     }
     let relayed = listener(route, world).filter(|_| !needs_builtin(route));
-    if let (Some(Some(trouble)), Some(_)) = (other_trouble("haproxy", world), relayed) {
+    if let (Some(Some(trouble)), Some(_)) = (other_trouble(&PlaneKind::Haproxy, world), relayed) {
         let what = format!("HAProxy fails, and must leave {port} to the containers of this host");
         let conflict = Problem::warning("haproxy", what).because(trouble);
         let remedy = format!("if your template has {port}, remove it there");
@@ -138,7 +143,7 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
 
 /// Reports an endpoint that the built-in proxy uses only as a last resort, because connections to it failed.
 pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option<Finding> {
-    let listener = listener(route, world).filter(|_| route.mode != "udp")?;
+    let listener = listener(route, world).filter(|_| route.mode != Mode::Udp)?;
     let Endpoint { address, via, .. } = routed;
     let endpoint = listener.endpoints.iter().find(|endpoint| {
         endpoint.address == *address && endpoint.via == *via && endpoint.avoided

@@ -8,7 +8,7 @@ use super::{
     plane::{self, way},
     refusals, silence,
 };
-use crate::schema::{Endpoint, Exclusion, Instance, Part, Port, Route};
+use crate::schema::{Endpoint, Exclusion, Instance, Part, Port, Route, RouteObstacle, Transport};
 
 /// Maximum number of endpoints to name.
 const ENDPOINTS_MAX: usize = 8;
@@ -27,7 +27,7 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
     steps.extend(listed.flat_map(|exclusion| left_out(exclusion, world)));
     let claims = world.instances.iter().filter(|instance| {
         instance.claims().any(|claim| claim.service_port == port)
-            && instance.status != "Alive"
+            && !instance.is_alive()
             && (!instance.is_gone() || route.is_none())
     });
     let claims: Vec<&Instance> = claims.take(LISTED_MAX).collect();
@@ -86,9 +86,9 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
 pub(super) fn rivals(claim: &Port, world: &World) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let rivals = excluded.filter(|other| {
-        other.reason == "port-owned"
+        other.reason == RouteObstacle::PortOwned
             && other.service_port == claim.service_port
-            && (other.protocol == "udp") == (claim.kind == "udp")
+            && (other.protocol == Transport::Udp) == (claim.kind == Transport::Udp)
     });
     let listed = rivals.take(LISTED_MAX);
     listed.flat_map(|rival| left_out(rival, world)).collect()

@@ -7,7 +7,7 @@ use routes::{DATA_PART, restore_advice};
 use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way};
 use crate::{
     durations::age,
-    schema::{Endpoint, Instance, Port},
+    schema::{Endpoint, Instance, InstanceStatus, Mode, Port, RouteObstacle, Transport},
 };
 
 /// Starts a service of a project, whether its container still exists or not.
@@ -66,7 +66,7 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
     }
     let mut excluded = world.routes.excluded.iter();
     let is_second_copy = excluded.any(|exclusion| {
-        exclusion.reason == "second-copy"
+        exclusion.reason == RouteObstacle::SecondCopy
             && exclusion.service == service
             && Some(&*exclusion.hostname) == host
     });
@@ -84,9 +84,11 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
 pub(super) fn serves_unproven(instance: &Instance, world: &World) -> bool {
     let routes = world.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
-    ["Unknown", "Unhealthy"].contains(&&*instance.status)
-        && endpoints
-            .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
+    matches!(
+        instance.status,
+        InstanceStatus::Unknown | InstanceStatus::Unhealthy
+    ) && endpoints
+        .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
 }
 
 /// Reports whether this host routes the named ports to an instance.
@@ -100,7 +102,12 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
     if let (Some(guest), None) = (&world.overview.guest, stand_in) {
         let ports = instance.named_ports().take(LISTED_MAX);
         let served = |port: &Port| {
-            local_ports::serving(guest, &instance.name, port.port, port.kind == "udp")
+            local_ports::serving(
+                guest,
+                &instance.name,
+                port.port,
+                port.kind == Transport::Udp,
+            )
         };
         steps.extend(local_ports::one_is_enough(ports.flat_map(served).collect()));
         return steps;
@@ -132,7 +139,7 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
     let route = world.routes.named_routes.iter().find(|route| {
         route.service == instance.name
             && route.service_port == port.port
-            && (route.mode == "udp") == (port.kind == "udp")
+            && (route.mode == Mode::Udp) == (port.kind == Transport::Udp)
     });
     if let Some(route) = route {
         if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
@@ -160,6 +167,10 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
 /// `db:5432`, or `dns:53/udp`.
 fn address(instance: &Instance, port: &Port) -> String {
     let service = instance.short_name().unwrap_or_default();
-    let suffix = if port.kind == "udp" { "/udp" } else { "" };
+    let suffix = if port.kind == Transport::Udp {
+        "/udp"
+    } else {
+        ""
+    };
     format!("{service}:{}{suffix}", port.port)
 }

@@ -6,12 +6,12 @@ use problem::{Finding, Problem};
 use proxy::client_acl::SETTING;
 
 use super::World;
-use crate::schema::{Proxy, Route};
+use crate::schema::{Mode, Proxy, Route};
 
 /// Returns the warning about the last clients that the proxy has refused at a route, while that is private.
 pub fn refused_clients(route: &Route, proxy: &Proxy) -> Option<Problem> {
-    let (ports, protocol) = match &*route.mode {
-        "udp" => (&proxy.udp_ports, "UDP port"),
+    let (ports, protocol) = match route.mode {
+        Mode::Udp => (&proxy.udp_ports, "UDP port"),
         _ => (&proxy.ports, "port"),
     };
     let (service, number) = (&route.service, route.service_port);

@@ -356,7 +356,7 @@ fn unannounced_containers_are_explained() {
           ✗ record   no host in the cluster announces it: no service has exactly this name"#]]
 .assert_eq(&explained("jobs-1", &world));
     // An instance with a tombstone.
-    world.instances[0].status = "Tombstone".to_owned();
+    world.instances[0].status = "Tombstone".into();
     world.containers[0].id = "aaaa1111".to_owned();
     expect![[r#"
             web aaaa1111 at web-01: not routed on web-01
@@ -508,7 +508,7 @@ fn misspelt_name_label_comes_first() {
 #[test]
 fn connected_envoy_routes_the_port() {
     let mut world = world();
-    world.overview.proxy.plane = "envoy".to_owned();
+    world.overview.proxy.plane = "envoy".into();
     world.proxy.ports.clear();
     world.local.envoy = read(json!({ "streams": [] }));
     assert!(!explain("10080", &world).routed);

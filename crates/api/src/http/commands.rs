@@ -23,7 +23,7 @@ use super::{
     request_handler::RequestHandler,
     response::{JSON, Outcome, body, go_string, reject},
 };
-use crate::schema;
+use crate::schema::{self, InstanceStatus};
 use cluster::{
     replica::Commanded,
     route_ack::Applied,
@@ -177,7 +177,7 @@ fn document(
         id,
         name: done.name.clone(),
         hostname: done.hostname.clone(),
-        status: done.status.to_string(),
+        status: done.status.into(),
         until: done.until,
         applied: applied.map(|applied| schema::Applied {
             confirmed: applied.confirmed_hosts().cloned().collect(),
@@ -196,7 +196,7 @@ fn one_off_document(id: String, name: String, hostname: String, waits: bool) -> 
         id,
         name,
         hostname,
-        status: Status::Unknown.to_string(),
+        status: InstanceStatus::Unknown,
         until: None,
         applied: waits.then(schema::Applied::default),
         host_drained: false,

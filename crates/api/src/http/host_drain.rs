@@ -247,7 +247,7 @@ async fn respond(
         HostInstance {
             id: record.id.clone(),
             name: record.name.clone(),
-            status: record.status.to_string(),
+            status: record.status.into(),
             connections: open.as_ref().map(BTreeSet::len),
             clients: clients.into_iter().take(CLIENTS_NAMED_MAX).collect(),
         }

@@ -6,13 +6,13 @@ use proxy::builtin::{
 };
 
 use super::routes_document::{address_and_via, mode};
-use crate::schema::{Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
+use crate::schema::{Mode, Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
 
 /// Returns the document.
 pub(super) fn document(plane: &PlaneStatus) -> Proxy {
     let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
-    let tcp = tcp.map(|(number, status)| port(*number, status, status.mode.as_str()));
-    let udp = udp.map(|(number, status)| port(*number, status, "udp"));
+    let tcp = tcp.map(|(number, status)| port(*number, status, status.mode.into()));
+    let udp = udp.map(|(number, status)| port(*number, status, Mode::Udp));
     let stand_ins = plane.stand_ins.services.iter().map(|stand_in| {
         let ports = stand_in.ports.iter();
         let ports = ports.map(|((protocol, number), status)| {
@@ -45,7 +45,7 @@ fn tunnels(tunnels: &TunnelStatus) -> Tunnels {
     }
 }
 
-fn port(service_port: u16, port: &PortStatus, mode: &str) -> ProxyPort {
+fn port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
     let trouble = match &port.listen {
         ListenState::Failed(error) => Some(error.to_string()),
         ListenState::Starting | ListenState::Listening => None,
@@ -54,7 +54,7 @@ fn port(service_port: u16, port: &PortStatus, mode: &str) -> ProxyPort {
     ProxyPort {
         service_port,
         service: port.service.clone(),
-        mode: mode.to_owned(),
+        mode,
         listening,
         intake: listening.then(|| port.intake()),
         trouble,

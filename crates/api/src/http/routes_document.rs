@@ -4,7 +4,7 @@
 use catalog::{Protocol, ProxyMode};
 use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};
 
-use crate::schema;
+use crate::schema::{self, Mode, RouteObstacle};
 
 /// Returns the document.
 pub fn document(routes: &Routes) -> schema::Routes {
@@ -12,8 +12,8 @@ pub fn document(routes: &Routes) -> schema::Routes {
     let named = routes.named.values().flat_map(|service| &service.ports);
     let named = named.filter(|(_, named)| !named.is_vacant());
     schema::Routes {
-        routes: Vec::from_iter(tcp.map(|(port, tcp)| route(port, tcp, tcp.mode.as_str()))),
-        udp_routes: Vec::from_iter(udp.map(|(port, udp)| route(*port, udp, "udp"))),
+        routes: Vec::from_iter(tcp.map(|(port, tcp)| route(port, tcp, tcp.mode.into()))),
+        udp_routes: Vec::from_iter(udp.map(|(port, udp)| route(*port, udp, Mode::Udp))),
         named_routes: Vec::from_iter(
             named.map(|((protocol, port), named)| route(*port, named, mode(*protocol, named.mode))),
         ),
@@ -22,18 +22,18 @@ pub fn document(routes: &Routes) -> schema::Routes {
 }
 
 /// Returns the mode of a port in documents.
-pub(super) fn mode(protocol: Protocol, mode: ProxyMode) -> &'static str {
+pub(super) fn mode(protocol: Protocol, mode: ProxyMode) -> Mode {
     match protocol {
-        Protocol::Tcp => mode.as_str(),
-        Protocol::Udp => "udp",
+        Protocol::Tcp => mode.into(),
+        Protocol::Udp => Mode::Udp,
     }
 }
 
-fn route(service_port: u16, route: &Route, mode: &str) -> schema::Route {
+fn route(service_port: u16, route: &Route, mode: Mode) -> schema::Route {
     schema::Route {
         service_port,
         service: route.service.clone(),
-        mode: mode.to_owned(),
+        mode,
         endpoints: route.endpoints.iter().map(endpoint).collect(),
         reserve: route.reserve.iter().map(endpoint).collect(),
         silent: route.silent.iter().map(endpoint).collect(),
@@ -67,26 +67,26 @@ pub(super) fn address_and_via(destination: Destination) -> (String, Option<Strin
 fn exclusion(exclusion: &Exclusion) -> schema::Exclusion {
     schema::Exclusion {
         service_port: exclusion.service_port,
-        protocol: exclusion.protocol.as_str().to_owned(),
+        protocol: exclusion.protocol.as_str().into(),
         service: exclusion.service.clone(),
         hostname: exclusion.hostname.clone(),
         id: exclusion.id.clone(),
-        reason: reason(&exclusion.reason).to_owned(),
+        reason: reason(&exclusion.reason),
         explanation: exclusion.reason.to_string(),
     }
 }
 
 /// Returns the stable identifier of a reason.
-pub(super) fn reason(reason: &ExclusionReason) -> &'static str {
+pub(super) fn reason(reason: &ExclusionReason) -> RouteObstacle {
     match reason {
-        ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => "port-owned",
-        ExclusionReason::UnknownMode(_) => "unknown-mode",
-        ExclusionReason::ModeDiffers(_) => "mode-differs",
-        ExclusionReason::NoAddress(_) => "no-address",
-        ExclusionReason::OnLoopback(_) => "on-loopback",
-        ExclusionReason::NoPort => "no-port",
-        ExclusionReason::NoKey => "no-key",
-        ExclusionReason::NoTunnel => "no-tunnel",
-        ExclusionReason::SecondCopy(_) => "second-copy",
+        ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => RouteObstacle::PortOwned,
+        ExclusionReason::UnknownMode(_) => RouteObstacle::UnknownMode,
+        ExclusionReason::ModeDiffers(_) => RouteObstacle::ModeDiffers,
+        ExclusionReason::NoAddress(_) => RouteObstacle::NoAddress,
+        ExclusionReason::OnLoopback(_) => RouteObstacle::OnLoopback,
+        ExclusionReason::NoPort => RouteObstacle::NoPort,
+        ExclusionReason::NoKey => RouteObstacle::NoKey,
+        ExclusionReason::NoTunnel => RouteObstacle::NoTunnel,
+        ExclusionReason::SecondCopy(_) => RouteObstacle::SecondCopy,
     }
 }

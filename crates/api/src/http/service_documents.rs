@@ -117,7 +117,7 @@ pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> 
             service_ports: service_ports.filter(|port| *port > 0).collect(),
             named_ports: named_ports.map(|port| port.port).collect(),
             mode: match route {
-                Some(route) => route.mode.as_str().to_owned(),
+                Some(route) => route.mode.into(),
                 None => strongest
                     .map(|service| mode_of(service))
                     .unwrap_or_default(),

@@ -275,7 +275,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         hosts,
         proxy: Plane {
             stand_ins: None,
-            plane: "builtin".to_owned(),
+            plane: "builtin".into(),
             bind_ip: Some([192, 168, 168, 168].into()),
         },
         engine: None,

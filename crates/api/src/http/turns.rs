@@ -10,7 +10,7 @@ use super::{
     query::Query,
     response::{Outcome, json},
 };
-use crate::schema::{Turn, encode};
+use crate::schema::{Turn, TurnOutcome, encode};
 
 /// Makes one attempt. A repetition renews the turn.
 pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> Outcome {
@@ -26,9 +26,9 @@ pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts)
         .await
         .or_else(|_| stopping())?;
     Ok(match outcome_rx.await.or_else(|_| stopping())? {
-        locks::Outcome::Granted(_) => document("granted", None),
-        locks::Outcome::Held(problem) => document("held", Some(problem.to_string())),
-        locks::Outcome::Failed(problem) => document("failed", Some(problem.to_string())),
+        locks::Outcome::Granted(_) => document(TurnOutcome::Granted, None),
+        locks::Outcome::Held(problem) => document(TurnOutcome::Held, Some(problem.to_string())),
+        locks::Outcome::Failed(problem) => document(TurnOutcome::Failed, Some(problem.to_string())),
     })
 }
 
@@ -40,10 +40,9 @@ pub(super) async fn end(member: &MemberCommands, service: String, head: &Parts) 
         .send(request)
         .await
         .or_else(|_| stopping())?;
-    Ok(document("ended", None))
+    Ok(document(TurnOutcome::Ended, None))
 }
 
-fn document(outcome: &str, reason: Option<String>) -> axum::response::Response {
-    let outcome = outcome.to_owned();
+fn document(outcome: TurnOutcome, reason: Option<String>) -> axum::response::Response {
     json(encode(&Turn { outcome, reason }))
 }

@@ -4,7 +4,7 @@ use catalog::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::HostProblem;
+use super::{GuestState, HostProblem, InvitationState};
 
 /// The invitations and guests of the last days and all expulsions, oldest first. Empty for an agent without a join line.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -27,8 +27,8 @@ pub struct Invitation {
     pub at: Timestamp,
     pub until: Timestamp,
     /// `cancelled`: a host was expelled while it was open.
-    #[schemars(extend("enum" = ["open", "used", "expired", "cancelled"]))]
-    pub state: String,
+    #[schemars(extend("enum" = InvitationState::WORDS))]
+    pub state: InvitationState,
     /// Number of hosts that it may admit.
     pub uses: u32,
     /// The hosts that it has admitted.
@@ -55,8 +55,8 @@ pub struct Guest {
     /// Its services and projects; empty for all.
     pub only: Vec<String>,
     /// `expelled`: by itself, or with the host that has invited it.
-    #[schemars(extend("enum" = ["valid", "expired", "expelled"]))]
-    pub state: String,
+    #[schemars(extend("enum" = GuestState::WORDS))]
+    pub state: GuestState,
     /// The host on which that command ran; otherwise null.
     pub expelled_by: Option<String>,
     /// The time of that command; otherwise null.

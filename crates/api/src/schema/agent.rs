@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AgentStatus, CheckStatus, ClusterStatus, Counts, GuestStatus, HostCounts, Remarked,
+    AgentStatus, CheckStatus, ClusterStatus, Counts, GuestStatus, HostCounts, PlaneKind, Remarked,
     SourceStatus, StandInDirectory,
 };
 use crate::webhooks::ListenerStatus;
@@ -49,7 +49,7 @@ pub struct Overview {
 #[serde(default)]
 pub struct Plane {
     #[schemars(extend("enum" = control::kinds::Kind::ALL.map(control::kinds::Kind::name)))]
-    pub plane: String,
+    pub plane: PlaneKind,
     /// Address of the services on this host; null without a data plane.
     pub bind_ip: Option<IpAddr>,
     /// Missing for an agent without a state directory.

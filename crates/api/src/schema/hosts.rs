@@ -6,7 +6,7 @@ use catalog::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Counts;
+use super::{Counts, HostKind, HostState};
 
 /// All hosts that an agent knows, sorted by name.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -28,10 +28,10 @@ pub struct Host {
     pub own: bool,
     /// `alive`: it answers probes, or other hosts announce its instances. `suspect`: it did not answer a probe. `dead`: it
     /// has vanished without leaving. `left`: it has left the cluster, or was forgotten.
-    #[schemars(extend("enum" = ["alive", "suspect", "dead", "left"]))]
-    pub state: String,
-    #[schemars(extend("enum" = ["sidecar", "go-sidecar", "foreign", "unknown"]))]
-    pub kind: String,
+    #[schemars(extend("enum" = HostState::WORDS))]
+    pub state: HostState,
+    #[schemars(extend("enum" = HostKind::WORDS))]
+    pub kind: HostKind,
     /// Version of the host's agent. Missing for other programs, and for a host that is no member now.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub agent_version: String,

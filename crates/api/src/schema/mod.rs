@@ -2,7 +2,7 @@
 //! from them, with the comments as descriptions.
 //!
 //! Keys are a contract with programs: they may be added, but never changed. A reader may meet an agent of another
-//! version, so missing keys take their defaults, unknown keys are ignored, and most words are plain strings.
+//! version, so missing keys take their defaults, unknown keys are ignored, and most enums keep unknown words.
 
 mod admissions;
 mod agent;

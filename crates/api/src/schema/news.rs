@@ -6,7 +6,7 @@ use proxy::traffic::PortTraffic;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AgentStatus, Instance};
+use super::{AgentStatus, Instance, InstanceStatus};
 
 /// A change of an instance.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -24,7 +24,7 @@ pub struct Change {
     pub derived: bool,
     /// Previous status; `Unknown` for a new instance.
     #[schemars(with = "Status")]
-    pub previous: Option<String>,
+    pub previous: Option<InstanceStatus>,
     pub instance: Instance,
 }
 

@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, net::IpAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::{Mode, RouteObstacle, Transport};
+
 /// The routes of a host, and the address at which it serves them.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 #[serde(rename = "Routes")]
@@ -37,8 +39,8 @@ pub struct Routes {
 pub struct Route {
     pub service_port: u16,
     pub service: String,
-    #[schemars(extend("enum" = ["http", "tcp", "ws", "udp"]))]
-    pub mode: String,
+    #[schemars(extend("enum" = Mode::WORDS))]
+    pub mode: Mode,
     #[schemars(length(min = 1))]
     pub endpoints: Vec<Endpoint>,
     /// Instances that are used when none of the endpoints answers; missing if there are none.
@@ -90,12 +92,12 @@ pub struct Exclusion {
     /// 0 for the named ports of the instance.
     pub service_port: u16,
     /// `tcp` or `udp`.
-    pub protocol: String,
+    pub protocol: Transport,
     pub service: String,
     pub hostname: String,
     pub id: String,
     #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port", "no-key", "no-tunnel", "second-copy"]))]
-    pub reason: String,
+    pub reason: RouteObstacle,
     /// The reason as a sentence.
     pub explanation: String,
 }
@@ -103,7 +105,7 @@ pub struct Exclusion {
 impl Exclusion {
     /// Returns whether the reason is the lack of a tunnel.
     pub(crate) fn needs_tunnel(&self) -> bool {
-        ["no-key", "no-tunnel"].contains(&&*self.reason)
+        matches!(self.reason, RouteObstacle::NoKey | RouteObstacle::NoTunnel)
     }
 }
 
@@ -149,8 +151,8 @@ pub struct Tunnels {
 pub struct ProxyPort {
     pub service_port: u16,
     pub service: String,
-    #[schemars(extend("enum" = ["http", "tcp", "ws", "udp"]))]
-    pub mode: String,
+    #[schemars(extend("enum" = Mode::WORDS))]
+    pub mode: Mode,
     pub listening: bool,
     /// Way in which clients reach the proxy, while it listens.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -6,6 +6,8 @@ use catalog::{Service, Snapshot, Status};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Mode;
+
 /// Number of instances by status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ByStatus")]
@@ -142,7 +144,7 @@ pub struct ServiceSummary {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub named_ports: BTreeSet<u16>,
     /// Mode of the service; instances with another one are not routed.
-    pub mode: String,
+    pub mode: Mode,
     /// Name of its project, for a service of `sidecar compose`; otherwise missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use discovery::docker::project::STAND_IN;
-use documents::Instance;
+use documents::{Instance, Transport};
 
 use super::settings::GRACE_PERIOD;
 use crate::{
@@ -119,7 +119,7 @@ impl<'a> Release<'a> {
             .filter_map(|container| self.instance(container));
         instances
             .flat_map(Instance::named_ports)
-            .any(|port| port.observed && port.kind == "tcp")
+            .any(|port| port.observed && port.kind == Transport::Tcp)
     }
 
     /// The containers of a service at the beginning of the run.

@@ -136,7 +136,7 @@ impl<'a> Release<'a> {
 
     /// Whether a container was healthy or drained at the beginning of the run.
     pub fn is_well(&self, name: &str, container: &LocalContainer) -> bool {
-        let is_in_order = |instance: &Instance| ["Alive", "Draining"].contains(&&*instance.status);
+        let is_in_order = |instance: &Instance| instance.is_alive() || instance.is_draining();
         let is_instance = self.is_announced(name) && container.has_labels;
         container.is_up()
             && ["", "healthy"].contains(&&*container.health)
@@ -224,7 +224,7 @@ impl<'a> Release<'a> {
                 && self
                     .containers(name)
                     .any(|container| container.is_up() && !container.is_stand_in)
-                && !plan.elsewhere(name).any(|other| other.status == "Alive")
+                && !plan.elsewhere(name).any(Instance::is_alive)
         };
         names.map(String::as_str).filter(is_abandoned).collect()
     }

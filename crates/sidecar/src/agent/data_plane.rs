@@ -97,7 +97,7 @@ impl Agent {
         ));
         self.start_xds(&others, bind_ip.filter(|_| kind == Kind::Envoy));
         self.start_succession(planes.clone(), bind_ip, predecessor_tx);
-        let plane = kind.name().to_owned();
+        let plane = kind.name().into();
         let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
             path: directory.display().to_string(),
             container: host::container::own_id(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::schema::{History, Services, encode};
+use api::schema::{History, InstanceStatus, Services, encode};
 use catalog::Status;
 use clap::Args;
 use history::{
@@ -163,7 +163,10 @@ fn summary(incident: &Incident, output: &Output) -> String {
             (_, Status::Tombstone) if output.is_terminal() => "gone",
             (_, Status::Tombstone) => "removed",
             (Status::Tombstone, _) => {
-                return format!("{} → {status}", output.status("Tombstone", false));
+                return format!(
+                    "{} → {status}",
+                    output.status(&InstanceStatus::Tombstone, false)
+                );
             }
             _ if previous == status => "changed",
             _ => return format!("{previous} → {status}"),

@@ -14,7 +14,10 @@ use crate::{
         text::{age, short_fingerprints},
     },
 };
-use api::schema::{Admissions, Counts, ForgottenHost, Host, Hosts, Overview};
+use api::schema::{
+    Admissions, Counts, ForgottenHost, GuestState, Host, HostState, Hosts, InvitationState,
+    Overview,
+};
 use keys::trust::to_seconds;
 use net::percent_encoded;
 
@@ -55,7 +58,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
     hosts
         .hosts
-        .retain(|host| host.state != "left" || !is_expelled(&host.name));
+        .retain(|host| host.state != HostState::Left || !is_expelled(&host.name));
     output.table(&table(&hosts.hosts, &overview.now, &failing))?;
     for table in admission_tables(&admissions) {
         output.write("\n")?;
@@ -98,8 +101,8 @@ fn heard(host: &Host, now: &str) -> String {
         _ if host.own => "itself".to_owned(),
         Some(time) => age(time, now),
         // Only other hosts announce its instances.
-        None if host.state == "alive" && host.address.is_none() => "never".to_owned(),
-        None if host.state == "alive" => "now".to_owned(),
+        None if host.state == HostState::Alive && host.address.is_none() => "never".to_owned(),
+        None if host.state == HostState::Alive => "now".to_owned(),
         None => "unknown".to_owned(),
     }
 }
@@ -146,8 +149,8 @@ fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
     for (host, trouble) in hosts.iter().zip(troubles) {
         let mut cells = vec![
             host.name.clone(),
-            host.state.clone(),
-            host.kind.clone(),
+            host.state.to_string(),
+            host.kind.to_string(),
             host.address.clone().unwrap_or_default(),
             heard(host, now),
         ];
@@ -167,7 +170,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
     for guest in admissions
         .guests
         .iter()
-        .filter(|guest| guest.state == "valid")
+        .filter(|guest| guest.state == GuestState::Valid)
     {
         let only = Some(guest.only.join(",")).filter(|only| !only.is_empty());
         guests.row([
@@ -180,7 +183,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
     }
     let mut tables = Vec::from_iter(Some(guests).filter(Table::has_rows));
     let open = admissions.invitations.iter();
-    let open = Vec::from_iter(open.filter(|invitation| invitation.state == "open"));
+    let open = Vec::from_iter(open.filter(|invitation| invitation.state == InvitationState::Open));
     if !open.is_empty() {
         let mut table = Table::new(["INVITER", "UNTIL", "USED", "ADMITTED"]);
         for invitation in open {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::schema::ServiceSummary;
+use api::schema::{Mode, ServiceSummary};
 use problem::{Problem, shell_word};
 
 use crate::terminal::text::some_of;
@@ -48,7 +48,7 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
     let mut by_project = BTreeMap::<_, Vec<_>>::new();
     for service in all
         .iter()
-        .filter(|service| service.mode == "tcp" && service.instances.alive > 0)
+        .filter(|service| service.mode == Mode::Tcp && service.instances.alive > 0)
     {
         let ports = &service.named_ports;
         if !ports.is_empty()
@@ -105,7 +105,7 @@ mod tests {
         let summary = |(name, mode, port): (&str, &str, u16)| {
             let mut service = ServiceSummary {
                 name: name.to_owned(),
-                mode: mode.to_owned(),
+                mode: mode.into(),
                 ..ServiceSummary::default()
             };
             service.named_ports.extend((port > 0).then_some(port));

@@ -21,7 +21,8 @@ use crate::{
     },
 };
 use api::schema::{
-    Counts, Failures, Home, Homes, Instance, Instances, Overview, Port, ServiceSummary, Services,
+    Counts, Failures, Home, Homes, Instance, InstanceStatus, Instances, Overview, Port,
+    ServiceSummary, Services,
 };
 use problem::shell_word;
 
@@ -64,11 +65,14 @@ enum Status {
 }
 
 impl Status {
-    /// Returns the name of the status in the API.
-    fn word(self) -> String {
+    /// Returns the status in the API.
+    fn word(self) -> InstanceStatus {
         match self {
-            Self::Down => Self::Tombstone.word(),
-            _ => format!("{self:?}"),
+            Self::Alive => InstanceStatus::Alive,
+            Self::Unhealthy => InstanceStatus::Unhealthy,
+            Self::Unknown => InstanceStatus::Unknown,
+            Self::Draining => InstanceStatus::Draining,
+            Self::Tombstone | Self::Down => InstanceStatus::Tombstone,
         }
     }
 
@@ -152,7 +156,7 @@ impl Listing<'_> {
         let filters = [
             ("service", service.map(str::to_owned)),
             ("host", host.clone()),
-            ("status", status.map(Status::word)),
+            ("status", status.map(|status| status.word().to_string())),
         ];
         let document = agent.get(&with_query("/api/v2/instances", filters)).await?;
         let Instances { instances: all, .. } = document.read()?;
@@ -414,7 +418,7 @@ fn summary(
         let others = [
             service.hosts.to_string(),
             ports.collect::<Vec<_>>().join(","),
-            service.mode.clone(),
+            service.mode.to_string(),
             match down.contains(&service.name) {
                 true => format!("down: {causes}"),
                 false => causes,

@@ -20,7 +20,7 @@ use crate::{
         text::{millis, printable, some_of},
     },
 };
-use api::schema::{Instance, Services, Waited, WaitedInstance};
+use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
 use host::values::print_duration;
 use net::percent_encoded;
 use tokio::time::{Instant, sleep};
@@ -80,14 +80,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.lines(&options.lines(&waited, output))?;
     }
     for WaitedInstance { instance, .. } in &waited.instances {
-        if options.gone && instance.status == "Draining" {
+        if options.gone && instance.is_draining() {
             tell_of_sessions(instance);
         }
     }
-    Ok(match waited.outcome.as_str() {
-        "confirmed" => Exit::Ok,
-        "unconfirmed" => Exit::Unrouted,
-        "unhealthy" => Exit::Unhealthy,
+    Ok(match waited.outcome {
+        WaitOutcome::Confirmed => Exit::Ok,
+        WaitOutcome::Unconfirmed => Exit::Unrouted,
+        WaitOutcome::Unhealthy => Exit::Unhealthy,
         _ => Exit::No,
     })
 }
@@ -142,10 +142,10 @@ impl Options {
         let (name, container) = (&self.subject, subject.namesake()?);
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
         let is_healthy =
-            instances.any(|instance| instance.id == container.id && instance.status == "Alive");
+            instances.any(|instance| instance.id == container.id && instance.is_alive());
         let is_passed_over = container.service == *name
             && !self.gone
-            && waited.outcome == "confirmed"
+            && waited.outcome == WaitOutcome::Confirmed
             && !is_healthy;
         is_passed_over.then(|| {
             format!(
@@ -163,12 +163,12 @@ impl Options {
         let (subject, timeout) = (printable(&subject), print_duration(self.timeout));
         let mut lines = Vec::new();
         let instances = waited.instances.iter();
-        let mut alive = instances.filter(|waited| waited.instance.status == "Alive");
-        match waited.outcome.as_str() {
-            "confirmed" | "unconfirmed" if self.gone => {
+        let mut alive = instances.filter(|waited| waited.instance.is_alive());
+        match waited.outcome {
+            WaitOutcome::Confirmed | WaitOutcome::Unconfirmed if self.gone => {
                 lines.push(format!("{subject}: no instance is healthy"));
             }
-            "confirmed" | "unconfirmed" => {
+            WaitOutcome::Confirmed | WaitOutcome::Unconfirmed => {
                 let names = Vec::from_iter(alive.clone().map(name_and_role));
                 let names = printable(&names.join(", "));
                 lines.push(format!("{subject}: healthy instances: {names}"));

@@ -20,7 +20,7 @@ use crate::{
         wrap::columns,
     },
 };
-use api::schema::{Change, Hosts};
+use api::schema::{Change, Hosts, InstanceStatus};
 
 /// First and longest delay between attempts to reconnect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -160,12 +160,13 @@ fn line(change: &Change, was_down: bool, output: &Output) -> String {
     let [name, id, host] =
         [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
     let status = printable(output.status(&instance.status, instance.down));
-    let colour = match status.as_str() {
-        "Alive" => Colour::Green,
-        "Unhealthy" | "Tombstone" | "Gone" | "Down" => Colour::Red,
+    let colour = match instance.status {
+        InstanceStatus::Alive => Colour::Green,
+        InstanceStatus::Unhealthy | InstanceStatus::Tombstone => Colour::Red,
         _ => Colour::Yellow,
     };
-    let previous = printable(output.status(change.previous.as_deref().unwrap_or("new"), was_down));
+    let previous = change.previous.as_ref();
+    let previous = printable(previous.map_or("new", |status| output.status(status, was_down)));
     let taken = match change.latency_ms {
         Some(latency) => format!("after {}", millis(latency.max(0.0))),
         None if change.derived => "inferred by this agent".to_owned(),

@@ -70,7 +70,7 @@ impl LocalApi {
             ready_rx: outputs.awaited_tx.subscribe(),
             event_log,
             proxy: Plane {
-                plane: control::kinds::Kind::Builtin.name().to_owned(),
+                plane: control::kinds::Kind::Builtin.name().into(),
                 bind_ip: Some(Serving::BIND),
                 stand_ins: stand_in_directory.map(|directory| StandInDirectory {
                     path: directory.display().to_string(),

@@ -190,7 +190,7 @@ fn ports(service: &ServiceSummary, routes: &Routes) -> MemberService {
             for route in routes.into_iter().flatten() {
                 if route.service_port == number && route.service == service.name {
                     ports.push(port(
-                        Protocol::parse(&route.mode).unwrap_or(Protocol::Tcp),
+                        Protocol::parse(route.mode.as_str()).unwrap_or(Protocol::Tcp),
                         true,
                     ));
                 }

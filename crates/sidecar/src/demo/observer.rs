@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use api::schema::shown_status;
+use api::schema::InstanceStatus;
 use catalog::Status;
 
 /// Instances by host and ID, with name and status.
@@ -124,7 +124,7 @@ impl Observer {
 
 /// In the demo, instances end only with their hosts.
 fn word(status: Status) -> String {
-    shown_status(&status.to_string(), true).to_owned()
+    InstanceStatus::from(status).shown(true).to_owned()
 }
 
 #[cfg(test)]

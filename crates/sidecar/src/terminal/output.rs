@@ -10,6 +10,7 @@ use std::{
 };
 
 use clap::builder::StyledStr;
+use documents::InstanceStatus;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
@@ -103,10 +104,10 @@ impl Output {
     }
 
     /// Returns the word for the status of an instance. A pipe gets that of the API, for which scripts search.
-    pub(crate) fn status<'a>(&self, status: &'a str, is_host_dead: bool) -> &'a str {
+    pub(crate) fn status<'a>(&self, status: &'a InstanceStatus, is_host_dead: bool) -> &'a str {
         match self.is_terminal() {
-            true => api::schema::shown_status(status, is_host_dead),
-            false => status,
+            true => status.shown(is_host_dead),
+            false => status.as_str(),
         }
     }
 

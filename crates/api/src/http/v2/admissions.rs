@@ -5,11 +5,11 @@ use std::time::SystemTime;
 use catalog::{Fingerprint, Timestamp};
 use history::{Event, Incident, RosterAction};
 
-use keys::roster::{self, Act, InvitationState};
+use keys::roster::{self, Act};
 
 use crate::{
     http::Api,
-    schema::{Admissions, AdmittedHost, Expulsion, Guest, Invitation},
+    schema::{Admissions, AdmittedHost, Expulsion, Guest, GuestState, Invitation, InvitationState},
 };
 
 pub(super) fn document(api: &Api) -> Admissions {
@@ -47,9 +47,9 @@ pub(super) fn document(api: &Api) -> Admissions {
 
 pub(in crate::http) fn guest((fingerprint, guest): (&Fingerprint, &roster::Guest)) -> Guest {
     let state = match &guest.ended {
-        Some(_) => "expelled",
-        None if guest.is_valid(SystemTime::now().into()) => "valid",
-        None => "expired",
+        Some(_) => GuestState::Expelled,
+        None if guest.is_valid(SystemTime::now().into()) => GuestState::Valid,
+        None => GuestState::Expired,
     };
     Guest {
         name: guest.name.clone(),
@@ -58,7 +58,7 @@ pub(in crate::http) fn guest((fingerprint, guest): (&Fingerprint, &roster::Guest
         at: guest.made.at,
         until: guest.access.until,
         only: guest.access.only.0.clone(),
-        state: state.to_owned(),
+        state,
         expelled_by: guest.ended.as_ref().map(|command| command.host.clone()),
         expelled_at: guest.ended.as_ref().map(|command| command.at),
     }
@@ -66,10 +66,10 @@ pub(in crate::http) fn guest((fingerprint, guest): (&Fingerprint, &roster::Guest
 
 pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation {
     let state = match invitation.state(SystemTime::now().into()) {
-        InvitationState::Open => "open",
-        InvitationState::UsedUp => "used",
-        InvitationState::Expired => "expired",
-        InvitationState::Cancelled => "cancelled",
+        roster::InvitationState::Open => InvitationState::Open,
+        roster::InvitationState::UsedUp => InvitationState::Used,
+        roster::InvitationState::Expired => InvitationState::Expired,
+        roster::InvitationState::Cancelled => InvitationState::Cancelled,
     };
     let admitted = |act: &Act| AdmittedHost {
         name: act.host.clone(),
@@ -81,7 +81,7 @@ pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation
         by_fingerprint: invitation.made.fingerprint.to_string(),
         at: invitation.made.at,
         until: invitation.until,
-        state: state.to_owned(),
+        state,
         uses: invitation.uses,
         admitted: invitation.admitted.iter().map(admitted).collect(),
     }

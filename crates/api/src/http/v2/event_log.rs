@@ -222,7 +222,7 @@ impl EventLog {
             at: at.to_string(),
             latency_ms: (!change.derived).then(|| super::millis(latency)),
             derived: change.derived,
-            previous: Some(change.previous.to_string()),
+            previous: Some(change.previous.into()),
             instance: (&*change.service).into(),
         });
         self.publish(Topic::Changes, self.event(number, "change", &data));

@@ -16,7 +16,7 @@ use host::version::Version;
 use memberlist::{Member, NodeState};
 use tokio::sync::watch;
 
-use crate::schema::{self, Counts, Host, HostCounts};
+use crate::schema::{self, Counts, Host, HostCounts, HostKind, HostState};
 use cluster::member_meta::{Kind, MemberMeta};
 use routes::View;
 
@@ -42,7 +42,7 @@ pub(super) struct HostsDocument {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Presence<'a> {
     name: &'a str,
-    state: &'a str,
+    state: &'a HostState,
     address: Option<&'a str>,
     last_heard: Option<&'a str>,
     /// An upgrade changes nothing else, since the host stays alive.
@@ -58,7 +58,10 @@ impl HostsDocument {
             state: &host.state,
             address: host.address.as_deref(),
             // That of a suspect is computed anew for each document, and varies slightly.
-            last_heard: host.last_heard.as_deref().filter(|_| host.state == "dead"),
+            last_heard: host
+                .last_heard
+                .as_deref()
+                .filter(|_| host.state == HostState::Dead),
             version: Version {
                 number: &host.agent_version,
                 commit: &host.agent_commit,
@@ -68,11 +71,11 @@ impl HostsDocument {
     }
 
     pub(super) fn counts(&self) -> HostCounts {
-        let count = |state| self.presences().filter(|host| host.state == state).count();
+        let count = |state| self.presences().filter(|host| *host.state == state).count();
         HostCounts {
-            alive: count("alive"),
-            suspect: count("suspect"),
-            dead: count("dead"),
+            alive: count(HostState::Alive),
+            suspect: count(HostState::Suspect),
+            dead: count(HostState::Dead),
         }
     }
 }
@@ -150,8 +153,8 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
     let (state, address, kind, last_heard) = match (member, departed) {
         (Some(member), _) => {
             let state = match member.state {
-                NodeState::Suspect => "suspect",
-                _ => "alive",
+                NodeState::Suspect => HostState::Suspect,
+                _ => HostState::Alive,
             };
             let now = Timestamp::from(SystemTime::now());
             let last_heard = member.silent_since.map(|at| now.minus(at.elapsed()));
@@ -164,19 +167,19 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
         }
         (None, Some(host)) => {
             let state = match host.departure {
-                Departure::Dead => "dead",
-                Departure::Left => "left",
+                Departure::Dead => HostState::Dead,
+                Departure::Left => HostState::Left,
             };
             (state, Some(host.address), host.kind, host.last_heard)
         }
-        (None, None) if snapshot.members.contains_key(name) => ("alive", None, None, None),
+        (None, None) if snapshot.members.contains_key(name) => (HostState::Alive, None, None, None),
         (None, None) => (state_of_records(records), None, Some(Kind::Foreign), None),
     };
     let kind = match kind {
-        Some(Kind::Ours) => "sidecar",
-        Some(Kind::Go) => "go-sidecar",
-        Some(Kind::Foreign) => "foreign",
-        None => "unknown",
+        Some(Kind::Ours) => HostKind::Sidecar,
+        Some(Kind::Go) => HostKind::GoSidecar,
+        Some(Kind::Foreign) => HostKind::Foreign,
+        None => HostKind::Unknown,
     };
     let version = meta.as_ref().and_then(MemberMeta::release);
     let version = version.unwrap_or_default();
@@ -192,8 +195,8 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
         name: name.to_owned(),
         address: address.map(|address| address.to_string()),
         own: *name == *snapshot.hostname,
-        state: state.to_owned(),
-        kind: kind.to_owned(),
+        state,
+        kind,
         agent_version: version.number.to_owned(),
         agent_commit: version.commit.to_owned(),
         fingerprint: fingerprint.map(|key| key.to_string()).unwrap_or_default(),
@@ -208,12 +211,12 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
 }
 
 /// Derives the state of a host that is known only by its records.
-fn state_of_records(records: Option<&HostRecords>) -> &'static str {
+fn state_of_records(records: Option<&HostRecords>) -> HostState {
     match records {
         // Other hosts announce its instances.
-        Some(records) if records.live().next().is_some() => "alive",
+        Some(records) if records.live().next().is_some() => HostState::Alive,
         // All its tombstones were written, none is derived.
-        Some(records) if records.written().count() == records.services().len() => "left",
-        _ => "dead",
+        Some(records) if records.written().count() == records.services().len() => HostState::Left,
+        _ => HostState::Dead,
     }
 }

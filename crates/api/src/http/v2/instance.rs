@@ -14,7 +14,7 @@ use crate::{
         response::{Outcome, reject},
         routes_document,
     },
-    schema::{Instance, InstanceDetail, InstanceRoute, encode},
+    schema::{Instance, InstanceDetail, InstanceRoute, RouteObstacle, encode},
 };
 
 /// Answers a request for an instance. It has no entity tag: the result of a health check differs each time.
@@ -39,7 +39,7 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
         InstanceRoute {
             service_port,
             routed: reason.is_none(),
-            reason: reason.map(str::to_owned),
+            reason,
             explanation,
         }
     });
@@ -54,7 +54,7 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
 }
 
 /// Returns why a port does not lead to an instance, as an identifier and as a sentence; `None` if it does.
-fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(&'static str, String)> {
+fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(RouteObstacle, String)> {
     let is_instance = |hostname: &str, id: &str| hostname == service.hostname && id == service.id;
     let is_endpoint = |endpoint: &Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
     let route = routes.by_port.get(&port);
@@ -64,16 +64,16 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(&'stat
     if !service.is_alive() {
         let status = service.status;
         let message = format!("only alive instances are routed, this one is {status}");
-        return Some(("not-alive", message));
+        return Some((RouteObstacle::NotAlive, message));
     }
     if route.is_some_and(|route| route.reserve.iter().any(is_endpoint)) {
         let message = "the clients of this host use nearer instances; this one is in reserve";
-        return Some(("reserve", message.to_owned()));
+        return Some((RouteObstacle::Reserve, message.to_owned()));
     }
     let balancing = route.and_then(|route| route.balancing.as_ref());
     if balancing.is_some_and(|balancing| balancing.standby.iter().any(is_endpoint)) {
         return Some((
-            "standby",
+            RouteObstacle::Standby,
             "it is a backup, and another instance is healthy".to_owned(),
         ));
     }
@@ -81,7 +81,7 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(&'stat
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) else {
         let message = "this agent has not computed its route yet: the instance or the agent may have just started";
-        return Some(("pending", message.to_owned()));
+        return Some((RouteObstacle::Pending, message.to_owned()));
     };
     Some((routes_document::reason(reason), reason.to_string()))
 }

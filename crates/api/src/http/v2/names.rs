@@ -40,7 +40,7 @@ impl RequestHandler {
             Container {
                 id: container.id.clone(),
                 service: container.service.clone(),
-                status: record.map(|record| record.status.to_string()),
+                status: record.map(|record| record.status.into()),
             }
         });
         let sources = self.api.local.sources_rx.borrow();
@@ -50,7 +50,7 @@ impl RequestHandler {
         let removed = record.map(|record| Container {
             id: record.id.clone(),
             service: record.name.clone(),
-            status: Some(record.status.to_string()),
+            status: Some(record.status.into()),
         });
         let trouble = listing.err();
         Ok(uncached_json(encode(&Named {

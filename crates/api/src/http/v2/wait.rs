@@ -27,7 +27,7 @@ use crate::{
         query::{Query, invalid},
         response::Outcome,
     },
-    schema::{ConfirmedHost, Instance, Waited, WaitedInstance, encode},
+    schema::{ConfirmedHost, Instance, WaitOutcome, Waited, WaitedInstance, encode},
 };
 
 /// Timeout without a parameter, and the longest one.
@@ -211,12 +211,12 @@ async fn document(
         .iter()
         .all(|record| is_routed(&view.routes, record));
     let outcome = match &applied {
-        Some(applied) if is_complete(applied) => "confirmed",
-        Some(_) => "unconfirmed",
-        None if instances.is_empty() => "missing",
-        None if condition.is_gone || !are_alive => "unhealthy",
-        None if !are_routed => "excluded",
-        None => "missing",
+        Some(applied) if is_complete(applied) => WaitOutcome::Confirmed,
+        Some(_) => WaitOutcome::Unconfirmed,
+        None if instances.is_empty() => WaitOutcome::Missing,
+        None if condition.is_gone || !are_alive => WaitOutcome::Unhealthy,
+        None if !are_routed => WaitOutcome::Excluded,
+        None => WaitOutcome::Missing,
     };
     let mut failures = api
         .failures(&view.catalog, instances.clone(), audience)
@@ -239,7 +239,7 @@ async fn document(
         after_ms: millis(confirmation.after),
     });
     encode(&Waited {
-        outcome: outcome.to_owned(),
+        outcome,
         instances: waited.collect(),
         hosts: hosts.collect(),
         unconfirmed: applied.unconfirmed,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::schema::{InstanceStatus, Mode};
 use cluster::data_homes::older_agents_problem;
 use compose::{
     coverage, differences,
@@ -31,13 +32,11 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
             (false, _) if plan.tools.contains(name.as_str()) => "on demand",
             (false, _) => "",
         };
-        let hosts = plan
-            .elsewhere(name)
-            .map(|instance| match &*instance.status {
-                _ if instance.down => format!("{} (dead)", instance.hostname),
-                "Alive" => instance.hostname.clone(),
-                status => format!("{} ({})", instance.hostname, status.to_lowercase()),
-            });
+        let hosts = plan.elsewhere(name).map(|instance| match &instance.status {
+            _ if instance.down => format!("{} (dead)", instance.hostname),
+            InstanceStatus::Alive => instance.hostname.clone(),
+            status => format!("{} ({})", instance.hostname, status.as_str().to_lowercase()),
+        });
         let hosts = some_of(BTreeSet::from_iter(hosts), NAMED_MAX);
         table.row([&*plan.project.qualified(name), role, &hosts]);
     }
@@ -135,7 +134,7 @@ fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     let is_http = plan.choice.http.contains(name);
     let others = plan
         .elsewhere(name)
-        .filter(|other| !other.down && (other.mode == "http") != is_http);
+        .filter(|other| !other.down && (other.mode == Mode::Http) != is_http);
     let hosts = BTreeSet::from_iter(others.map(|other| &other.hostname));
     let is_labelled = plan.project.services[name].label("ProxyMode").is_some();
     if hosts.is_empty() || is_labelled || plan.cluster.is_guest {

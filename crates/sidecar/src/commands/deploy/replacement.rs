@@ -125,7 +125,7 @@ impl Rollout<'_, '_> {
         let was_held = |container: &LocalContainer| {
             self.release
                 .instance(container)
-                .is_some_and(|instance| instance.status != "Alive")
+                .is_some_and(|instance| !instance.is_alive())
         };
         let has_served = |container: &LocalContainer| {
             container.is_up()

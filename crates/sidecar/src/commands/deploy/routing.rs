@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use api::schema::{Commanded, Instance, Instances, Turn, Waited};
+use api::schema::{Commanded, Instance, Instances, Turn, TurnOutcome, WaitOutcome, Waited};
 use compose::programs::LocalContainer;
 use futures_util::future::try_join_all;
 use host::{text::counted, values::print_duration};
@@ -211,7 +211,10 @@ impl Rollout<'_, '_> {
             return Err(Failure::of(Exit::Unrouted, problem));
         }
         // Members that cannot confirm, such as Go Sidecars, are no reason to stop.
-        if ["confirmed", "unconfirmed"].contains(&&*waited.outcome) {
+        if matches!(
+            waited.outcome,
+            WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
+        ) {
             return Ok(());
         }
         let reason = waited
@@ -221,7 +224,10 @@ impl Rollout<'_, '_> {
         Err(self
             .blame(
                 container,
-                &format!("it is not routed: {}", reason.unwrap_or(waited.outcome)),
+                &format!(
+                    "it is not routed: {}",
+                    reason.unwrap_or_else(|| waited.outcome.to_string())
+                ),
             )
             .await)
     }
@@ -283,9 +289,9 @@ impl Rollout<'_, '_> {
                 .await?
                 .read()?;
             let reason = turn.reason.unwrap_or_default();
-            match &*turn.outcome {
-                "granted" => return Ok(()),
-                "held" => deadline = Instant::now() + AGENT_PATIENCE,
+            match turn.outcome {
+                TurnOutcome::Granted => return Ok(()),
+                TurnOutcome::Held => deadline = Instant::now() + AGENT_PATIENCE,
                 _ if Instant::now() < deadline => {}
                 _ => return Err(Failure::no(reason)),
             }
@@ -298,14 +304,14 @@ impl Rollout<'_, '_> {
         let instances = self.instances_of(&own.name).await.unwrap_or_default();
         instances
             .iter()
-            .any(|other| other.hostname != own.hostname && other.status == "Alive")
+            .any(|other| other.hostname != own.hostname && other.is_alive())
     }
 
     /// Whether an instance can take the calls of one on this host. A copy of data on another host cannot.
     fn serves(&self, instance: &Instance) -> bool {
         let is_here = instance.hostname == self.release.plan.cluster.hostname;
         let has_data = instance.project.as_ref().is_some_and(|part| part.data);
-        instance.status == "Alive" && (is_here || !(has_data || instance.lacks_tunnel()))
+        instance.is_alive() && (is_here || !(has_data || instance.lacks_tunnel()))
     }
 
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure> {
@@ -340,9 +346,9 @@ impl Rollout<'_, '_> {
 /// The end of a sentence about a healthy instance that some host is not going to route to.
 fn reason_without_route(own: &Instance, all: &[Instance]) -> Option<&'static str> {
     let has_other_mode = |other: &Instance| !other.is_gone() && other.mode != own.mode;
-    if own.status == "Draining" {
+    if own.is_draining() {
         Some("gets no calls: it or its host is drained")
-    } else if own.closes && own.status != "Alive" {
+    } else if own.closes && !own.is_alive() {
         Some("gets no calls: another instance is the primary")
     } else if own.lacks_tunnel() {
         Some("gets no calls from other hosts: this host has no gossip key")

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use api::{
     explain::refused_clients,
-    schema::{GuestPort, GuestStatus, Local, Overview, PortState, Proxy, Routes},
+    schema::{GuestPort, GuestStatus, Local, Overview, PlaneKind, PortState, Proxy, Routes},
 };
 use cluster::status::ReachabilityState;
 use discovery::SourceName;
@@ -227,15 +227,19 @@ fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)>
         let instances = counted(source.instances, "instance");
         facts.push((step, format!("{} ({instances})", source.describe(name))));
     }
-    let plane = &*overview.proxy.plane;
+    let plane = &overview.proxy.plane;
     if let Some(ip) = &overview.proxy.bind_ip {
         facts.push(("bind-ip", format!("{ip} is on an interface")));
         facts.push((
             "services",
             "no service port is taken by another program".to_owned(),
         ));
-        let step = if plane == "builtin" { "proxy" } else { plane };
-        let envoy = local.envoy.as_ref().filter(|_| plane == "envoy");
+        let step = if *plane == PlaneKind::Builtin {
+            "proxy"
+        } else {
+            plane.as_str()
+        };
+        let envoy = local.envoy.as_ref().filter(|_| *plane == PlaneKind::Envoy);
         let envoys = envoy.map(|envoy| format!("; connected Envoys: {}", envoy.streams.len()));
         facts.push((
             step,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::schema::{HostCommanded, HostInstance, Overview, shown_status};
+use api::schema::{HostCommanded, HostInstance, InstanceStatus, Overview};
 use host::{
     text::{counted, to_millis},
     values::print_duration,
@@ -88,7 +88,11 @@ fn exit(commanded: &HostCommanded) -> Exit {
 /// Whether the wait has ended before the instance was idle after a drain, or healthy after an undrain.
 fn is_pending(instance: &HostInstance) -> bool {
     let has_connections = instance.connections.is_some_and(|count| count > 0);
-    has_connections || !["Alive", "Draining"].contains(&&*instance.status)
+    has_connections
+        || !matches!(
+            instance.status,
+            InstanceStatus::Alive | InstanceStatus::Draining
+        )
 }
 
 fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<String> {
@@ -143,10 +147,15 @@ fn connections(instance: &HostInstance, wait: Duration) -> String {
 
 fn health(instance: &HostInstance, wait: Duration) -> String {
     let (id, wait) = (&instance.id, print_duration(wait));
-    match shown_status(&instance.status, false) {
-        "Alive" => "is Alive".to_owned(),
-        "Draining" => format!("was drained separately, and stays so until `sidecar undrain {id}`"),
-        status => format!("is still {status} after {wait}; see `sidecar explain {id}`"),
+    match &instance.status {
+        InstanceStatus::Alive => "is Alive".to_owned(),
+        InstanceStatus::Draining => {
+            format!("was drained separately, and stays so until `sidecar undrain {id}`")
+        }
+        status => format!(
+            "is still {} after {wait}; see `sidecar explain {id}`",
+            status.shown(false)
+        ),
     }
 }
 

@@ -24,7 +24,7 @@ use ::host::{
     text::{some_of, to_millis},
     values::{parse_duration, print_duration},
 };
-use api::schema::{Applied, Commanded, Hosts, Instance, Instances, Overview};
+use api::schema::{Applied, Commanded, Hosts, Instance, InstanceStatus, Instances, Overview};
 
 use net::percent_encoded;
 use problem::shell_word;
@@ -148,7 +148,7 @@ impl Options {
         } else {
             output.lines(&self.lines(&commanded, output))?;
         }
-        if let Some(instance) = instance.filter(|_| commanded.status == "Draining") {
+        if let Some(instance) = instance.filter(|_| commanded.status == InstanceStatus::Draining) {
             tell_of_sessions(instance);
         }
         let is_confirmed = match commanded.applied {

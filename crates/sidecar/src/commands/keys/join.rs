@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use api::schema::{Hosts, Joined, Local, Overview};
+use api::schema::{HostState, Hosts, Joined, Local, Overview};
 use clap::Args;
 use host::{json, task::blocking};
 use keys::{
@@ -204,10 +204,14 @@ async fn poll(
 
 fn hosts_table(hosts: Hosts) -> Table {
     let mut table = Table::new(vec!["HOST", "STATE", "ADDRESS"]);
-    for host in hosts.hosts.into_iter().filter(|host| host.state != "left") {
+    for host in hosts
+        .hosts
+        .into_iter()
+        .filter(|host| host.state != HostState::Left)
+    {
         table.row(vec![
             host.name,
-            host.state,
+            host.state.to_string(),
             host.address.unwrap_or_default(),
         ]);
     }

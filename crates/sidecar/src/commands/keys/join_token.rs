@@ -29,7 +29,7 @@ use crate::{
         output::{Output, tell},
     },
 };
-use api::schema::{ChangeReport, HostProblem};
+use api::schema::{ChangeReport, HostKind, HostProblem};
 use net::percent_encoded;
 use problem::shell_word;
 
@@ -313,7 +313,10 @@ impl KeyAgent {
         if self.shares(directory) == Some(false) || self.settings.is_of_another_network() {
             return Err(self.refusal(OTHER_DIRECTORY));
         }
-        let lost = self.hosts.iter().filter(|host| host.kind != "sidecar");
+        let lost = self
+            .hosts
+            .iter()
+            .filter(|host| host.kind != HostKind::Sidecar);
         let lost = Vec::from_iter(lost.map(|host| format!("{} ({})", host.name, host.kind)));
         if !lost.is_empty() {
             let lost = lost.join(", ");

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use api::schema::{Admissions, Host, Hosts};
+use api::schema::{Admissions, Host, HostKind, HostState, Hosts};
 use keys::{
     key_file::GossipKeys,
     store::{command_proof::Proof, state_files::KEYS_FILE},
@@ -138,7 +138,7 @@ impl KeyAgent {
         // Older agents lack this document.
         let admissions: Admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
         let mut hosts = agent.read::<Hosts>("/api/v2/hosts").await?.hosts;
-        hosts.retain(|host| host.state == "alive");
+        hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
         // In another network, the port belongs to the forwarder of the container engine.
         let process = AgentProcess::of(&config).filter(|_| !settings.is_of_another_network());
@@ -166,7 +166,10 @@ impl KeyAgent {
 
     /// Returns the addresses for a line, this host's first.
     pub(super) fn seeds(&self) -> Vec<String> {
-        let agents = self.hosts.iter().filter(|host| host.kind == "sidecar");
+        let agents = self
+            .hosts
+            .iter()
+            .filter(|host| host.kind == HostKind::Sidecar);
         seeds(agents.filter_map(|host| host.address.clone()))
     }
 

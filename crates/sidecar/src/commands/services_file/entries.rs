@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::Timestamp;
+use catalog::{Protocol, Timestamp};
 
-use api::schema::{Instances, Routes};
+use api::schema::{Instances, RouteObstacle, Routes};
 use dns::names::named;
 
 /// Ports by name and protocol (`tcp` or `udp`).
@@ -22,18 +22,21 @@ pub(super) struct Entries {
 /// is not left out for another service.
 pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
     let mut entries = Entries::default();
-    add(&mut entries, "tcp", instances, routes);
-    add(&mut entries, "udp", instances, routes);
+    add(&mut entries, Protocol::Tcp, instances, routes);
+    add(&mut entries, Protocol::Udp, instances, routes);
     entries
 }
 
-fn add(entries: &mut Entries, protocol: &'static str, instances: &Instances, routing: &Routes) {
+fn add(entries: &mut Entries, protocol: Protocol, instances: &Instances, routing: &Routes) {
     let routes = match protocol {
-        "udp" => &routing.udp_routes,
-        _ => &routing.routes,
+        Protocol::Tcp => &routing.routes,
+        Protocol::Udp => &routing.udp_routes,
     };
+    let protocol = protocol.as_str();
     let excluded = routing.excluded.iter();
-    let lost = excluded.filter(|claim| claim.reason == "port-owned" && claim.protocol == protocol);
+    let lost = excluded.filter(|claim| {
+        claim.reason == RouteObstacle::PortOwned && claim.protocol.as_str() == protocol
+    });
     let lost = BTreeSet::from_iter(lost.map(|claim| (&claim.service, claim.service_port)));
     let never = Timestamp::from_unix_nanos(i128::from(i64::MAX));
     let mut oldest: BTreeMap<&str, Timestamp> = BTreeMap::new();
@@ -42,9 +45,9 @@ fn add(entries: &mut Entries, protocol: &'static str, instances: &Instances, rou
     for instance in instances.filter(|instance| !instance.is_gone()) {
         let claim = (instance.created.parse().unwrap_or(never), &*instance.name);
         let ports = instance.ports.iter();
-        for port in
-            ports.filter(|port| port.service_port > 0 && port.kind.eq_ignore_ascii_case(protocol))
-        {
+        for port in ports.filter(|port| {
+            port.service_port > 0 && port.kind.as_str().eq_ignore_ascii_case(protocol)
+        }) {
             if lost.contains(&(&instance.name, port.service_port)) {
                 continue;
             }

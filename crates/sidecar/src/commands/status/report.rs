@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use api::schema::{Condition, Host, Instance, Local, Overview, ServiceSummary};
+use api::schema::{Condition, Host, HostState, Instance, Local, Overview, ServiceSummary};
 use host::text::counted;
 use problem::{Finding, Problem, Severity, shell_word};
 use serde::Serialize;
@@ -193,7 +193,7 @@ fn of_hosts(documents: &Documents) -> Vec<Problem> {
     let names =
         |hosts: &[&Host]| some_of(&Vec::from_iter(hosts.iter().map(|host| host.name.clone())));
     let mut problems = Vec::new();
-    match &with_state("dead")[..] {
+    match &with_state(HostState::Dead)[..] {
         [] => {}
         [host] => {
             let heard = host
@@ -214,7 +214,7 @@ fn of_hosts(documents: &Documents) -> Vec<Problem> {
             problems.push(Problem::failed("hosts", what).because(names(hosts)));
         }
     }
-    let suspects = with_state("suspect");
+    let suspects = with_state(HostState::Suspect);
     if !suspects.is_empty() {
         problems.push(Problem::warning(
             "hosts",

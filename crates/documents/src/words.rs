@@ -1,0 +1,266 @@
+//! The states, outcomes, kinds and modes in documents. The fields that hold them describe each word.
+//!
+//! An agent of another version may send other words. Readers keep these, so that they can show them and pass them on.
+
+use std::{borrow::Cow, fmt};
+
+use catalog::{ProxyMode, Status};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Defines enums that are strings in JSON.
+macro_rules! words {
+    ($($(#[$comment:meta])* $name:ident { $($variant:ident = $word:literal,)+ })+) => {$(
+        $(#[$comment])*
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        pub enum $name {
+            $($variant,)+
+            /// A word that this version does not know; empty for a missing key.
+            Other(String),
+        }
+
+        impl $name {
+            /// The words that this version knows.
+            pub const WORDS: &[&str] = &[$($word),+];
+
+            pub fn as_str(&self) -> &str {
+                match self {
+                    $(Self::$variant => $word,)+
+                    Self::Other(word) => word,
+                }
+            }
+        }
+
+        impl From<&str> for $name {
+            fn from(word: &str) -> Self {
+                match word {
+                    $($word => Self::$variant,)+
+                    _ => Self::Other(word.to_owned()),
+                }
+            }
+        }
+
+        impl Default for $name {
+            fn default() -> Self {
+                Self::Other(String::new())
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(self.as_str())
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                Ok(String::deserialize(deserializer)?.as_str().into())
+            }
+        }
+
+        /// Any string, since some fields repeat the word of a record. The others list their words.
+        impl JsonSchema for $name {
+            fn inline_schema() -> bool {
+                true
+            }
+
+            fn schema_name() -> Cow<'static, str> {
+                String::schema_name()
+            }
+
+            fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+                String::json_schema(generator)
+            }
+        }
+    )+};
+}
+
+words! {
+    /// Status of an instance, as in [`Status`].
+    InstanceStatus {
+        Alive = "Alive",
+        Tombstone = "Tombstone",
+        Unhealthy = "Unhealthy",
+        Unknown = "Unknown",
+        Draining = "Draining",
+    }
+
+    /// The way in which a service or a port is proxied.
+    Mode {
+        Http = "http",
+        Tcp = "tcp",
+        Ws = "ws",
+        Udp = "udp",
+    }
+
+    /// Protocol of a port.
+    Transport {
+        Tcp = "tcp",
+        Udp = "udp",
+    }
+
+    /// The way to a private port.
+    PrivateAccess {
+        Tunnel = "tunnel",
+        Local = "local",
+    }
+
+    /// Reason why a port does not lead to an instance.
+    RouteObstacle {
+        NotAlive = "not-alive",
+        Reserve = "reserve",
+        Standby = "standby",
+        Pending = "pending",
+        PortOwned = "port-owned",
+        UnknownMode = "unknown-mode",
+        ModeDiffers = "mode-differs",
+        NoAddress = "no-address",
+        OnLoopback = "on-loopback",
+        NoPort = "no-port",
+        NoKey = "no-key",
+        NoTunnel = "no-tunnel",
+        SecondCopy = "second-copy",
+    }
+
+    /// State of a host in its cluster.
+    HostState {
+        Alive = "alive",
+        Suspect = "suspect",
+        Dead = "dead",
+        Left = "left",
+    }
+
+    /// The program that gossips for a host.
+    HostKind {
+        Sidecar = "sidecar",
+        GoSidecar = "go-sidecar",
+        Foreign = "foreign",
+        Unknown = "unknown",
+    }
+
+    /// The data plane of a host: a value of `SIDECAR_PROXY`.
+    PlaneKind {
+        Builtin = "builtin",
+        Kernel = "kernel",
+        Haproxy = "haproxy",
+        Envoy = "envoy",
+        None = "none",
+    }
+
+    /// Outcome of a command that takes or ends a host's turn.
+    TurnOutcome {
+        Granted = "granted",
+        Held = "held",
+        Failed = "failed",
+        Ended = "ended",
+    }
+
+    /// Outcome of a wait.
+    WaitOutcome {
+        Confirmed = "confirmed",
+        Unconfirmed = "unconfirmed",
+        Unhealthy = "unhealthy",
+        Excluded = "excluded",
+        Missing = "missing",
+    }
+
+    /// State of an invitation for hosts.
+    InvitationState {
+        Open = "open",
+        Used = "used",
+        Expired = "expired",
+        Cancelled = "cancelled",
+    }
+
+    /// State of a guest's permission.
+    GuestState {
+        Valid = "valid",
+        Expired = "expired",
+        Expelled = "expelled",
+    }
+}
+
+impl InstanceStatus {
+    /// Returns it as commands show it. The API has one word for instances that were stopped and for those of a dead host.
+    pub fn shown(&self, is_host_dead: bool) -> &str {
+        match self {
+            Self::Tombstone if is_host_dead => "Down",
+            Self::Tombstone => "Gone",
+            status => status.as_str(),
+        }
+    }
+}
+
+impl From<Status> for InstanceStatus {
+    fn from(status: Status) -> Self {
+        match status {
+            Status::Alive => Self::Alive,
+            Status::Tombstone => Self::Tombstone,
+            Status::Unhealthy => Self::Unhealthy,
+            Status::Unknown => Self::Unknown,
+            Status::Draining => Self::Draining,
+        }
+    }
+}
+
+impl From<ProxyMode> for Mode {
+    fn from(mode: ProxyMode) -> Self {
+        match mode {
+            ProxyMode::Http => Self::Http,
+            ProxyMode::Tcp => Self::Tcp,
+            ProxyMode::Ws => Self::Ws,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+    use crate::Instance;
+
+    #[test]
+    fn words_are_written_as_they_were_read() {
+        for (word, kind) in [
+            ("go-sidecar", HostKind::GoSidecar),
+            ("Sidecar", HostKind::Other("Sidecar".to_owned())),
+        ] {
+            assert_eq!(from_value::<HostKind>(json!(word)).unwrap(), kind);
+            assert_eq!(json!(kind), word);
+        }
+    }
+
+    #[test]
+    fn missing_key_is_an_empty_word() {
+        let instance: Instance = from_value(json!({})).unwrap();
+        assert_eq!([instance.status.as_str(), instance.mode.as_str()], ["", ""]);
+    }
+
+    #[test]
+    fn words_are_padded() {
+        assert_eq!(
+            format!("{:<4}|{:>5}", Mode::Ws, Mode::from("quic")),
+            "ws  | quic"
+        );
+    }
+
+    #[test]
+    fn schema_is_that_of_a_string() {
+        let mut types = SchemaGenerator::default();
+        assert_eq!(
+            types.subschema_for::<Mode>(),
+            types.subschema_for::<String>()
+        );
+        assert_eq!(
+            types.subschema_for::<Option<Mode>>(),
+            types.subschema_for::<Option<String>>()
+        );
+    }
+}
