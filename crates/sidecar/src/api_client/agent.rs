@@ -1,7 +1,7 @@
 //! HTTP client for an agent's API: one connection per request, limits on every wait and every body, errors on one
 //! line.
 
-use std::{io, time::Duration};
+use std::{io, marker::PhantomData, time::Duration};
 
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use rustls::pki_types::CertificateDer;
@@ -16,7 +16,6 @@ use crate::{
     config::environment,
     terminal::{Exit, Failure, text::printable},
 };
-use api::schema::{Failures, Instance, InstanceDetail, Local};
 use host::user_file;
 use net::{
     connector::{Deadline, DialError, Dialer},
@@ -30,14 +29,10 @@ use problem::{Code, Problem};
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Time that the agent may wait for its proxy process.
-const PROBE_WITHIN: Duration = Duration::from_secs(3);
 /// Timeout for the response body.
 const DOCUMENT_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum number of bytes to read from an error response.
 const REFUSAL_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of unhealthy instances whose evidence is fetched.
-const FAILURES_MAX: usize = 8;
 /// Maximum size of a file with certificates, in bytes.
 const CERTIFICATES_BYTES_MAX: u64 = 4 << 20;
 
@@ -49,17 +44,23 @@ pub(crate) struct Agent {
     client: HttpClient,
 }
 
-/// Response of an agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Document {
-    /// JSON, as received.
+/// Response of an agent, which should be a `T`.
+#[derive(Debug)]
+pub(crate) struct Document<T> {
+    /// JSON, as received: with the keys that this version does not know.
     pub(crate) text: String,
     url: String,
+    content: PhantomData<T>,
 }
 
-impl Document {
+impl<T: DeserializeOwned> Document<T> {
     /// Deserialises the document.
-    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+    pub(crate) fn read(&self) -> Result<T, Failure> {
+        self.read_as()
+    }
+
+    /// Deserialises the document as another type, such as one that keeps all keys.
+    pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Failure> {
         serde_json::from_str(&self.text).map_err(|error| {
             let problem =
                 Problem::failed("agent", format!("unexpected response from {}", self.url))
@@ -94,60 +95,6 @@ impl Agent {
         })
     }
 
-    /// Fetches a document of the API and deserialises it.
-    pub(crate) async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        self.get(path).await?.read()
-    }
-
-    /// Fetches the status of the agent's parts, after it has tested its proxy process.
-    pub(crate) async fn probed(&self) -> Result<Local, Failure> {
-        self.get_later("/api/v2/local?probe=true", PROBE_WITHIN)
-            .await?
-            .read()
-    }
-
-    /// Fetches the evidence of the failed checks of unhealthy instances, as far as their hosts answer.
-    pub(crate) async fn failures(&self, instances: &[&Instance]) -> Failures {
-        let mut failures = Failures::new();
-        let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
-        for instance in unhealthy.take(FAILURES_MAX) {
-            let (host, id) = (&instance.hostname, &instance.id);
-            let path = format!(
-                "/api/v2/instances/{}/{}",
-                percent_encoded(host),
-                percent_encoded(id)
-            );
-            let detail = self.read::<InstanceDetail>(&path).await;
-            if let Some(failure) = detail.ok().and_then(|detail| detail.failure) {
-                failures.insert((host.clone(), id.clone()), failure);
-            }
-        }
-        failures
-    }
-
-    /// Fetches a document of the API.
-    pub(crate) async fn get(&self, path: &str) -> Result<Document, Failure> {
-        self.get_later(path, Duration::ZERO).await
-    }
-
-    /// Fetches a document that the agent may send up to `patience` later than others.
-    pub(crate) async fn get_later(
-        &self,
-        path: &str,
-        patience: Duration,
-    ) -> Result<Document, Failure> {
-        self.document(path, false, patience).await
-    }
-
-    /// Sends a command, with a timeout that is `patience` longer than that of a query.
-    pub(crate) async fn command(
-        &self,
-        path: &str,
-        patience: Duration,
-    ) -> Result<Document, Failure> {
-        self.document(path, true, patience).await
-    }
-
     /// Subscribes to the changes after the one with this ID, or to new ones.
     pub(crate) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Failure> {
         let path = "/api/v2/events?topics=changes";
@@ -160,19 +107,47 @@ impl Agent {
         Ok(Subscription::new(response))
     }
 
-    /// Sends a query or a command.
-    pub(crate) async fn document(
+    /// Sends a query.
+    pub(super) async fn get<T>(&self, path: &str) -> Result<Document<T>, Failure> {
+        Ok(self.document(path, self.text(path, false, Duration::ZERO).await?))
+    }
+
+    /// Sends a query that the agent may answer up to `patience` later than others.
+    pub(super) async fn get_later<T>(
+        &self,
+        path: &str,
+        patience: Duration,
+    ) -> Result<Document<T>, Failure> {
+        Ok(self.document(path, self.text(path, false, patience).await?))
+    }
+
+    /// Sends a command, with a timeout that is `patience` longer than that of a query.
+    pub(super) async fn command<T>(
+        &self,
+        path: &str,
+        patience: Duration,
+    ) -> Result<Document<T>, Failure> {
+        Ok(self.document(path, self.text(path, true, patience).await?))
+    }
+
+    fn document<T>(&self, path: &str, text: String) -> Document<T> {
+        Document {
+            text,
+            url: self.place.url(path),
+            content: PhantomData,
+        }
+    }
+
+    /// Returns the body of a successful response.
+    async fn text(
         &self,
         path: &str,
         is_command: bool,
         patience: Duration,
-    ) -> Result<Document, Failure> {
+    ) -> Result<String, Failure> {
         let response = self.request(path, is_command, None, patience).await?;
-        let text = self
-            .body(response, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
-            .await?;
-        let url = self.place.url(path);
-        Ok(Document { text, url })
+        self.body(response, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
+            .await
     }
 
     /// Returns the head of a successful response, or else the agent's reason.
@@ -287,11 +262,11 @@ impl Agent {
 }
 
 /// Returns a path with the parameters that have a value.
-pub(crate) fn with_query<const N: usize>(path: &str, query: [(&str, Option<String>); N]) -> String {
+pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
     let mut url = path.to_owned();
     for (name, value) in query {
         let separator = if url == path { '?' } else { '&' };
-        url.extend(value.map(|value| format!("{separator}{name}={}", percent_encoded(&value))));
+        url.extend(value.map(|value| format!("{separator}{name}={}", percent_encoded(value))));
     }
     url
 }
@@ -318,8 +293,8 @@ mod tests {
     async fn queries_and_commands_send_the_token() {
         let (mut agent, mut heads_rx) = scripted::agent(Script::json("{}")).await;
         agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
-        agent.get("/api/v2/hosts").await.unwrap();
-        agent.command("/drain", Duration::ZERO).await.unwrap();
+        agent.get::<()>("/api/v2/hosts").await.unwrap();
+        agent.command::<()>("/drain", Duration::ZERO).await.unwrap();
         for line in ["GET /api/v2/hosts HTTP/1.1\r\n", "POST /drain HTTP/1.1\r\n"] {
             let head = heads_rx.recv().await.unwrap();
             assert!(head.starts_with(line), "{head}");
@@ -333,14 +308,14 @@ mod tests {
             |status| Script::status(status, r#"{"message":"no \u001b[31m","status":"error"}"#);
         for (status, exit) in [(401, 4), (403, 4), (421, 4), (500, 1), (404, 1)] {
             let (agent, _heads_rx) = scripted::agent(refusal(status)).await;
-            let failure = agent.get("/x").await.unwrap_err();
+            let failure = agent.get::<()>("/x").await.unwrap_err();
             assert_eq!(failure.exit as u8, exit, "{failure}");
             let text = failure.to_string();
             assert!(text.contains(r"no \u{1b}[31m"), "{text}");
             assert!(text.contains(&agent.place.to_string()), "{text}");
         }
         let (agent, _heads_rx) = scripted::agent(Script::status(404, "404 page not found\n")).await;
-        let failure = agent.get("/x").await.unwrap_err();
+        let failure = agent.get::<()>("/x").await.unwrap_err();
         assert!(failure.to_string().contains("no such path"), "{failure}");
     }
 
@@ -348,12 +323,12 @@ mod tests {
     async fn connection_errors_have_cause_and_remedy() {
         let (mut agent, _heads_rx) =
             scripted::agent(Script::raw("220 mail.example ESMTP\r\n")).await;
-        let failure = agent.get("/x").await.unwrap_err();
+        let failure = agent.get::<()>("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert!(failure.to_string().contains("is it an agent's API"));
         // No process listens on this port.
         agent.place.address.port = 1;
-        let failure = agent.get("/x").await.unwrap_err();
+        let failure = agent.get::<()>("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert_eq!(
             failure.to_string(),
@@ -367,7 +342,7 @@ mod tests {
         let redirect = "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n";
         let (mut agent, mut heads_rx) = scripted::agent(Script::raw(redirect)).await;
         agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
-        let failure = agent.command("/x", Duration::ZERO).await.unwrap_err();
+        let failure = agent.command::<()>("/x", Duration::ZERO).await.unwrap_err();
         assert!(failure.to_string().contains("it redirects to"), "{failure}");
         heads_rx.recv().await.unwrap();
         assert!(heads_rx.try_recv().is_err(), "a second request");
@@ -413,7 +388,7 @@ mod tests {
             let pem = format!("-----BEGIN CERTIFICATE-----\n{pem}\n-----END CERTIFICATE-----\n");
             std::fs::write(&file, pem).unwrap();
             place.trust = trust.clone();
-            let response = Agent::at(place.clone()).unwrap().get("/x").await;
+            let response = Agent::at(place.clone()).unwrap().get::<()>("/x").await;
             let body = response.as_ref().map(|document| &*document.text);
             assert_eq!(body.map_err(|failure| failure.exit), expected, "{trust:?}");
         }

@@ -1,8 +1,13 @@
 //! The client with which commands find a running agent and read its API. Read `agent` first.
+//!
+//! Only this folder knows paths: `queries` and `orders` give `Agent` a method for each operation.
 
 pub(crate) mod address;
 pub(crate) mod agent;
 pub(crate) mod events;
+pub(crate) mod orders;
+pub(crate) mod queries;
+pub(crate) mod retry;
 #[cfg(test)]
 pub(crate) mod scripted;
 pub(crate) mod settings;

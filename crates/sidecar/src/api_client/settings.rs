@@ -27,7 +27,7 @@ pub(crate) struct Settings(pub(crate) schema::Settings);
 impl Settings {
     /// Fetches the settings; `None` for an older agent, which does not publish them.
     pub(crate) async fn of(agent: &Agent) -> Option<Self> {
-        agent.read("/api/v2/settings").await.ok()
+        agent.settings().await.ok().map(Self)
     }
 
     /// Returns whether the agent runs in another network namespace than this process.

@@ -7,7 +7,6 @@
 
 use api::schema::{Container, Named};
 use documents::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
-use net::percent_encoded;
 
 use super::agent::Agent;
 use crate::terminal::output::tell;
@@ -37,9 +36,8 @@ impl<'a> Subject<'a> {
     pub(crate) async fn look_up(agent: &Agent, word: &'a str) -> Self {
         let mut named = Named::default();
         if !is_id(word) && word.parse::<u16>().is_err() {
-            let path = format!("/api/v2/names/{}", path_segment(word));
             // An older agent knows no containers. The command's own request reports other failures.
-            named = agent.read(&path).await.unwrap_or_default();
+            named = agent.named(word).await.unwrap_or_default();
         }
         Self { word, named }
     }
@@ -105,11 +103,6 @@ impl<'a> Subject<'a> {
             )
         })
     }
-}
-
-/// Encodes a word as a segment of a path, including its dots: `.` and `..` would be resolved.
-pub(crate) fn path_segment(word: &str) -> String {
-    percent_encoded(word).replace('.', "%2E")
 }
 
 /// Whether a word is the ID of a container in one of the two forms that engines print.

@@ -2,21 +2,17 @@
 
 use std::time::Duration;
 
-use api::schema::{History, InstanceStatus, Services, encode};
+use api::schema::{InstanceStatus, Services, encode};
 use catalog::Status;
 use clap::Args;
 use history::{
     HostState, Incident, RosterAction,
     merge::{ClusterEvent, Reached},
 };
-use host::values::print_duration;
 
 use super::{drain::duration, projects};
 use crate::{
-    api_client::{
-        address::Connection,
-        agent::{Agent, with_query},
-    },
+    api_client::{address::Connection, agent::Agent},
     terminal::{
         Exit, Failure,
         output::{Output, tell},
@@ -43,22 +39,20 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let path = |service: Option<String>| {
-        let since = Some(print_duration(options.since));
-        with_query("/api/v2/history", [("since", since), ("service", service)])
-    };
-    let document = agent.get(&path(options.service.clone())).await?;
-    let mut history: History = document.read()?;
+    let document = agent
+        .history(options.since, options.service.as_deref())
+        .await?;
+    let mut history = document.read()?;
     let mut text = document.text;
     if let Some(word) = options
         .service
         .as_ref()
         .filter(|_| history.events.is_empty() && history.homes.is_empty())
     {
-        let Services { services, .. } = agent.read("/api/v2/services").await?;
+        let Services { services, .. } = agent.services().await?;
         let names = projects::select(word, &services);
         for name in names.into_iter().filter(|name| name != word) {
-            let of_service: History = agent.read(&path(Some(name.to_owned()))).await?;
+            let of_service = agent.history(options.since, Some(name)).await?.read()?;
             add_events(&mut history.events, of_service.events);
             history.homes.extend(of_service.homes);
             text = encode(&history);

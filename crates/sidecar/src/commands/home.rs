@@ -1,20 +1,13 @@
 //! `sidecar home`: shows or names the host that has the data of a service.
 
-use std::time::Duration;
-
-use api::schema::{Home, HomeChange, Homes, Instance, Instances, Overview, encode};
+use api::schema::{Home, HomeChange, Homes, Instance, encode};
 use catalog::HomeReason;
 use clap::Args;
 use cluster::data_homes::older_agents_problem;
-use net::percent_encoded;
 use problem::shell_word;
-use serde::de::DeserializeOwned;
 
 use crate::{
-    api_client::{
-        address::Connection,
-        agent::{Agent, Document, with_query},
-    },
+    api_client::{address::Connection, agent::Agent},
     terminal::{
         Exit, Failure,
         output::{Output, tell},
@@ -22,9 +15,6 @@ use crate::{
         text::{age, printable_message, some_of},
     },
 };
-
-/// Additional time for the agent to reach all others.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -50,20 +40,19 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let Some(mut known) = homes(&agent, false).await? else {
+    let Some(mut known) = agent.homes(false).await? else {
         return Err(Failure::no(
             "the agent is older than 0.5.0, and knows no homes",
         ));
     };
-    let all: Instances = agent.read("/api/v2/instances").await?;
+    let all = agent.instances().await?;
     let document = match (&options.service, &options.host) {
         (Some(service), Some(host)) => {
-            choose(&agent, service, host, HomeReason::Command, options.force).await?
+            agent
+                .choose_home(service, host, HomeReason::Command, options.force)
+                .await?
         }
-        (Some(service), None) if options.forget => {
-            let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
-            agent.command(&path, PATIENCE).await?
-        }
+        (Some(service), None) if options.forget => agent.forget_home(service).await?,
         (service, _) => {
             if let Some(service) = service {
                 known.homes = vec![only(&known, service)?.clone()];
@@ -71,7 +60,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             return show(&agent, &known, &all.instances, options, output).await;
         }
     };
-    let change: HomeChange = document.read()?;
+    let change = document.read()?;
     match options.json {
         true => output.json(&document.text)?,
         false => output.lines(&report(&change, &all.instances))?,
@@ -80,40 +69,6 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         true => Exit::Ok,
         false => Exit::Unconfirmed,
     })
-}
-
-/// Returns the homes that the agent knows; `None` if it is of an earlier version. It `probes` whether they answer.
-pub(super) async fn homes(agent: &Agent, probes: bool) -> Result<Option<Homes>, Failure> {
-    read_if_known(agent, &format!("/api/v2/homes?probe={probes}")).await
-}
-
-/// Reads a document for which the agent asks others; `None` if its version lacks the path.
-pub(super) async fn read_if_known<T: DeserializeOwned>(
-    agent: &Agent,
-    path: &str,
-) -> Result<Option<T>, Failure> {
-    match agent.get_later(path, PATIENCE).await {
-        Err(failure) if failure.exit == Exit::No => Ok(None),
-        document => document?.read().map(Some),
-    }
-}
-
-/// Makes a host the home of a service. The document is a [`HomeChange`].
-pub(super) async fn choose(
-    agent: &Agent,
-    service: &str,
-    host: &str,
-    reason: HomeReason,
-    is_forced: bool,
-) -> Result<Document, Failure> {
-    let reason = encode(&reason).trim_matches('"').to_owned();
-    let path = format!("/api/v2/homes/{}", percent_encoded(service));
-    let query = [
-        ("host", Some(host.to_owned())),
-        ("reason", Some(reason)),
-        ("force", is_forced.then(|| "true".to_owned())),
-    ];
-    agent.command(&with_query(&path, query), PATIENCE).await
 }
 
 fn only<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Failure> {
@@ -141,7 +96,7 @@ async fn show(
         tell("no service has a home: one with data gets it when `sidecar compose` first runs it");
         return Ok(Exit::Ok);
     }
-    let overview: Overview = agent.read("/api/v2/overview").await?;
+    let overview = agent.overview().await?;
     let mut table = Table::new([
         "SERVICE",
         "HOME",

@@ -1,6 +1,6 @@
 //! `sidecar members`: hosts of the cluster as one agent sees them.
 
-use std::{slice::from_ref, time::Duration};
+use std::slice::from_ref;
 
 use clap::Args;
 
@@ -15,14 +15,9 @@ use crate::{
     },
 };
 use api::schema::{
-    Admissions, Counts, ForgottenHost, GuestState, Host, HostState, Hosts, InvitationState,
-    Overview,
+    Admissions, Counts, ForgottenHost, GuestState, Host, HostState, InvitationState,
 };
 use keys::trust::to_seconds;
-use net::percent_encoded;
-
-/// Additional time for the agent to reach all others.
-const FORGET_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -42,10 +37,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if let Some(host) = &options.forget {
         return forget(&agent, host, options, output).await;
     }
-    let document = agent.get("/api/v2/hosts").await?;
-    let mut hosts: Hosts = document.read()?;
+    let document = agent.hosts_document().await?;
+    let mut hosts = document.read()?;
     // Ages are relative to the agent's clock, which wrote the times.
-    let overview: Overview = agent.read("/api/v2/overview").await?;
+    let overview = agent.overview().await?;
     if options.json {
         output.json(&staleness::marked(&document.text, &overview))?;
         staleness::warn(&overview);
@@ -53,7 +48,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     let failing = Failing::glance(&agent).await;
     // Older agents lack this document.
-    let admissions: Admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
+    let admissions = agent.admissions().await.unwrap_or_default();
     // An expelled host stands in the table of expulsions alone.
     let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
     hosts
@@ -75,8 +70,7 @@ async fn forget(
     options: &Options,
     output: &mut Output,
 ) -> Result<Exit, Failure> {
-    let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
-    let document = agent.command(&path, FORGET_PATIENCE).await?;
+    let document = agent.forget_host(host).await?;
     let ForgottenHost { name, unconfirmed } = document.read()?;
     if options.json {
         output.json(&document.text)?;

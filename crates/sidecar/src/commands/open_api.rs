@@ -16,7 +16,7 @@ use crate::{
 
 /// Prints the warning for the agent of this host, if it applies.
 pub(super) async fn warn(agent: &Agent) {
-    let overview = agent.read::<Overview>("/api/v2/overview").await.ok();
+    let overview = agent.overview().await.ok();
     if let Some((overview, settings)) = overview.zip(Settings::of(agent).await)
         && let Some(problem) = look(&overview, &settings)
     {

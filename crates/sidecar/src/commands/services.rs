@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, ValueEnum};
 use host::{suggest::similar, text::some_of};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{projects, traffic::Failing};
 use crate::{
     api_client::{
         address::Connection,
-        agent::{Agent, Document, with_query},
+        agent::{Agent, Document},
+        queries::Filter,
         staleness,
     },
     terminal::{
@@ -88,14 +90,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     // The lists are complete without this document.
-    let overview: Overview =
-        agent
-            .read("/api/v2/overview")
-            .await
-            .or_else(|failure| match failure.exit {
-                Exit::No => Ok(Overview::default()),
-                _ => Err(failure),
-            })?;
+    let overview = agent
+        .overview()
+        .await
+        .or_else(|failure| match failure.exit {
+            Exit::No => Ok(Overview::default()),
+            _ => Err(failure),
+        })?;
     let mut listing = Listing {
         agent,
         options,
@@ -123,7 +124,7 @@ impl Listing<'_> {
         {
             return Ok(());
         }
-        let document = self.agent.get("/api/v2/services").await?;
+        let document = self.agent.services_document().await?;
         let Services { services, .. } = document.read()?;
         let Some(word) = &options.name else {
             return match has_filter {
@@ -153,12 +154,12 @@ impl Listing<'_> {
         names: Option<&[&str]>,
     ) -> Result<bool, Failure> {
         let (agent, Options { host, status, .. }) = (self.agent, self.options);
-        let filters = [
-            ("service", service.map(str::to_owned)),
-            ("host", host.clone()),
-            ("status", status.map(|status| status.word().to_string())),
-        ];
-        let document = agent.get(&with_query("/api/v2/instances", filters)).await?;
+        let filter = Filter {
+            service,
+            host: host.as_deref(),
+            status: status.map(Status::word),
+        };
+        let document = agent.instances_with(filter).await?;
         let Instances { instances: all, .. } = document.read()?;
         let is_wanted = |instance: &Instance| {
             status.is_none_or(|status| status.includes(instance))
@@ -205,7 +206,7 @@ impl Listing<'_> {
     /// Prints the services, or those with these `names`.
     async fn services(
         &mut self,
-        document: &Document,
+        document: &Document<Services>,
         all: &[ServiceSummary],
         names: Option<&[&str]>,
     ) -> Result<(), Failure> {
@@ -223,7 +224,11 @@ impl Listing<'_> {
         let checks = async {
             let mut unhealthy = Vec::new();
             if listed.iter().any(|service| service.instances.unhealthy > 0) {
-                let document: Instances = agent.read("/api/v2/instances?status=Unhealthy").await?;
+                let filter = Filter {
+                    status: Some(InstanceStatus::Unhealthy),
+                    ..Filter::default()
+                };
+                let document = agent.instances_with(filter).await?.read()?;
                 unhealthy = document.instances;
             }
             Ok::<_, Failure>(
@@ -257,10 +262,15 @@ impl Listing<'_> {
     }
 
     /// Prints a document with those items of its list that are `wanted`. Keys of a later version stay.
-    fn json(&mut self, document: &Document, list: &str, wanted: &[bool]) -> Result<(), Failure> {
+    fn json(
+        &mut self,
+        document: &Document<impl DeserializeOwned>,
+        list: &str,
+        wanted: &[bool],
+    ) -> Result<(), Failure> {
         let mut text = document.text.clone();
         if wanted.contains(&false) {
-            let (mut value, mut wanted): (Value, _) = (document.read()?, wanted.iter());
+            let (mut value, mut wanted): (Value, _) = (document.read_as()?, wanted.iter());
             if let Some(Value::Array(items)) = value.get_mut(list) {
                 items.retain(|_| wanted.next() == Some(&true));
             }
@@ -281,7 +291,7 @@ async fn tell_of_unlisted_homes(agent: &Agent, listed: &[&ServiceSummary], all: 
         return;
     }
     // The table is complete without this document.
-    let Homes { homes, .. } = agent.read("/api/v2/homes").await.unwrap_or_default();
+    let Homes { homes, .. } = agent.known_homes().await.unwrap_or_default();
     for Home {
         service: name,
         host,
@@ -302,7 +312,7 @@ async fn tell_of_unlisted_homes(agent: &Agent, listed: &[&ServiceSummary], all: 
 
 /// Names those services of removed instances that are down.
 async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), Failure> {
-    let Services { services, .. } = agent.read("/api/v2/services").await?;
+    let Services { services, .. } = agent.services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
         let name = &service.name;
         if instances.iter().any(|instance| instance.name == *name) {
@@ -323,7 +333,7 @@ async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failure
     if !instances.iter().any(has_data) {
         return Ok(reasons);
     }
-    let Services { services, .. } = agent.read("/api/v2/services").await?;
+    let Services { services, .. } = agent.services().await?;
     for service in services
         .iter()
         .filter(|service| !service.second_copies.is_empty())

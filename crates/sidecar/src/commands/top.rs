@@ -80,8 +80,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let agent = Agent::of(&options.connection)?;
     let name = options.name.as_deref();
     if options.json && name.is_none() {
-        let document = traffic::fetch(&agent, &options.window, None).await?;
-        document.read::<TrafficSummary>()?;
+        let document = agent.traffic_document(&options.window, None).await?;
+        document.read()?;
         output.json(&document.text)?;
         return Ok(Exit::Ok);
     }
@@ -103,8 +103,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 }
 
 async fn sample(agent: &Agent, window: &str, name: Option<&str>) -> Result<Sample, Failure> {
-    let mut summary = traffic::summary(agent, window, None).await?;
-    let Services { services, .. } = agent.read("/api/v2/services").await?;
+    let mut summary = agent.traffic(window, None).await?;
+    let Services { services, .. } = agent.services().await?;
     let mut down = traffic::down(&services, &summary.services);
     let mut unknown = None;
     if let Some(name) = name {

@@ -11,7 +11,8 @@ use super::{
 use crate::{
     api_client::{
         address::Connection,
-        agent::{Agent, Document, with_query},
+        agent::Agent,
+        queries::Goal,
         subject::{ONLY_LOCAL_NAMES, Subject},
     },
     terminal::{
@@ -22,7 +23,6 @@ use crate::{
 };
 use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
 use host::values::print_duration;
-use net::percent_encoded;
 use tokio::time::{Instant, sleep};
 
 /// Longest wait, as in the API.
@@ -65,12 +65,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         tell_of_full_names(&agent, &options.subject).await;
     }
     let document = tokio::select! {
-        document = options.request(&agent, selector, options.timeout) => document,
+        document = agent.wait(selector, options.goal(), options.timeout) => document,
         id = await_container(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
-            options.request(&agent, &id, until.saturating_duration_since(Instant::now())).await
+            agent.wait(&id, options.goal(), until.saturating_duration_since(Instant::now())).await
         }
     }?;
-    let waited: Waited = document.read()?;
+    let waited = document.read()?;
     if let Some(notice) = options.notice(&subject, &waited) {
         tell(&notice);
     }
@@ -94,7 +94,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Names the services of projects that the user may mean. The wait is for the exact name, whose service may be about to start.
 async fn tell_of_full_names(agent: &Agent, word: &str) {
-    let Ok(Services { services, .. }) = agent.read("/api/v2/services").await else {
+    let Ok(Services { services, .. }) = agent.services().await else {
         return;
     };
     let mut names = projects::select(word, &services);
@@ -118,20 +118,12 @@ async fn await_container(agent: &Agent, name: &str) -> String {
 }
 
 impl Options {
-    async fn request(
-        &self,
-        agent: &Agent,
-        selector: &str,
-        timeout: Duration,
-    ) -> Result<Document, Failure> {
-        let path = format!("/api/v2/wait/{}", percent_encoded(selector));
-        let query = [
-            ("timeout", Some(print_duration(timeout))),
-            ("version", self.version.clone()),
-            ("count", self.count.map(|count| count.to_string())),
-            ("gone", self.gone.then(|| "true".to_owned())),
-        ];
-        agent.get_later(&with_query(&path, query), timeout).await
+    fn goal(&self) -> Goal<'_> {
+        Goal {
+            version: self.version.as_deref(),
+            count: self.count,
+            is_gone: self.gone,
+        }
     }
 
     /// Returns a message if the user may have meant a container that the outcome is not about.

@@ -112,7 +112,7 @@ impl DownInstances {
             return self.0.remove(&key) || change.derived;
         }
         if !self.0.contains(&key) {
-            let Hosts { hosts, .. } = agent.read("/api/v2/hosts").await.unwrap_or_default();
+            let Hosts { hosts, .. } = agent.hosts().await.unwrap_or_default();
             self.0.clear();
             for host in hosts {
                 self.0.extend(

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::schema::{Overview, Plane, Routes, ServiceState, ServiceSummary, Services};
+use api::schema::{Plane, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
 use cluster::readiness;
 use guest::{MemberPort, MemberService, Outputs, PortForward};
@@ -45,7 +45,7 @@ impl Member {
         if !agent.place.is_this_host() {
             return Ok(None);
         }
-        let overview: Overview = match agent.read("/api/v2/overview").await {
+        let overview = match agent.overview().await {
             Err(failure) if failure.exit == Exit::Unreachable => return Ok(None),
             overview => overview?,
         };
@@ -82,7 +82,7 @@ impl Member {
     }
 
     async fn services(&self) -> Result<Vec<MemberService>, Failure> {
-        let overview: Overview = self.agent.read("/api/v2/overview").await?;
+        let overview = self.agent.overview().await?;
         // An agent that has just started has no routes yet, while its proxy serves the earlier ones.
         let mut awaited = overview.status.awaited.iter();
         if let Some(part) =
@@ -92,8 +92,8 @@ impl Member {
             let problem = problem.because(format!("it waits for: {part}"));
             return Err(Failure::of(Exit::No, problem.run("sidecar doctor")));
         }
-        let services: Services = self.agent.read("/api/v2/services").await?;
-        let routes: Routes = self.agent.read("/api/v2/routes").await?;
+        let services = self.agent.services().await?;
+        let routes = self.agent.routes().await?;
         let existing = services.services.iter();
         let existing = existing.filter(|service| service.state != ServiceState::Removed);
         Ok(existing.map(|service| ports(service, &routes)).collect())

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use tokio::sync::mpsc;
 
 use super::observer::AgentReport;
+use crate::api_client::queries::watch_url;
 
 /// Delay before a reconnect.
 const RECONNECT_DELAY: Duration = Duration::from_millis(10);
@@ -39,8 +40,7 @@ async fn stream_reports(
     connected: &mut bool,
 ) -> anyhow::Result<()> {
     let client = HttpClient::new(Dialer::new(Resolver::default()));
-    let url = format!("http://{address}/api/watch?by_service=false");
-    let mut response = client.open(&url, RESPONSE_TIMEOUT).await?;
+    let mut response = client.open(&watch_url(address), RESPONSE_TIMEOUT).await?;
     let mut buffer = Vec::new();
     while let Some(data) = response.next().await? {
         buffer.extend_from_slice(&data);

@@ -6,14 +6,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use api::schema::{Hosts, Instances, Overview, Services};
+use api::schema::Services;
 use clap::{Arg, Args, Command, FromArgMatches as _, ValueEnum, ValueHint};
 
 use crate::{
-    api_client::{
-        address::Connection,
-        agent::{Agent, with_query},
-    },
+    api_client::{address::Connection, agent::Agent, queries::Filter},
     terminal::{Exit, Failure, output::Output},
 };
 
@@ -181,20 +178,23 @@ impl<'a> Position<'a> {
         let mut kinds = value_name.split(['|', '[']);
         match kinds.find(|kind| ["HOST", "NAME", "SERVICE"].contains(kind))? {
             "HOST" => {
-                let hosts: Hosts = agent.read("/api/v2/hosts").await.ok()?;
+                let hosts = agent.hosts().await.ok()?;
                 Some(hosts.hosts.into_iter().map(|host| host.name).collect())
             }
             // These commands apply to the instances of the agent's own host.
             _ if ["drain", "undrain"].contains(&self.command.get_name()) => {
-                let overview: Overview = agent.read("/api/v2/overview").await.ok()?;
-                let path = with_query("/api/v2/instances", [("host", Some(overview.hostname))]);
-                let own: Instances = agent.read(&path).await.ok()?;
+                let overview = agent.overview().await.ok()?;
+                let filter = Filter {
+                    host: Some(&overview.hostname),
+                    ..Filter::default()
+                };
+                let own = agent.instances_with(filter).await.ok()?.read().ok()?;
                 let own = own.instances.into_iter();
                 let own = own.filter(|instance| !instance.is_gone());
                 Some(own.map(|instance| instance.name).collect())
             }
             _ => {
-                let Services { services, .. } = agent.read("/api/v2/services").await.ok()?;
+                let Services { services, .. } = agent.services().await.ok()?;
                 Some(services.into_iter().map(|service| service.name).collect())
             }
         }

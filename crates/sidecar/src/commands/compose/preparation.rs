@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::{EngineIdentity, Instances, Inventories, Local, Overview, StandInDirectory};
+use api::schema::{EngineIdentity, Inventories, StandInDirectory};
 use compose::{
     addresses::Addresses,
     choice::Choice,
@@ -19,7 +19,6 @@ use compose::{
 };
 use discovery::SourceName;
 use host::draft::Draft;
-use net::percent_encoded;
 use problem::{Finding, Problem};
 
 use super::options::ProjectOptions;
@@ -102,10 +101,7 @@ impl Facts {
         let (mut cluster, directory) = ask_agent(&agent, options.force).await?;
         let (containers, store) = engine?;
         if last.is_none_or(|last| !services.is_subset(&last.services)) {
-            let path = format!("/api/v2/inventories/{}", percent_encoded(&project.name));
-            cluster.inventories = home::read_if_known(&agent, &path)
-                .await?
-                .unwrap_or_default();
+            cluster.inventories = agent.inventories(&project.name).await?.unwrap_or_default();
         }
         programs::describe_networks(project).await;
         let directory = programs::host_path(&directory).await?;
@@ -230,7 +226,7 @@ impl Facts {
 /// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.
 pub(super) async fn require_own_engine(options: &ProjectOptions) -> Result<(), Failure> {
     if let Ok(agent) = Agent::of(&options.connection)
-        && let Ok(EngineIdentity { identity }) = agent.read("/api/v2/engine").await
+        && let Ok(EngineIdentity { identity }) = agent.engine().await
     {
         programs::require_engine(&identity).await?;
     }
@@ -289,7 +285,9 @@ async fn move_homes(agent: &Agent, plan: &Plan<'_>) -> Result<Vec<String>, Failu
     let (cluster, mut lines) = (plan.cluster, Vec::new());
     for (name, reason) in plan.new_homes() {
         let service = plan.project.qualified(name);
-        let change = home::choose(agent, &service, &cluster.hostname, reason, false).await?;
+        let change = agent
+            .choose_home(&service, &cluster.hostname, reason, false)
+            .await?;
         lines.extend(home::report(&change.read()?, &cluster.instances));
     }
     Ok(lines)
@@ -299,7 +297,7 @@ async fn ask_agent(
     agent: &Agent,
     is_forced: bool,
 ) -> Result<(ClusterFacts, StandInDirectory), Failure> {
-    let overview: Overview = agent.read("/api/v2/overview").await?;
+    let overview = agent.overview().await?;
     let Some(directory) = overview.proxy.stand_ins else {
         let problem = match overview.guest {
             Some(_) => Problem::failed("guest", "this guest cannot serve stand-ins")
@@ -313,10 +311,10 @@ async fn ask_agent(
         };
         return Err(Failure::of(Exit::No, problem));
     };
-    let all: Instances = agent.read("/api/v2/instances").await?;
+    let all = agent.instances().await?;
     // The agent sees the end of a job only in Docker.
     let has_locks = directory.locks && {
-        let local: Local = agent.read("/api/v2/local").await?;
+        let local = agent.local().await?;
         local.sources.contains_key(SourceName::Docker.as_str())
     };
     let cluster = ClusterFacts {
@@ -327,7 +325,7 @@ async fn ask_agent(
         instances: all.instances,
         inventories: Inventories::default(),
         // The meaning of `--force` depends on whether the home still works.
-        homes: home::homes(agent, is_forced).await?,
+        homes: agent.homes(is_forced).await?,
     };
     Ok((cluster, directory))
 }

@@ -6,7 +6,6 @@ use api::schema::InstanceDetail;
 use catalog::Status;
 use compose::{deploy::engine, programs::LocalContainer};
 use host::values::print_duration;
-use net::percent_encoded;
 use problem::Problem;
 use tokio::time::Instant;
 
@@ -223,10 +222,8 @@ impl Rollout<'_, '_> {
         &self,
         container: &LocalContainer,
     ) -> Result<InstanceDetail, Failure> {
-        let host = percent_encoded(&self.release.plan.cluster.hostname);
-        self.agent
-            .read(&format!("/api/v2/instances/{host}/{}", container.id))
-            .await
+        let host = &self.release.plan.cluster.hostname;
+        self.agent.instance(host, &container.id).await
     }
 
     /// Runs a task, and fails as soon as one of these containers ends.

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use api::schema::Instances;
 use compose::{
     deploy::{
         engine::{self, Engine},
@@ -200,10 +199,8 @@ impl Rollout<'_, '_> {
 
     async fn show_versions(&self) {
         let services = Vec::from_iter(self.release.services());
-        let (containers, instances) = tokio::join!(
-            self.engine.containers(&services),
-            self.agent.read::<Instances>("/api/v2/instances")
-        );
+        let (containers, instances) =
+            tokio::join!(self.engine.containers(&services), self.agent.instances());
         let instances = instances.map(|all| all.instances).unwrap_or_default();
         if let Ok(containers) = containers {
             self.progress.table(&report::versions(

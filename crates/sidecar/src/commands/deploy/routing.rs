@@ -2,25 +2,33 @@
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use api::schema::{Commanded, Instance, Instances, Turn, TurnOutcome, WaitOutcome, Waited};
+use api::schema::{Instance, TurnOutcome, WaitOutcome};
 use compose::programs::LocalContainer;
 use futures_util::future::try_join_all;
 use host::{text::counted, values::print_duration};
-use net::percent_encoded;
 use problem::Problem;
 use tokio::time::{Instant, sleep};
 
 use super::{report, rollout::Rollout};
 use crate::{
-    api_client::agent::{Document, with_query},
+    api_client::{
+        orders::{
+            DrainAction::{Drain, Undrain},
+            DrainTimes,
+        },
+        queries::{Filter, Goal},
+        retry::Retry,
+    },
     terminal::{Exit, Failure, text::some_of},
 };
 
 /// Time for all hosts to confirm a route or a drain.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for which this host's agent may be away, as in a restart, and the pause between two attempts.
-const AGENT_PATIENCE: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The wait for an agent that is away, as in a restart.
+const RESTART: Retry = Retry {
+    within: Duration::from_secs(60),
+    interval: Duration::from_millis(250),
+};
 /// Time for the open calls of the last instance of a service. New calls wait meanwhile.
 const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest time for open calls that the agent accepts.
@@ -69,15 +77,13 @@ impl Rollout<'_, '_> {
         } else {
             LAST_CALLS_TIMEOUT
         });
-        let patience = CONFIRMATION_TIMEOUT + idle;
-        let query = [
-            ("timeout", patience + grace_period + DRAIN_MARGIN),
-            ("wait", CONFIRMATION_TIMEOUT),
-            ("idle", idle),
-        ];
-        let query = query.map(|(name, time)| (name, Some(print_duration(time))));
-        let path = with_query(&format!("/api/v2/instances/{}/drain", container.id), query);
-        let commanded: Commanded = match self.insist(&path, true, patience).await {
+        let times = DrainTimes {
+            timeout: Some(CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_MARGIN),
+            wait: Some(CONFIRMATION_TIMEOUT),
+            idle: Some(idle),
+        };
+        let drain = || self.agent.set_drain(&container.id, Drain, times);
+        let commanded = match self.insist(drain).await {
             // It is no instance, so no host routes to it.
             Err(failure) if failure.is_not_found() => return Ok(()),
             response => response?.read()?,
@@ -107,8 +113,11 @@ impl Rollout<'_, '_> {
             .iter()
             .filter(|container| self.release.is_announced(&container.service))
         {
-            let path = format!("/api/v2/instances/{}/undrain", container.id);
-            match self.insist(&path, true, Duration::ZERO).await {
+            let undrain = || {
+                self.agent
+                    .set_drain(&container.id, Undrain, DrainTimes::default())
+            };
+            match self.insist(undrain).await {
                 Err(failure) if !failure.is_not_found() => return Err(failure),
                 _ => {}
             }
@@ -140,19 +149,21 @@ impl Rollout<'_, '_> {
                     .iter()
                     .any(|other| !is_new(other) && self.serves(other));
                 for Instance { id, .. } in instances.iter().filter(|instance| is_new(instance)) {
-                    let path = format!("/api/v2/instances/{id}");
                     if !has_substitute && holds.remove(id).is_some() {
                         let _ = self
                             .agent
-                            .command(&format!("{path}/undrain"), Duration::ZERO)
+                            .set_drain(id, Undrain, DrainTimes::default())
                             .await;
                     } else if has_substitute
                         && holds
                             .get(id)
                             .is_none_or(|since| since.elapsed() > RENEW_INTERVAL)
                     {
-                        let drain = format!("{path}/drain?timeout={}", print_duration(HOLD_TTL));
-                        let drained = self.agent.command(&drain, Duration::ZERO).await;
+                        let times = DrainTimes {
+                            timeout: Some(HOLD_TTL),
+                            ..DrainTimes::default()
+                        };
+                        let drained = self.agent.set_drain(id, Drain, times).await;
                         holds.extend(drained.map(|_| (id.clone(), Instant::now())));
                     }
                 }
@@ -190,15 +201,11 @@ impl Rollout<'_, '_> {
             self.progress.note(&format!("{name} {reason}"));
             return Ok(());
         }
-        let path = format!(
-            "/api/v2/wait/{}?timeout={}",
-            container.id,
-            print_duration(CONFIRMATION_TIMEOUT)
-        );
-        let waited: Waited = self
-            .insist(&path, false, CONFIRMATION_TIMEOUT)
-            .await?
-            .read()?;
+        let wait = || {
+            self.agent
+                .wait(&container.id, Goal::default(), CONFIRMATION_TIMEOUT)
+        };
+        let waited = self.insist(wait).await?.read()?;
         if !waited.unconfirmed.is_empty() {
             let problem = Problem::failed(
                 "deploy",
@@ -254,18 +261,14 @@ impl Rollout<'_, '_> {
         if self.release.plan.cluster.is_guest {
             return task.await;
         }
-        let path = format!(
-            "/api/v2/turns/{}",
-            percent_encoded(&self.release.plan.project.qualified(service))
-        );
-        let take = format!("{path}/take");
+        let name = self.release.plan.project.qualified(service);
         self.progress.begin(service, "wait for this host's turn");
-        self.await_turn(&take).await?;
+        self.await_turn(&name).await?;
         let renewals = async {
             loop {
                 sleep(RENEW_INTERVAL).await;
                 // The agent reports a turn that it has lost.
-                let _ = self.agent.command(&take, CONFIRMATION_TIMEOUT).await;
+                let _ = self.agent.take_turn(&name).await;
             }
         };
         let outcome = tokio::select! {
@@ -273,30 +276,24 @@ impl Rollout<'_, '_> {
             never = renewals => never,
         };
         // Otherwise it ends by itself.
-        let _ = self
-            .agent
-            .command(&format!("{path}/end"), Duration::ZERO)
-            .await;
+        let _ = self.agent.end_turn(&name).await;
         outcome
     }
 
     /// The wait for another host has no limit, as for a job.
-    async fn await_turn(&self, path: &str) -> Result<(), Failure> {
-        let mut deadline = Instant::now() + AGENT_PATIENCE;
+    async fn await_turn(&self, name: &str) -> Result<(), Failure> {
+        let mut deadline = Instant::now() + RESTART.within;
         loop {
-            let turn: Turn = self
-                .insist(path, true, CONFIRMATION_TIMEOUT)
-                .await?
-                .read()?;
+            let turn = self.insist(|| self.agent.take_turn(name)).await?;
             let reason = turn.reason.unwrap_or_default();
             match turn.outcome {
                 TurnOutcome::Granted => return Ok(()),
-                TurnOutcome::Held => deadline = Instant::now() + AGENT_PATIENCE,
+                TurnOutcome::Held => deadline = Instant::now() + RESTART.within,
                 _ if Instant::now() < deadline => {}
                 _ => return Err(Failure::no(reason)),
             }
             self.progress.detail(&reason);
-            self.pause(RETRY_INTERVAL).await?;
+            self.pause(RESTART.interval).await?;
         }
     }
 
@@ -319,27 +316,30 @@ impl Rollout<'_, '_> {
     }
 
     async fn instances_of(&self, name: &str) -> Result<Vec<Instance>, Failure> {
-        let path = with_query("/api/v2/instances", [("service", Some(name.to_owned()))]);
-        Ok(self.agent.read::<Instances>(&path).await?.instances)
+        let filter = Filter {
+            service: Some(name),
+            ..Filter::default()
+        };
+        Ok(self.agent.instances_with(filter).await?.read()?.instances)
     }
 
     /// Repeats a request while the agent is away.
-    async fn insist(
-        &self,
-        path: &str,
-        is_command: bool,
-        patience: Duration,
-    ) -> Result<Document, Failure> {
-        let deadline = Instant::now() + AGENT_PATIENCE;
-        loop {
-            match self.agent.document(path, is_command, patience).await {
-                Err(failure) if failure.is_passing() && Instant::now() < deadline => {
-                    self.progress.detail(&failure.to_string());
-                }
-                response => return response,
+    async fn insist<T>(&self, request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+        let mut is_repetition = false;
+        let attempt = async || {
+            if is_repetition {
+                self.heed_interruption()?;
             }
-            self.pause(RETRY_INTERVAL).await?;
-        }
+            is_repetition = true;
+            request().await
+        };
+        let is_passing = |failure: &Failure| {
+            if failure.is_passing() {
+                self.progress.detail(&failure.to_string());
+            }
+            failure.is_passing()
+        };
+        RESTART.run(attempt, is_passing).await
     }
 }
 

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use compose::programs::LocalContainer;
 use tokio::time::Instant;
-use traffic::{InstanceTraffic, TrafficSummary};
+use traffic::InstanceTraffic;
 
 use super::{report, rollout::Rollout};
-use crate::{api_client::agent::with_query, terminal::Failure};
+use crate::terminal::Failure;
 
 /// Pause between two questions to all hosts for their calls.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,11 +49,8 @@ impl Rollout<'_, '_> {
 
     /// The calls of the last minute. Without them, the checks alone decide.
     async fn calls(&self, service: &str) -> Vec<InstanceTraffic> {
-        let path = with_query(
-            "/api/v2/traffic",
-            [("service", Some(self.release.qualified(service)))],
-        );
-        let summary = self.agent.read::<TrafficSummary>(&path).await;
+        let service = self.release.qualified(service);
+        let summary = self.agent.recent_traffic(&service).await;
         let services = summary.map(|summary| summary.services).unwrap_or_default();
         services
             .into_iter()

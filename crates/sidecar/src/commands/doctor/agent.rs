@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use api::{
     explain::refused_clients,
-    schema::{GuestPort, GuestStatus, Local, Overview, PlaneKind, PortState, Proxy, Routes},
+    schema::{GuestPort, GuestStatus, Local, Overview, PlaneKind, PortState},
 };
 use cluster::status::ReachabilityState;
 use discovery::SourceName;
@@ -34,7 +34,7 @@ pub(super) struct Running {
 
 /// Returns the findings, and the agent's documents if one is running.
 pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
-    let documents = tokio::try_join!(agent.read("/api/v2/overview"), agent.probed());
+    let documents = tokio::try_join!(agent.overview(), agent.probed());
     let (overview, local): (Overview, Local) = match documents {
         Ok(documents) => documents,
         Err(failure) => {
@@ -98,12 +98,12 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
 /// be just what the operator wants.
 async fn refusals(agent: &Agent) -> Vec<Problem> {
     // A host without the built-in proxy has no such document.
-    let proxy: Proxy = agent.read("/api/v2/proxy").await.unwrap_or_default();
+    let proxy = agent.proxy().await.unwrap_or_default();
     let mut ports = proxy.ports.iter().chain(&proxy.udp_ports);
     if ports.all(|port| port.last_refused.is_none()) {
         return Vec::new();
     }
-    let all: Routes = agent.read("/api/v2/routes").await.unwrap_or_default();
+    let all = agent.routes().await.unwrap_or_default();
     let routes = all.routes.iter().chain(&all.udp_routes);
     let warnings = routes.filter_map(|route| refused_clients(route, &proxy));
     warnings.take(REFUSING_PORTS_MAX).collect()

@@ -12,7 +12,6 @@ use std::{
 
 use super::agent::Running;
 use crate::{api_client::agent::Agent, config::Config};
-use api::schema::Routes;
 use discovery::docker::{BridgeNetworks, bridge_networks};
 use net::{
     half_open,
@@ -59,7 +58,7 @@ pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> O
         let port = kernel.and_then(|kernel| kernel.ports.get(&port));
         port.is_some_and(|port| !port.host_only)
     };
-    let routes: Routes = agent.read("/api/v2/routes").await.ok()?;
+    let routes = agent.routes().await.ok()?;
     let routes = routes.routes.iter();
     let ports = routes.map(|route| route.service_port);
     let ports = ports.filter(|port| !is_direct(*port)).take(PORTS_MAX);

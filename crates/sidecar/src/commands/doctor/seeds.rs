@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use api::schema::Overview;
 use cluster::{
     cluster_time::TOLERANCE,
     join::seeds::{Seed, SeedErrorKind, Seeds},
@@ -79,7 +78,7 @@ async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
 async fn clock_offset(address: Address) -> Option<f64> {
     let agent = Agent::at(Place::at(address)).ok()?;
     let (sent, before) = (Instant::now(), Timestamp::now());
-    let overview: Overview = agent.read("/api/v2/overview").await.ok()?;
+    let overview = agent.overview().await.ok()?;
     let half = sent.elapsed().as_secs_f64() / 2.0;
     let theirs: Timestamp = overview.now.parse().ok()?;
     Some(theirs.duration_since(before).as_secs_f64() - half)

@@ -1,12 +1,11 @@
 //! Programs that have service ports. `doctor` looks for them, since an agent does not see the processes of other users.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
-use api::schema::{Proxy, ProxyPort};
+use api::schema::ProxyPort;
 use catalog::Protocol;
 use net::port_owner;
 use problem::{Code, Problem};
-use serde::Deserialize;
 
 use crate::api_client::agent::Agent;
 
@@ -15,19 +14,13 @@ const INIT: u32 = 1;
 /// Cause of a port in use in the words of the released agents that send no code.
 const UNCODED_CAUSE: &str = "another program listens there, or on this port of all addresses";
 
-/// The part of `/api/v2/routes` that is needed here.
-#[derive(Debug, Deserialize)]
-struct Binding {
-    bind_ip: IpAddr,
-}
-
 /// Adds the program, and the command that stops it, to each problem about a service port in use.
 pub(super) async fn name_owners(agent: &Agent, problems: &mut [Problem]) {
     add_missing_codes(agent, problems).await;
     if !problems.iter().any(|problem| taken_port(problem).is_some()) {
         return;
     }
-    let Ok(Binding { bind_ip }) = agent.read("/api/v2/routes").await else {
+    let Ok(bind_ip) = agent.bind_ip().await else {
         return;
     };
     for problem in problems {
@@ -60,7 +53,7 @@ async fn add_missing_codes(agent: &Agent, problems: &mut [Problem]) {
     if uncoded.is_empty() {
         return;
     }
-    let Ok(proxy) = agent.read::<Proxy>("/api/v2/proxy").await else {
+    let Ok(proxy) = agent.proxy().await else {
         return;
     };
     for problem in uncoded {

@@ -10,7 +10,7 @@ use host::{
 
 use super::{Options, confirmations, elsewhere, is_complete};
 use crate::{
-    api_client::agent::{Agent, with_query},
+    api_client::{agent::Agent, orders::DrainAction},
     terminal::{
         Exit, Failure,
         output::{Colour, Output},
@@ -20,26 +20,23 @@ use crate::{
 
 /// Longest wait without `--wait`.
 const WAIT: Duration = Duration::from_secs(30);
-/// Extra time for the agent to save the drain and to inspect its processes.
-const SLACK: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(
     options: &Options,
-    action: &str,
+    action: DrainAction,
     timeout: Option<Duration>,
     is_forced: bool,
     output: &mut Output,
 ) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let Overview { hostname, .. } = agent.read("/api/v2/overview").await?;
-    let timeout = timeout.map(print_duration);
+    let Overview { hostname, .. } = agent.overview().await?;
     if let Some(meant) = options
         .host
         .as_ref()
         .filter(|name| !name.is_empty() && **name != hostname)
     {
         let mut command = format!("sidecar {action} --host");
-        command.extend(timeout.map(|timeout| format!(" --timeout {timeout}")));
+        command.extend(timeout.map(|timeout| format!(" --timeout {}", print_duration(timeout))));
         command.extend(
             options
                 .wait
@@ -50,13 +47,7 @@ pub(super) async fn run(
         return Err(elsewhere(&agent, meant, &what, &command).await);
     }
     let wait = options.wait.unwrap_or(WAIT);
-    let query = [
-        ("timeout", timeout),
-        ("wait", Some(print_duration(wait))),
-        ("force", is_forced.then(|| "true".to_owned())),
-    ];
-    let path = with_query(&format!("/api/v2/host/{action}"), query);
-    let response = match agent.command(&path, wait + SLACK).await {
+    let response = match agent.set_host_drain(action, timeout, wait, is_forced).await {
         // Single drains would look the same, but cover no later instance, and end with a restart of the container.
         Err(failure) if failure.is_not_found() => {
             return Err(Failure::no(format!(
@@ -66,7 +57,7 @@ pub(super) async fn run(
         }
         response => response?,
     };
-    let commanded: HostCommanded = response.read()?;
+    let commanded = response.read()?;
     if options.json {
         output.json(&response.text)?;
     } else {
@@ -173,7 +164,7 @@ mod tests {
             connection: scripted::connection(&agent),
             ..Options::default()
         };
-        run(&options, "drain", None, false, output).await
+        run(&options, DrainAction::Drain, None, false, output).await
     }
 
     #[tokio::test]

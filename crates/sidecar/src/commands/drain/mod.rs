@@ -11,7 +11,11 @@ use documents::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 use crate::{
     api_client::{
         address::Connection,
-        agent::{Agent, with_query},
+        agent::Agent,
+        orders::{
+            DrainAction::{self, Drain, Undrain},
+            DrainTimes,
+        },
         subject::{ONLY_LOCAL_NAMES, Subject},
     },
     terminal::{
@@ -24,9 +28,8 @@ use ::host::{
     text::{some_of, to_millis},
     values::{parse_duration, print_duration},
 };
-use api::schema::{Applied, Commanded, Hosts, Instance, InstanceStatus, Instances, Overview};
+use api::schema::{Applied, Commanded, Instance, InstanceStatus};
 
-use net::percent_encoded;
 use problem::shell_word;
 
 /// Maximum time to wait for confirmations of hosts.
@@ -84,15 +87,15 @@ pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result
         common,
     } = options;
     match &common.subject {
-        Some(subject) => common.run(subject, "drain", *timeout, output).await,
-        None => host::run(common, "drain", *timeout, *force, output).await,
+        Some(subject) => common.run(subject, Drain, *timeout, output).await,
+        None => host::run(common, Drain, *timeout, *force, output).await,
     }
 }
 
 pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     match &options.subject {
-        Some(subject) => options.run(subject, "undrain", None, output).await,
-        None => host::run(options, "undrain", None, false, output).await,
+        Some(subject) => options.run(subject, Undrain, None, output).await,
+        None => host::run(options, Undrain, None, false, output).await,
     }
 }
 
@@ -100,27 +103,25 @@ impl Options {
     async fn run(
         &self,
         word: &str,
-        action: &str,
+        action: DrainAction,
         timeout: Option<Duration>,
         output: &mut Output,
     ) -> Result<Exit, Failure> {
         let agent = Agent::of(&self.connection)?;
-        let overview: Overview = agent.read("/api/v2/overview").await?;
+        let overview = agent.overview().await?;
         let subject = Subject::of(&agent, word).await;
-        let all: Instances = agent.read("/api/v2/instances").await?;
-        let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
-        let send = async |id: &str| {
-            let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
-            let path = with_query(
-                &path,
-                [("timeout", timeout.clone()), ("wait", wait.clone())],
-            );
-            agent.command(&path, self.wait.unwrap_or_default()).await
+        let all = agent.instances().await?;
+        let times = DrainTimes {
+            timeout,
+            wait: self.wait,
+            idle: None,
         };
+        let send = async |id: &str| agent.set_drain(id, action, times).await;
         let selected = select(subject.selector(), &overview.hostname, &all.instances);
         let selected = selected.map_err(|failure| with_container(failure, word, &subject));
         let (instance, response) = match (selected, subject.container_id()) {
             (Ok(instance), _) if instance.hostname != overview.hostname => {
+                let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
                 let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
                 command.extend(
                     timeout
@@ -142,7 +143,7 @@ impl Options {
             }
             (Err(failure), _) => return Err(failure),
         };
-        let commanded: Commanded = response.read()?;
+        let commanded = response.read()?;
         if self.json {
             output.json(&response.text)?;
         } else {
@@ -226,7 +227,7 @@ async fn elsewhere(agent: &Agent, host: &str, what: &str, command: &str) -> Fail
 
 /// Returns the IP address of a host, as the agent knows it.
 async fn address_of(agent: &Agent, host: &str) -> Option<String> {
-    let hosts: Hosts = agent.read("/api/v2/hosts").await.ok()?;
+    let hosts = agent.hosts().await.ok()?;
     let member = hosts.hosts.iter().find(|member| member.name == host)?;
     Some(member.ip()?.to_string())
 }
@@ -279,6 +280,8 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
 
 #[cfg(test)]
 mod tests {
+    use api::schema::Instances;
+
     use super::*;
     use crate::api_client::scripted::{self, Script};
 

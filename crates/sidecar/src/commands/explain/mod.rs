@@ -2,11 +2,9 @@
 
 mod callers;
 
-use std::time::Duration;
-
 use api::{
     explain::{Engine, World, explain},
-    schema::{Explanation, Hosts, Instances, Services, TrafficSummary, encode},
+    schema::{Explanation, Services, TrafficSummary, encode},
 };
 use clap::Args;
 use net::resolver::Resolver;
@@ -14,12 +12,7 @@ use problem::{Finding, Problem, shell_word};
 
 use super::{projects, traffic};
 use crate::{
-    api_client::{
-        address::Connection,
-        agent::Agent,
-        settings::Settings,
-        subject::{Subject, path_segment},
-    },
+    api_client::{address::Connection, agent::Agent, settings::Settings, subject::Subject},
     config::{AgentFlags, environment},
     terminal::{
         Exit, Failure, finding,
@@ -28,8 +21,6 @@ use crate::{
     },
 };
 
-/// Extra time for the agent: it may wait for its turn, and ask its engine or other hosts.
-const PATIENCE: Duration = Duration::from_secs(5);
 /// Hint for a service that is routed on a host with a firewall.
 const FIREWALL: &str = "if containers on this host cannot connect, its firewall may drop their packets → sidecar doctor";
 
@@ -66,7 +57,7 @@ pub(super) async fn run(
     let service = explanation.service.as_deref();
     if options.json {
         let traffic = match service {
-            Some(service) => traffic::summary(&agent, "1h", Some(service)).await.ok(),
+            Some(service) => agent.traffic("1h", Some(service)).await.ok(),
             None => None,
         };
         output.json(&encode(&WithTraffic {
@@ -103,7 +94,7 @@ async fn http_hint(agent: &Agent, name: &str, explanation: &Explanation) -> Opti
     if !name.contains('/') || steps.any(|step| step.step == routes::MODE_PART) {
         return None;
     }
-    let Services { services, .. } = agent.read("/api/v2/services").await.ok()?;
+    let Services { services, .. } = agent.services().await.ok()?;
     let hint = projects::http_hints(&services, &|other| other == name).pop()?;
     Some(printable_message(&hint.to_string()))
 }
@@ -111,8 +102,8 @@ async fn http_hint(agent: &Agent, name: &str, explanation: &Explanation) -> Opti
 /// Describes the calls to a service: whether they fail now, and who has made them in the last hour.
 async fn calls(agent: &Agent, service: &str, output: &Output) -> Vec<String> {
     let summaries = tokio::try_join!(
-        traffic::summary(agent, traffic::RECENT, Some(service)),
-        traffic::summary(agent, "1h", Some(service)),
+        agent.traffic(traffic::RECENT, Some(service)),
+        agent.traffic("1h", Some(service)),
     );
     let (recent, hour) = match summaries {
         Ok(summaries) => summaries,
@@ -147,22 +138,17 @@ fn may_drop_containers() -> bool {
 
 /// Returns the agent's explanation. If it has none, as an older agent, this process makes it from its documents.
 async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Failure> {
-    let path = format!("/api/v2/explain/{}", path_segment(subject));
-    let document = agent.get_later(&path, PATIENCE).await;
-    match document.and_then(|document| document.read()) {
+    match agent.explanation(subject).await {
         Err(failure) if failure.exit == Exit::No => {}
         explanation => return explanation,
     }
     let mut world = World {
-        overview: agent.read("/api/v2/overview").await?,
-        instances: agent
-            .read::<Instances>("/api/v2/instances")
-            .await?
-            .instances,
-        hosts: agent.read::<Hosts>("/api/v2/hosts").await?.hosts,
-        routes: agent.read("/api/v2/routes").await?,
-        local: agent.read("/api/v2/local").await?,
-        proxy: agent.read("/api/v2/proxy").await?,
+        overview: agent.overview().await?,
+        instances: agent.instances().await?.instances,
+        hosts: agent.hosts().await?.hosts,
+        routes: agent.routes().await?,
+        local: agent.local().await?,
+        proxy: agent.proxy().await?,
         api_port: agent.place.address.port,
         is_tls: agent.place.scheme == "https",
         ..World::default()

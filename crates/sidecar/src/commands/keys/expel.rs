@@ -3,7 +3,6 @@
 use api::schema::{Expelled, Host, HostProblem};
 use clap::Args;
 use host::text::{counted, some_of};
-use net::percent_encoded;
 use problem::shell_word;
 
 use super::key_agent::KeyAgent;
@@ -31,8 +30,8 @@ pub struct Options {
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let command = format!("expel {}", shell_word(&options.host));
     let running = KeyAgent::with_join_line(&options.connection, &command).await?;
-    let path = format!("/api/v2/hosts/{}/expel", percent_encoded(&options.host));
-    let document = running.command(&path, "", &[]).await;
+    let proof = running.proof(&[])?;
+    let document = running.agent.expel(&options.host, proof).await;
     let document = document.map_err(|failure| match failure.exit {
         Exit::Unreachable => Failure::new(
             Exit::Unreachable,
@@ -40,7 +39,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         ),
         _ => failure,
     })?;
-    let expelled: Expelled = document.read()?;
+    let expelled = document.read()?;
     if options.json {
         output.json(&document.text)?;
     } else {

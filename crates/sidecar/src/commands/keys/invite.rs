@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use api::schema::{Guest, Host, Instances, Invitation};
+use api::schema::Host;
 use catalog::Scope;
 use clap::Args;
 use host::{json, text::counted, values::print_duration};
@@ -185,12 +185,9 @@ async fn invite_guest(
         only: only.clone(),
         ttl,
     };
-    let known: Instances = running.agent.read("/api/v2/instances").await?;
+    let known = running.agent.instances().await?;
     let order = Zeroizing::new(json::encode(&order));
-    let guest: Guest = running
-        .command("/api/v2/guests", "", &order)
-        .await?
-        .read()?;
+    let guest = running.agent.invite_guest(running.proof(&order)?).await?;
     output.write(&format!("{VARIABLE}={}\n", *line.encode()))?;
     tell(&format!(
         "with this line, `sidecar connect` reaches {only} for {}; `sidecar expel {}` ends that",
@@ -227,10 +224,7 @@ async fn invite_host(
         ttl,
     };
     let order = json::encode(&order);
-    let invitation: Invitation = running
-        .command("/api/v2/invitations", "", &order)
-        .await?
-        .read()?;
+    let invitation = running.agent.invite_hosts(running.proof(&order)?).await?;
     let inviter = invitation.by_fingerprint.parse().map_err(Failure::no)?;
     let token = JoinToken {
         key: Invited { secret, inviter }.as_key(),

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use api::schema::{HostState, Hosts, Joined, Local, Overview};
+use api::schema::{HostState, Hosts, Joined, Overview};
 use clap::Args;
 use host::{json, task::blocking};
 use keys::{
@@ -14,7 +14,6 @@ use keys::{
     token::{JoinToken, PREFIX},
 };
 use problem::Problem;
-use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use super::{
@@ -22,7 +21,7 @@ use super::{
     key_agent::{KeyAgent, POLL_INTERVAL, state_directory},
 };
 use crate::{
-    api_client::{address::Connection, agent::Agent},
+    api_client::{address::Connection, agent::Agent, retry::Retry},
     config::AgentFlags,
     terminal::{
         Exit, Failure,
@@ -32,7 +31,10 @@ use crate::{
 };
 
 /// Time for the agent to start anew, to join and to route. Its old connections alone may take 7 s to close.
-const JOINED_WITHIN: Duration = Duration::from_secs(20);
+const JOINING: Retry = Retry {
+    within: Duration::from_secs(20),
+    interval: POLL_INTERVAL,
+};
 /// Maximum length of the standard input.
 const INPUT_BYTES_MAX: u64 = 64 << 10;
 
@@ -65,7 +67,7 @@ pub(crate) async fn run(
     let running = KeyAgent::await_start(&options.connection, "join LINE").await?;
     let (running, joined) = give_line(running, &options.connection, flags, &order).await?;
     let overview = await_membership(&running.agent, joined.has_peers).await?;
-    output.table(&hosts_table(running.agent.read("/api/v2/hosts").await?))?;
+    output.table(&hosts_table(running.agent.hosts().await?))?;
     tell(match (joined.restarts, joined.has_peers) {
         (true, true) => "this host has joined the cluster",
         (true, false) => "this host has taken its own line; other hosts can join it now",
@@ -133,16 +135,16 @@ pub(super) async fn give_line(
     // A restart of the agent would break the requests of a second command. Without the lock, the proof fails and says why.
     let directory = state_directory(&running.config)?.to_owned();
     let _lock = blocking(move || command_proof::lock(&directory)).await;
-    let before: Overview = running.agent.read("/api/v2/overview").await?;
+    let before = running.agent.overview().await?;
     let order = Zeroizing::new(json::encode(order));
-    let joined: Joined = match running.command("/api/v2/host/join", "", &order).await {
+    let joined = match running.agent.join(running.proof(&order)?).await {
         Err(failure) if failure.is_not_found() => {
             return Err(Failure::no(format!(
                 "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this program",
                 before.agent_version
             )));
         }
-        answer => answer?.read()?,
+        answer => answer?,
     };
     if joined.restarts {
         poll(&running.agent, |overview| {
@@ -173,7 +175,7 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Fa
         Err(Some(overview)) if is_member(&overview) => return Ok(*overview),
         Err(_) => {}
     }
-    let local: Local = agent.read("/api/v2/local").await?;
+    let local = agent.local().await?;
     let seeds = local.cluster.unwrap_or_default().seeds;
     let reason = seeds.into_iter().find_map(|seed| seed.reason);
     let problem = Problem::failed("join", "the cluster has admitted this host, but gossip with it fails")
@@ -188,18 +190,18 @@ async fn poll(
     agent: &Agent,
     is_reached: impl Fn(&Overview) -> bool,
 ) -> Result<Overview, Option<Box<Overview>>> {
-    let deadline = Instant::now() + JOINED_WITHIN;
     let mut last = None;
-    while Instant::now() < deadline {
-        match agent.read("/api/v2/overview").await {
-            Ok(overview) if is_reached(&overview) => return Ok(overview),
-            Ok(overview) => last = Some(Box::new(overview)),
-            // The API is closed while the agent starts anew.
-            Err(_) => {}
+    let attempt = async || {
+        // The API is closed while the agent starts anew.
+        let overview = agent.overview().await.map_err(drop)?;
+        if is_reached(&overview) {
+            return Ok(overview);
         }
-        sleep(POLL_INTERVAL).await;
-    }
-    Err(last)
+        last = Some(Box::new(overview));
+        Err(())
+    };
+    let reached = JOINING.run(attempt, |()| true).await;
+    reached.map_err(|()| last)
 }
 
 fn hosts_table(hosts: Hosts) -> Table {

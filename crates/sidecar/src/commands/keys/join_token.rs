@@ -29,8 +29,7 @@ use crate::{
         output::{Output, tell},
     },
 };
-use api::schema::{ChangeReport, HostKind, HostProblem};
-use net::percent_encoded;
+use api::schema::{HostKind, HostProblem};
 use problem::shell_word;
 
 /// Command line options.
@@ -203,15 +202,8 @@ impl Options {
 
     /// Asks the agent for a change. Returns whether it is complete, and lists the hosts that do not follow it.
     async fn request(&self, change: &str, running: &KeyAgent) -> Result<bool, Failure> {
-        let without = self
-            .without
-            .iter()
-            .map(|host| format!("&without={}", percent_encoded(host)));
-        let path = format!("/api/v2/gossip-keys/{change}");
-        let report: ChangeReport = running
-            .command(&path, &String::from_iter(without), &[])
-            .await?
-            .read()?;
+        let (agent, proof) = (&running.agent, running.proof(&[])?);
+        let report = agent.change_keys(change, &self.without, proof).await?;
         for HostProblem { name, problem } in &report.hosts {
             tell(&format!("{name} {problem}"));
         }

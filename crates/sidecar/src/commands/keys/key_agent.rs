@@ -2,32 +2,28 @@
 
 use std::{io, path::Path, time::Duration};
 
-use api::schema::{Admissions, Host, HostKind, HostState, Hosts};
+use api::schema::{Host, HostKind, HostState};
 use keys::{
     key_file::GossipKeys,
     store::{command_proof::Proof, state_files::KEYS_FILE},
     token::{SEED_PORT, VARIABLE},
 };
-use tokio::time::{Instant, sleep};
 
 use super::agent_process::AgentProcess;
 use crate::{
     api_beacon,
-    api_client::{
-        address::Connection,
-        agent::{Agent, Document},
-        settings::Settings,
-    },
+    api_client::{address::Connection, agent::Agent, retry::Retry, settings::Settings},
     config::{Config, HIDDEN, environment},
     terminal::{Exit, Failure},
 };
 
 /// Maximum number of hosts in a line: one that answers is enough.
 const SEEDS_MAX: usize = 3;
-/// Time for a change of the keys to reach all hosts.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for an agent that has just been started to answer, and the interval at which it is asked.
-const START_WITHIN: Duration = Duration::from_secs(3);
+/// The wait for an agent that has just been started.
+const START: Retry = Retry {
+    within: Duration::from_secs(3),
+    interval: POLL_INTERVAL,
+};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Reason of a refusal.
 pub(super) const OTHER_DIRECTORY: &str =
@@ -62,16 +58,14 @@ impl KeyAgent {
         connection: &Connection,
         command: &str,
     ) -> Result<Self, Failure> {
-        let deadline = Instant::now() + START_WITHIN;
-        loop {
-            let found = Self::find_any(connection, command).await;
-            match found.and_then(|running| running.ok_or_else(no_agent)) {
-                Err(failure) if failure.exit == Exit::Unreachable && Instant::now() < deadline => {
-                    sleep(POLL_INTERVAL).await;
-                }
-                outcome => return outcome,
-            }
-        }
+        let find = async || {
+            Self::find_any(connection, command)
+                .await?
+                .ok_or_else(no_agent)
+        };
+        START
+            .run(find, |failure| failure.exit == Exit::Unreachable)
+            .await
     }
 
     fn admitted(self) -> Result<Self, Failure> {
@@ -131,13 +125,13 @@ impl KeyAgent {
     }
 
     async fn of(agent: Agent, command: &str) -> Result<Self, Failure> {
-        let settings: Settings = agent.read("/api/v2/settings").await?;
+        let settings = Settings(agent.settings().await?);
         let unknown = "the running agent has settings that this version does not know";
         let config = settings.config(&environment());
         let config = config.map_err(|_| Failure::no(unknown))?;
         // Older agents lack this document.
-        let admissions: Admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
-        let mut hosts = agent.read::<Hosts>("/api/v2/hosts").await?.hosts;
+        let admissions = agent.admissions().await.unwrap_or_default();
+        let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
         // In another network, the port belongs to the forwarder of the container engine.
@@ -184,27 +178,18 @@ impl KeyAgent {
         Failure::no(format!("{reason}; {remedy}"))
     }
 
-    /// Sends a command with a proof that has this `content`. The `query` follows the proof.
-    pub(super) async fn command(
-        &self,
-        path: &str,
-        query: &str,
-        content: &[u8],
-    ) -> Result<Document, Failure> {
+    /// Returns the proof for one order to the agent, with this `content`.
+    pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Failure> {
         let directory = state_directory(&self.config)?;
         if self.shares(directory) == Some(false) {
             return Err(self.refusal(OTHER_DIRECTORY));
         }
-        // The proof lives until the agent has answered: dropping it removes its file.
-        let proof = match Proof::create(directory, content) {
-            Ok(proof) => Some(proof),
+        match Proof::create(directory, content) {
+            Ok(proof) => Ok(Some(proof)),
             // The agent takes no proofs, and says why.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(trouble(directory, &error)),
-        };
-        let text = proof.as_ref().map_or("", |proof| &proof.text);
-        let path = format!("{path}?proof={text}{query}");
-        self.agent.command(&path, CHANGE_TIMEOUT).await
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(trouble(directory, &error)),
+        }
     }
 
     /// Returns an agent that was not asked.

@@ -28,7 +28,6 @@ use crate::{
         output::{Notices, Output, tell},
     },
 };
-use api::schema::{Instances, Overview, Routes};
 use block::{Others, block};
 use entries::{Entries, entries};
 use replace::{Replaced, replace};
@@ -80,8 +79,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 }
 
 async fn ask(agent: &Agent) -> Result<Entries, Failure> {
-    let overview: Overview = agent.read("/api/v2/overview").await?;
-    let routes: Routes = agent.read("/api/v2/routes").await?;
+    let overview = agent.overview().await?;
+    let routes = agent.routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
         // An empty result would look as if there were no services.
         let awaited = overview.status.awaited.join(", ");
@@ -90,7 +89,7 @@ async fn ask(agent: &Agent) -> Result<Entries, Failure> {
             agent.place
         )));
     }
-    let instances: Instances = agent.read("/api/v2/instances").await?;
+    let instances = agent.instances().await?;
     Ok(entries(&instances, &routes))
 }
 

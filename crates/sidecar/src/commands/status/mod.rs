@@ -7,7 +7,7 @@ mod screen;
 #[cfg(test)]
 mod tests;
 
-use api::schema::{Hosts, Instances, Overview, Services, encode};
+use api::schema::{Hosts, Instances, Services, encode};
 use clap::Args;
 
 use self::report::{Documents, Report};
@@ -29,10 +29,10 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let overview: Overview = agent.read("/api/v2/overview").await?;
-    let Services { services, .. } = agent.read("/api/v2/services").await?;
-    let Instances { instances, .. } = agent.read("/api/v2/instances").await?;
-    let Hosts { hosts, .. } = agent.read("/api/v2/hosts").await?;
+    let overview = agent.overview().await?;
+    let Services { services, .. } = agent.services().await?;
+    let Instances { instances, .. } = agent.instances().await?;
+    let Hosts { hosts, .. } = agent.hosts().await?;
     let (local, checks, failing) = tokio::join!(
         agent.probed(),
         failed_checks(&agent, &overview, services.iter(), &instances),

@@ -1,4 +1,4 @@
-//! Requests for the traffic of the cluster, and the words for calls that fail.
+//! The calls that fail in the cluster, and the words for them.
 
 pub(super) mod coverage;
 
@@ -10,16 +10,14 @@ use tokio::time::timeout;
 
 use self::coverage::is_complete;
 use crate::{
-    api_client::agent::{Agent, Document, with_query},
+    api_client::agent::Agent,
     terminal::{
-        Exit, Failure,
+        Exit,
         output::tell,
         text::{figure, some_of},
     },
 };
 
-/// Extra time for the agent, which waits for hosts that do not answer.
-const PATIENCE: Duration = Duration::from_secs(15);
 /// Time for which a command waits whose subject is not traffic. The agent waits longer for a silent host, and lists of
 /// hosts and services are needed most when there is one.
 const GLANCE: Duration = Duration::from_secs(1);
@@ -34,29 +32,10 @@ pub(super) struct Failing {
     gap: Option<String>,
 }
 
-pub(super) async fn fetch(
-    agent: &Agent,
-    window: &str,
-    service: Option<&str>,
-) -> Result<Document, Failure> {
-    let query = [("window", Some(window)), ("service", service)];
-    let query = query.map(|(name, value)| (name, value.map(str::to_owned)));
-    let path = with_query("/api/v2/traffic", query);
-    agent.get_later(&path, PATIENCE).await
-}
-
-pub(super) async fn summary(
-    agent: &Agent,
-    window: &str,
-    service: Option<&str>,
-) -> Result<TrafficSummary, Failure> {
-    fetch(agent, window, service).await?.read()
-}
-
 impl Failing {
     /// Asks the agent, but not for long.
     pub(super) async fn glance(agent: &Agent) -> Self {
-        let reason = match timeout(GLANCE, summary(agent, RECENT, None)).await {
+        let reason = match timeout(GLANCE, agent.traffic(RECENT, None)).await {
             Ok(Ok(summary)) => return Self::of(summary),
             // The agent is an older one, which does not count calls.
             Ok(Err(failure)) if failure.exit == Exit::No => return Self::default(),

@@ -1,0 +1,183 @@
+//! The operations that change an agent or its cluster. Those on keys need a [`Proof`], whose file has the details of the order.
+
+use std::{fmt, time::Duration};
+
+#[cfg(target_os = "linux")]
+use api::schema::Turn;
+use api::schema::{
+    ChangeReport, Commanded, Expelled, ForgottenHost, Guest, HomeChange, HostCommanded, Invitation,
+    Joined, encode,
+};
+use catalog::HomeReason;
+use host::values::print_duration;
+use keys::store::command_proof::Proof;
+use net::percent_encoded;
+
+use super::{
+    agent::{Agent, Document, with_query},
+    queries::HOMES_PATIENCE,
+};
+use crate::terminal::Failure;
+
+/// Extra time for the agent to save the drain of its host, and to inspect its processes.
+const HOST_DRAIN_PATIENCE: Duration = Duration::from_secs(10);
+/// Extra time for the agent to tell all others to forget a host.
+const FORGET_PATIENCE: Duration = Duration::from_secs(30);
+/// Extra time for the agent to ask the hosts that grant a turn.
+#[cfg(target_os = "linux")]
+const TURN_PATIENCE: Duration = Duration::from_secs(30);
+/// Time for a change of the keys to reach all hosts.
+const KEYS_PATIENCE: Duration = Duration::from_secs(60);
+
+/// Whether instances leave traffic or return to it. It is shown as the name of its command.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DrainAction {
+    Drain,
+    Undrain,
+}
+
+impl fmt::Display for DrainAction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Drain => "drain",
+            Self::Undrain => "undrain",
+        })
+    }
+}
+
+/// The times of a drain or undrain; by default it lasts, and the agent answers at once.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DrainTimes {
+    /// Time after which the drain ends.
+    pub(crate) timeout: Option<Duration>,
+    /// Longest wait for the confirmations of all hosts.
+    pub(crate) wait: Option<Duration>,
+    /// Longest wait after that for open connections to end.
+    pub(crate) idle: Option<Duration>,
+}
+
+impl Agent {
+    /// Drains or undrains an instance of the agent's host.
+    pub(crate) async fn set_drain(
+        &self,
+        id: &str,
+        action: DrainAction,
+        times: DrainTimes,
+    ) -> Result<Document<Commanded>, Failure> {
+        let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
+        let [timeout, wait, idle] =
+            [times.timeout, times.wait, times.idle].map(|time| time.map(print_duration));
+        let query = [
+            ("timeout", timeout.as_deref()),
+            ("wait", wait.as_deref()),
+            ("idle", idle.as_deref()),
+        ];
+        let patience = times.wait.unwrap_or_default() + times.idle.unwrap_or_default();
+        self.command(&with_query(&path, &query), patience).await
+    }
+
+    /// Drains or undrains the agent's whole host.
+    pub(crate) async fn set_host_drain(
+        &self,
+        action: DrainAction,
+        timeout: Option<Duration>,
+        wait: Duration,
+        is_forced: bool,
+    ) -> Result<Document<HostCommanded>, Failure> {
+        let patience = wait + HOST_DRAIN_PATIENCE;
+        let (timeout, wait) = (timeout.map(print_duration), print_duration(wait));
+        let query = [
+            ("timeout", timeout.as_deref()),
+            ("wait", Some(&*wait)),
+            ("force", is_forced.then_some("true")),
+        ];
+        let path = with_query(&format!("/api/v2/host/{action}"), &query);
+        self.command(&path, patience).await
+    }
+
+    /// Makes one attempt to take or renew this host's turn to replace a service.
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn take_turn(&self, service: &str) -> Result<Turn, Failure> {
+        let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
+        self.command(&path, TURN_PATIENCE).await?.read()
+    }
+
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn end_turn(&self, service: &str) -> Result<Turn, Failure> {
+        let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
+        self.command(&path, Duration::ZERO).await?.read()
+    }
+
+    pub(crate) async fn forget_host(&self, host: &str) -> Result<Document<ForgottenHost>, Failure> {
+        let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
+        self.command(&path, FORGET_PATIENCE).await
+    }
+
+    /// Makes a host the home of a service.
+    pub(crate) async fn choose_home(
+        &self,
+        service: &str,
+        host: &str,
+        reason: HomeReason,
+        is_forced: bool,
+    ) -> Result<Document<HomeChange>, Failure> {
+        let path = format!("/api/v2/homes/{}", percent_encoded(service));
+        let reason = encode(&reason);
+        let query = [
+            ("host", Some(host)),
+            ("reason", Some(reason.trim_matches('"'))),
+            ("force", is_forced.then_some("true")),
+        ];
+        self.command(&with_query(&path, &query), HOMES_PATIENCE)
+            .await
+    }
+
+    pub(crate) async fn forget_home(&self, service: &str) -> Result<Document<HomeChange>, Failure> {
+        let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
+        self.command(&path, HOMES_PATIENCE).await
+    }
+
+    pub(crate) async fn join(&self, proof: Option<Proof>) -> Result<Joined, Failure> {
+        let path = with_proof("/api/v2/host/join", proof.as_ref());
+        self.command(&path, KEYS_PATIENCE).await?.read()
+    }
+
+    pub(crate) async fn invite_hosts(&self, proof: Option<Proof>) -> Result<Invitation, Failure> {
+        let path = with_proof("/api/v2/invitations", proof.as_ref());
+        self.command(&path, KEYS_PATIENCE).await?.read()
+    }
+
+    pub(crate) async fn invite_guest(&self, proof: Option<Proof>) -> Result<Guest, Failure> {
+        let path = with_proof("/api/v2/guests", proof.as_ref());
+        self.command(&path, KEYS_PATIENCE).await?.read()
+    }
+
+    pub(crate) async fn expel(
+        &self,
+        host: &str,
+        proof: Option<Proof>,
+    ) -> Result<Document<Expelled>, Failure> {
+        let path = format!("/api/v2/hosts/{}/expel", percent_encoded(host));
+        let path = with_proof(&path, proof.as_ref());
+        self.command(&path, KEYS_PATIENCE).await
+    }
+
+    /// Makes the `change` of the gossip keys that a flag of `join-token` names, `without` waiting for some hosts.
+    pub(crate) async fn change_keys(
+        &self,
+        change: &str,
+        without: &[String],
+        proof: Option<Proof>,
+    ) -> Result<ChangeReport, Failure> {
+        let mut path = with_proof(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
+        for host in without {
+            path += &format!("&without={}", percent_encoded(host));
+        }
+        self.command(&path, KEYS_PATIENCE).await?.read()
+    }
+}
+
+/// The proof has to live until the agent has answered: dropping it removes its file.
+fn with_proof(path: &str, proof: Option<&Proof>) -> String {
+    format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
+}

@@ -1,0 +1,51 @@
+//! The wait for an agent that starts or restarts.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// The limits of the repetitions of a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Retry {
+    /// Time after which an error is final. An attempt is never cut short.
+    pub(crate) within: Duration,
+    /// Pause between two attempts.
+    pub(crate) interval: Duration,
+}
+
+impl Retry {
+    /// Repeats an attempt while there is time and its error `is_passing`. Returns the last outcome.
+    pub(crate) async fn run<T, E>(
+        self,
+        mut attempt: impl AsyncFnMut() -> Result<T, E>,
+        is_passing: impl Fn(&E) -> bool,
+    ) -> Result<T, E> {
+        let deadline = Instant::now() + self.within;
+        loop {
+            match attempt().await {
+                Err(error) if Instant::now() < deadline && is_passing(&error) => {}
+                outcome => return outcome,
+            }
+            sleep(self.interval).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_end_with_a_success_a_lasting_error_or_the_time() {
+        let retry = Retry {
+            within: Duration::from_secs(3),
+            interval: Duration::from_secs(1),
+        };
+        for (later, seconds) in [(Ok(()), 1), (Err("refused"), 1), (Err("away"), 3)] {
+            let (start, mut next) = (Instant::now(), Err("away"));
+            let attempt = async || std::mem::replace(&mut next, later);
+            let outcome = retry.run(attempt, |error| *error == "away").await;
+            assert_eq!((outcome, start.elapsed().as_secs()), (later, seconds));
+        }
+    }
+}
