@@ -5,53 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// The host addresses of a binding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HostAddress {
-    /// All addresses of both families. Podman lists no address for them.
-    All,
-    /// All IPv4 addresses: `0.0.0.0`.
-    AllIpv4,
-    /// All IPv6 addresses: `::`.
-    AllIpv6,
-    /// One address.
-    One(IpAddr),
-}
-
-impl HostAddress {
-    /// Reads an address as engines list it, with or without brackets; `None` for other text.
-    pub fn parse(listed: &str) -> Option<Self> {
-        let bare = without_brackets(listed);
-        if bare.is_empty() {
-            return Some(Self::All);
-        }
-        let address = bare.parse::<IpAddr>().ok()?.to_canonical();
-        Some(match address {
-            IpAddr::V4(address) if address.is_unspecified() => Self::AllIpv4,
-            IpAddr::V6(address) if address.is_unspecified() => Self::AllIpv6,
-            address => Self::One(address),
-        })
-    }
-
-    /// Whether the binding accepts connections to `address`, an address of the host.
-    pub fn covers(self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        match self {
-            Self::All => true,
-            Self::AllIpv4 => address.is_ipv4(),
-            Self::AllIpv6 => address.is_ipv6(),
-            Self::One(own) => own == address,
-        }
-    }
-}
-
-/// The text of an address without the brackets that some engines put around IPv6.
-pub fn without_brackets(listed: &str) -> &str {
-    let inner = listed
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    inner.unwrap_or(listed)
-}
+pub use docker::HostAddress;
 
 /// A TCP port of the host that leads to a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,32 +30,5 @@ impl Binding {
     pub fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         let ips = self.container_ips.iter();
         ips.map(|ip| SocketAddr::new(*ip, self.container_port))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wildcard_covers_its_own_family() {
-        for (listed, ipv4, ipv6) in [
-            ("", true, true),
-            ("0.0.0.0", true, false),
-            ("::ffff:0.0.0.0", true, false),
-            ("::", false, true),
-            ("[::]", false, true),
-            ("0:0:0:0:0:0:0:0", false, true),
-            ("10.0.0.1", true, false),
-            ("::ffff:10.0.0.1", true, false),
-            ("fd00::1", false, true),
-            ("10.0.0.2", false, false),
-        ] {
-            let host = HostAddress::parse(listed).unwrap();
-            let covers = |address: &str| host.covers(address.parse().unwrap());
-            assert_eq!(covers("10.0.0.1"), ipv4, "{listed}");
-            assert_eq!(covers("fd00::1"), ipv6, "{listed}");
-        }
-        assert_eq!(HostAddress::parse("web.local"), None);
     }
 }

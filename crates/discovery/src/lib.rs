@@ -6,12 +6,12 @@ mod containers;
 pub mod containers_file;
 pub mod docker;
 pub mod kubernetes;
-mod lines;
 mod remark;
 pub mod static_file;
 mod status;
 mod supervise;
 
+pub use ::docker::EngineHealth;
 pub use containers::{Containers, Origin};
 pub use remark::{Edit, Guidance, Remark};
 pub use status::{Remarked, SourceStatus, Sources, wall_clock};
@@ -178,15 +178,6 @@ impl fmt::Display for Crash {
             None => write!(f, "exited with code {code}: docker logs {container}"),
         }
     }
-}
-
-/// Result of the check that is part of an image and that the engine runs.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct EngineHealth {
-    /// Whether the instance works; `None` while it starts and there is no result.
-    pub healthy: Option<bool>,
-    /// Beginning of the check's last output; empty if that is unknown.
-    pub output: String,
 }
 
 /// A health check as written in labels or in the static file, not interpreted yet.

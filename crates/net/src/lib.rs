@@ -14,6 +14,7 @@ pub mod http_client;
 pub mod http_connection;
 mod interface;
 pub mod interfaces;
+pub mod lines;
 #[cfg(target_os = "linux")]
 pub mod linux;
 pub mod namespace;

@@ -37,7 +37,7 @@ response head of a check | net/src/http_client.rs HEAD_BYTES_MAX
 response body of a check | net/src/http_client.rs BODY_BYTES_MAX
 output of a check's command | host/src/command.rs OUTPUT_BYTES_MAX
 template size | gotemplate/src/lib.rs SOURCE_BYTES_MAX
-Docker's list of containers | discovery/src/docker/client.rs LISTING_BYTES_MAX
+Docker's list of containers | docker/src/client.rs LISTING_BYTES_MAX
 labelled pods | discovery/src/kubernetes/store.rs OBJECTS_MAX
 webhooks | api/src/webhooks/mod.rs LISTENERS_MAX
 clients, if [open files](#open-files) suffice | proxy/src/builtin/limits/mod.rs connections_max

@@ -2,13 +2,9 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, within};
 use ipnet::Ipv4Net;
 
-use super::{
-    client::{DockerClient, EngineError, within},
-    endpoint::EngineEndpoint,
-    types::Container,
-};
 use net::resolver::Resolver;
 
 /// Driver of networks behind a bridge.

@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{Coverage, LocalProjects, Timestamp, Traits, Uncovered};
+use docker::Container;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use super::types::CHOICE_PREFIX as VOLUME_PREFIX;
-use super::{compose, project, types::Container};
+use super::{compose, project};
 use crate::parse_switch;
+pub use docker::CHOICE_PREFIX as VOLUME_PREFIX;
 
 /// Label of the volume, with a [`StoredChoice`] as JSON.
 pub const LABEL: &str = "SidecarComposeChoice";

@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, within};
 use serde_json::json;
 
 use super::{
     bridges::BRIDGE,
-    client::{DockerClient, EngineError, within},
     correction::{Correction, is_of_scheduler},
-    endpoint::EngineEndpoint,
     run_line,
-    types::Container,
 };
 use net::{container_sockets::find_process, resolver::Resolver};
 

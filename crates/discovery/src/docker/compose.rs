@@ -5,10 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use docker::{Container, SERVICE_PORT};
 use problem::Problem;
-
-use super::types::{Container, SERVICE_PORT};
-use crate::Edit;
 
 /// Our label that replaces the name of the project.
 pub(super) const OWN_PROJECT: &str = "SidecarProject";
@@ -45,7 +43,7 @@ pub(super) fn called_by_name(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {
         if label == ONE_OFF || label.starts_with(SERVICE_PORT) {
-            instance.apply(&Edit::Label(label.to_owned(), None));
+            instance.set_label(label, None);
         }
     }
     instance

@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use docker::Container;
 use problem::shell_word;
 
 use super::{
     compose,
     labels::{self, MappingContext, SWARM_SERVICE},
-    types::Container,
 };
 use crate::{Edit, EngineHealth, Remark};
 
@@ -53,10 +53,15 @@ impl Correction {
         let (mut copy, mut edits, mut correction) = (container.clone(), initial, Self::default());
         for _ in 0..STEPS_MAX {
             for edit in edits {
-                copy.apply(&edit);
                 match edit {
-                    Edit::Label(label, value) => drop(correction.labels.insert(label, value)),
-                    Edit::Publish(port, option) => drop(correction.ports.insert(port, option)),
+                    Edit::Label(label, value) => {
+                        copy.set_label(&label, value.as_deref());
+                        correction.labels.insert(label, value);
+                    }
+                    Edit::Publish(port, option) => {
+                        copy.publish(&option);
+                        correction.ports.insert(port, option);
+                    }
                 }
             }
             let mut mapped = labels::map_container(&copy, context);

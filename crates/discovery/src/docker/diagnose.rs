@@ -4,15 +4,8 @@
 
 use std::time::Duration;
 
-use super::{
-    client::{DockerClient, EngineError, within},
-    compose,
-    endpoint::EngineEndpoint,
-    labels,
-    names::Naming,
-    project,
-    types::{Container, short_id},
-};
+use super::{compose, labels, names::Naming, project};
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id, within};
 use net::resolver::Resolver;
 use problem::{Problem, shell_word};
 

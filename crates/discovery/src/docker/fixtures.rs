@@ -2,13 +2,10 @@
 
 use std::sync::LazyLock;
 
+use docker::{Container, listing};
 use serde_json::Value;
 
-use super::{
-    LabelRules, Naming,
-    labels::MappingContext,
-    types::{Container, listing},
-};
+use super::{LabelRules, Naming, labels::MappingContext};
 
 /// Parses a listing in which all containers are valid.
 pub(super) fn parse_all(containers: &Value) -> Vec<Container> {

@@ -2,17 +2,14 @@
 //! the volumes that `down` leaves.
 
 use catalog::Timestamp;
+use docker::{Container, ContainerMount, DockerClient, EngineEndpoint, EngineError};
 use net::resolver::Resolver;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     choice::{self, DataService, StoredChoice},
-    client::{DockerClient, EngineError},
-    compose,
-    endpoint::EngineEndpoint,
-    project,
-    types::{Container, ContainerMount},
+    compose, project,
 };
 use crate::parse_switch;
 

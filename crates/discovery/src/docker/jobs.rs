@@ -9,18 +9,15 @@ use std::{
     time::Duration,
 };
 
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
 
 use super::{
-    client::{DockerClient, EngineError},
-    compose,
-    endpoint::EngineEndpoint,
-    labels,
+    compose, labels,
     project::{self, JOB, NAME},
-    types::{Container, EventAction},
 };
 use net::resolver::Resolver;
 

@@ -16,18 +16,14 @@ mod tests;
 use std::net::IpAddr;
 
 use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
+use docker::{Container, PublishedPort, SERVICE_PORT, short_id};
 
 use net::http_client::without_credentials;
 
 pub(super) use self::ports::{
     may_have_private_ports, private_ports, unpublishable_ports, with_unlisted,
 };
-use super::{
-    compose,
-    names::Naming,
-    project,
-    types::{Container, PublishedPort, SERVICE_PORT, short_id},
-};
+use super::{compose, names::Naming, project};
 use crate::{
     CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, OwnNetwork, Remark, balancing,
     find_forbidden_char, listener_url, parse_switch,

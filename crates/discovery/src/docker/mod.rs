@@ -13,35 +13,27 @@
 //! `watcher::callers` and `control_groups` identify the containers that call services.
 //!
 //! Not here: the meaning of a container's labels (`labels`) and their correction (`correction`, `run_line`),
-//! HTTP (`client`, `tls`), the engine's JSON
-//! (`types`).
+//! HTTP and the engine's JSON (the crate `docker`).
 
 mod bridges;
 pub mod choice;
-mod client;
 mod clients;
 mod compose;
 mod control_groups;
 mod correction;
 mod diagnose;
-mod endpoint;
 pub mod inventory;
 pub mod jobs;
 mod labels;
 mod looks;
 mod names;
 mod observation;
-mod old_mount;
-mod outage;
 pub mod project;
 mod published;
 mod run_line;
 mod shared_network;
-mod signal;
 mod stop;
 mod summary;
-mod tls;
-mod types;
 mod watcher;
 
 #[cfg(test)]
@@ -54,22 +46,24 @@ mod tests;
 use std::{net::IpAddr, time::Duration};
 
 use catalog::LocalHost;
+use docker::DockerClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::{client::DockerClient, watcher::DockerWatcher};
+use self::watcher::DockerWatcher;
 use super::{SourceSender, Sources};
 use net::resolver::Resolver;
 
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
-    client::{EngineError, ping_engine},
     clients::{ClientContainer, Gateway, client_containers},
     diagnose::{ContainerDiagnosis, diagnose_containers},
-    endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     labels::LabelRules,
     names::Naming,
-    types::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
+};
+pub use docker::{
+    ContainerMount, Encryption, EngineEndpoint, EngineError, is_for_logs_or_sockets,
+    is_scratch_path, ping_engine,
 };
 
 /// Settings for the discovery of containers.

@@ -2,9 +2,10 @@
 //!
 //! Patterns have Go's syntax (RE2), without `\Q…\E` and `\C`.
 
+use docker::Container;
 use regex::Regex;
 
-use super::{project, types::Container};
+use super::project;
 use host::invisible;
 
 /// Rule for the names of services.

@@ -5,8 +5,8 @@
 use std::{collections::BTreeSet, path::Path};
 
 use catalog::{Port, Protocol, Traits};
+use docker::{Container, ContainerMount};
 
-use super::types::{Container, ContainerMount};
 use crate::parse_switch;
 
 /// Label with the name of the service, such as `shop/db`.

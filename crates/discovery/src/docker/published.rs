@@ -14,14 +14,11 @@ use std::{
 };
 
 use catalog::{LocalHost, Protocol};
+use docker::{DockerClient, EngineError, EventAction, PortBinding};
 
 use tokio::{sync::watch, time::timeout};
 
-use super::{
-    client::{DockerClient, EngineError},
-    labels::HOST_NETWORK,
-    types::{EventAction, PortBinding},
-};
+use super::labels::HOST_NETWORK;
 use crate::Sources;
 
 /// Time for the description of a new container. An engine needs longer only while it starts the container.

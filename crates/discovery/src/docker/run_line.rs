@@ -3,11 +3,12 @@
 //! Others may read the line, so it copies values that may be secret from the old container. It never loses an option:
 //! a container with a setting that is not known here gets no line.
 
+use docker::short_id;
 use host::invisible;
 use problem::shell_word;
 use serde_json::Value;
 
-use super::{correction::Correction, labels, types::short_id};
+use super::{correction::Correction, labels};
 
 /// Maximum length of a line, in bytes.
 const LINE_BYTES_MAX: usize = 8 * 1024;

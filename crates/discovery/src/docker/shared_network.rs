@@ -4,7 +4,7 @@
 //! Docker lists ports and networks only with the owner of the network, Podman with each container. The owner must run:
 //! once it has ended or was started again, its users have no network until they are restarted, too.
 
-use super::types::Container;
+use docker::Container;
 
 /// Maximum length of a chain of containers that use each other's networks.
 const CHAIN_MAX: usize = 8;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::types::Inspected;
+use docker::Inspected;
 
 /// The engine's default grace period, for a container without one of its own.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);

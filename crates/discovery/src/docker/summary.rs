@@ -3,12 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use docker::{Container, SERVICE_PORT, short_id};
 use host::text::{abridged, counted};
 
-use super::{
-    diagnose::absence,
-    types::{Container, SERVICE_PORT, short_id},
-};
+use super::diagnose::absence;
 use crate::Instance;
 
 /// Maximum number of containers that are named with their reason; the others are counted.

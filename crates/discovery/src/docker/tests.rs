@@ -7,11 +7,12 @@ mod networks;
 mod outages;
 mod states;
 
+use docker::short_id;
 use serde_json::json;
 use tokio::time::timeout;
 
 use self::fake_engine::*;
-use super::{types::short_id, *};
+use super::*;
 
 const WEB_LEAVING: &str = "apply aaaaaaaaaaaa web [32768] leaving";
 

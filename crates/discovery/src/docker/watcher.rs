@@ -17,6 +17,10 @@ mod tracked;
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
+use docker::{
+    Container, DockerClient, EngineError, EngineEvent, EventAction, Listing, Network, Unreadable,
+    is_stop_signal, short_id,
+};
 use problem::Reporter;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -29,16 +33,7 @@ use self::{
     restart::Restart,
     tracked::{Contradiction, KnownHealth, Listed, TrackedContainers},
 };
-use super::{
-    DockerConfig,
-    choice::Projects,
-    client::{DockerClient, EngineError},
-    looks::Rechecks,
-    observation::Turns,
-    signal::is_stop_signal,
-    stop, summary,
-    types::{Container, EngineEvent, EventAction, Listing, Network, Unreadable, short_id},
-};
+use super::{DockerConfig, choice::Projects, looks::Rechecks, observation::Turns, stop, summary};
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 use host::backoff::{Backoff, jittered};
 use host::task::until;

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::objects::{KubernetesObject, Object};
-use crate::lines::{Line, LineBuffer};
+use net::lines::{Line, LineBuffer};
 use net::percent_encoded;
 
 /// Number of objects in a page of a listing: some megabytes.

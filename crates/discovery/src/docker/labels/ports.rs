@@ -17,19 +17,13 @@ use std::{
 };
 
 use catalog::{Access, Port, Protocol, Service};
+use docker::{Container, HostAddress, PublishedPort, without_brackets};
 
 use super::{
     HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, container_port, follows_networks, ignored,
     is_unpublished, remedy,
 };
-use crate::{
-    Remark,
-    binding::{Binding, HostAddress, without_brackets},
-    docker::{
-        project,
-        types::{Container, PublishedPort},
-    },
-};
+use crate::{Remark, binding::Binding, docker::project};
 
 /// Maximum number of a container's own addresses that its check may use.
 const ADDRESSES_MAX: usize = 4;

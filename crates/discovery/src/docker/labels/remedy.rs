@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use catalog::Protocol;
+use docker::{Container, PublishedPort};
 
 use problem::shell_word;
 
@@ -10,10 +11,7 @@ use super::{
     HOST_NETWORK, MappingContext, NETWORK, NO_NETWORK, SERVICE_PORT, container_port, ignored,
     is_unpublished,
 };
-use crate::{
-    Edit, Remark,
-    docker::types::{Container, PublishedPort},
-};
+use crate::{Edit, Remark};
 
 /// Maximum number of container ports in a remedy.
 const PORTS_MAX: usize = 4;

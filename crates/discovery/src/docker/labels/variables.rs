@@ -3,14 +3,13 @@
 //! Many images have a `SERVICE_NAME` or `ServiceName` for their own use, so a name alone is no mistake. Other variables may be
 //! secrets: [`select`] picks the few that are kept.
 
+use docker::Container;
+
 use super::{
     CHECK_ARGS, CHECK_KIND, DISCOVER, LISTENER, NETWORK, PROXY_MODE, SERVICE_PORT, container_port,
     excerpt, is_public, is_unlabelled, remedy,
 };
-use crate::{
-    Remark,
-    docker::{Naming, types::Container},
-};
+use crate::{Remark, docker::Naming};
 
 const NAME: &str = "ServiceName";
 /// Registrator's variables are `SERVICE_NAME`, `SERVICE_80_NAME`, `SERVICE_TAGS`, `SERVICE_CHECK_HTTP` and so on.

@@ -1,5 +1,6 @@
 //! Engines that end, hang, refuse or break off.
 
+use docker::DockerClient;
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -7,7 +8,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{super::client::DockerClient, *};
+use super::*;
 
 const HOLD: Duration = Duration::from_secs(20);
 /// Longer than the timeout of a request and the pause after it.

@@ -7,13 +7,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use docker::{Container, EngineEvent, EventAction};
 use tokio::time::Instant;
 
 use super::{
     super::{
         control_groups,
         shared_network::{ContainerNetwork, resolve_network},
-        types::{Container, EngineEvent, EventAction},
     },
     DockerWatcher,
     tracked::EventOverride,

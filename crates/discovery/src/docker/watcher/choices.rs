@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use docker::{Container, within};
 use problem::Problem;
 use tokio::time::Instant;
 
 use super::{
     super::{
         choice::{LABEL, StoredChoice},
-        client::within,
         compose, project,
-        types::Container,
     },
     DockerWatcher,
     tracked::EventOverride,

@@ -10,16 +10,10 @@
 use std::time::Duration;
 
 use catalog::{Port, Timestamp};
+use docker::{Container, short_id};
 use tokio::time::Instant;
 
-use super::{
-    super::{
-        labels,
-        types::{Container, short_id},
-    },
-    DockerWatcher, SessionEnd,
-    tracked::EventOverride,
-};
+use super::{super::labels, DockerWatcher, SessionEnd, tracked::EventOverride};
 use crate::{Crash, Instance, SourceEvent};
 
 /// Exit code of a program that SIGKILL has ended, as the kernel does for lack of memory.

@@ -3,16 +3,13 @@
 use std::{borrow::Cow, ops::ControlFlow, time::Duration};
 
 use catalog::Port;
+use docker::{Container, Unreadable, short_id};
 
 use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
 use super::{
-    super::{
-        correction::Correction,
-        labels,
-        types::{Container, Unreadable, short_id},
-    },
+    super::{correction::Correction, labels},
     DockerWatcher,
     isolation::PrivatePorts,
     problems,

@@ -20,6 +20,7 @@ use std::{
 };
 
 use catalog::{PrivateContainer, Protocol, Residence};
+use docker::{Container, EngineError, Inspected, Network, SERVICE_PORT, short_id};
 use problem::Problem;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -27,10 +28,8 @@ pub(super) use self::way::{ContainerWay, is_process_of};
 use self::way::{WayTarget, bridge_addresses};
 use super::{
     super::{
-        client::EngineError,
         labels,
         observation::{ContainerPort, Observation},
-        types::{Container, Inspected, Network, SERVICE_PORT, short_id},
     },
     DockerWatcher, problems,
 };

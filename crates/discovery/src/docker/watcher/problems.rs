@@ -9,6 +9,7 @@ use std::{
 };
 
 use catalog::Timestamp;
+use docker::{Container, Listing, short_id};
 use problem::{Problem, shell_word};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +19,6 @@ use super::{
         correction::Correction,
         labels::{self, variables},
         project, run_line,
-        types::{Container, Listing, short_id},
     },
     DockerWatcher,
 };

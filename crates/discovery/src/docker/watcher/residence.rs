@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use catalog::Residence;
+use docker::{EngineError, Inspected};
 
 use hyper::StatusCode;
 
 use super::{
-    super::{client::EngineError, types::Inspected},
     DockerWatcher, SessionEnd,
     isolation::{ContainerWay, is_process_of},
 };

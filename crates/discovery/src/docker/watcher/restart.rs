@@ -7,14 +7,12 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
+use docker::{EngineEndpoint, EngineError};
 use host::text::counted;
 use hyper::StatusCode;
 use tokio::time::Instant;
 
-use super::{
-    super::{client::EngineError, endpoint::EngineEndpoint},
-    DockerWatcher, SessionEnd,
-};
+use super::{DockerWatcher, SessionEnd};
 use crate::{Instance, SourceEvent};
 
 /// Time without an answer after which a new engine counts as starting. A running engine answers a ping within

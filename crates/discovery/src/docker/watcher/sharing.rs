@@ -3,16 +3,15 @@
 
 use std::ops::ControlFlow;
 
+use docker::{Container, EngineError, short_id};
 use hyper::StatusCode;
 use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
 use super::{
     super::{
-        client::EngineError,
         labels,
         shared_network::{self, ContainerNetwork},
-        types::{Container, short_id},
     },
     DockerWatcher, SessionEnd,
     problems::warning,

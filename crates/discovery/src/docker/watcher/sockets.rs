@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use docker::Container;
 use host::text::some_of;
 use net::container_sockets::HOST_PROC;
 use problem::Problem;
@@ -12,7 +13,6 @@ use super::{
         labels,
         observation::{Observation, Visibility},
         project,
-        types::Container,
     },
     DockerWatcher, SessionEnd,
 };

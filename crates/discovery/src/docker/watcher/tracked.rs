@@ -13,11 +13,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use docker::short_id;
 use problem::Problem;
 use tokio::time::Instant;
 
 use super::{
-    super::{labels::variables::Variables, observation::Observation, types::short_id},
+    super::{labels::variables::Variables, observation::Observation},
     isolation::PrivatePorts,
 };
 use crate::EngineHealth;

@@ -4,7 +4,7 @@ use std::{env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path};
 
 use problem::{Problem, shell_word};
 
-use super::{client::EngineError, endpoint::EngineEndpoint, old_mount::own_container};
+use crate::{client::EngineError, endpoint::EngineEndpoint, old_mount::own_container};
 
 /// Paths of the socket that the service `docker` opens.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];

@@ -7,14 +7,14 @@ use serde::Deserialize;
 /// A network, listed or inspected.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Network {
+pub struct Network {
     #[serde(default)]
-    pub(crate) name: String,
-    pub(crate) driver: String,
+    pub name: String,
+    pub driver: String,
     options: Option<BTreeMap<String, String>>,
     /// Whether it leads only to other containers.
     #[serde(default, rename = "Internal")]
-    pub(crate) is_internal: bool,
+    pub is_internal: bool,
     #[serde(rename = "IPAM")]
     addresses: Option<NetworkAddresses>,
 }
@@ -33,7 +33,7 @@ struct Subnet {
 
 impl Network {
     /// Whether it has the gateway mode `routed` of Docker 27 and later for the family of this address.
-    pub(crate) fn is_routed(&self, ip: IpAddr) -> bool {
+    pub fn is_routed(&self, ip: IpAddr) -> bool {
         let version = if ip.is_ipv4() { 4 } else { 6 };
         let option = format!("com.docker.network.bridge.gateway_mode_ipv{version}");
         let mode = self
@@ -44,7 +44,7 @@ impl Network {
     }
 
     /// Its subnets, such as `172.17.0.0/16`.
-    pub(crate) fn subnets(&self) -> impl Iterator<Item = &str> {
+    pub fn subnets(&self) -> impl Iterator<Item = &str> {
         let configs = self.addresses.iter().flat_map(|ipam| &ipam.config);
         configs
             .flatten()

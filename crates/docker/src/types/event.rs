@@ -6,23 +6,23 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::SERVICE_PORT;
-use crate::docker::signal::parse_signal;
+use crate::signal::parse_signal;
 
 /// Beginning of the name of a volume with a choice of `sidecar compose`.
 pub const CHOICE_PREFIX: &str = "sidecar-choice-";
 
 /// An event of the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct EngineEvent {
-    /// Its meaning for this source.
-    pub(crate) action: EventAction,
+pub struct EngineEvent {
+    /// Its meaning for discovery.
+    pub action: EventAction,
     /// Time of the event by the engine's clock, in nanoseconds since the epoch.
-    pub(crate) at: Option<i64>,
+    pub at: Option<i64>,
 }
 
-/// Meaning of an event for this source. Unnamed texts are full IDs of containers.
+/// Meaning of an event for discovery. Unnamed texts are full IDs of containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum EventAction {
+pub enum EventAction {
     /// A container was created, which may publish ports when it starts.
     Created {
         /// Its full ID.

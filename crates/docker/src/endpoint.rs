@@ -102,7 +102,7 @@ impl EngineEndpoint {
     }
 
     /// Value of the `Host` header, which the engine ignores on a Unix socket but HTTP requires.
-    pub(super) fn authority(&self) -> String {
+    pub(crate) fn authority(&self) -> String {
         match self {
             Self::Unix(_) => "docker".to_owned(),
             Self::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),

@@ -7,11 +7,10 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::mount::ContainerMount;
-use crate::Edit;
 use host::invisible::is_invisible;
 
 /// Prefix of the labels for a container's ports.
-pub(crate) const SERVICE_PORT: &str = "ServicePort_";
+pub const SERVICE_PORT: &str = "ServicePort_";
 /// Length of the short ID of a container or an image.
 const SHORT_ID_DIGITS: usize = 12;
 
@@ -21,15 +20,15 @@ type Labels = BTreeMap<String, Option<String>>;
 /// One container of `GET /containers/json`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Container {
+pub struct Container {
     /// Full ID, 64 hex digits from Docker.
-    pub(crate) id: String,
+    pub id: String,
     /// Names with a leading slash.
     names: Option<Vec<String>>,
     image: Option<String>,
     command: Option<String>,
     /// Seconds since the epoch.
-    pub(crate) created: Option<i64>,
+    pub created: Option<i64>,
     #[serde(default, deserialize_with = "visible_labels")]
     labels: Option<Labels>,
     ports: Option<Vec<PublishedPort>>,
@@ -86,7 +85,7 @@ struct Attachment {
 
 /// One port of a container; published when it has a public port.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(crate) struct PublishedPort {
+pub struct PublishedPort {
     #[serde(rename = "IP")]
     pub(super) ip: Option<String>,
     #[serde(rename = "PrivatePort")]
@@ -99,12 +98,12 @@ pub(crate) struct PublishedPort {
 
 impl Container {
     /// The image reference as listed.
-    pub(crate) fn image(&self) -> &str {
+    pub fn image(&self) -> &str {
         self.image.as_deref().unwrap_or_default()
     }
 
     /// The word after the program in its command line.
-    pub(crate) fn first_argument(&self) -> Option<&str> {
+    pub fn first_argument(&self) -> Option<&str> {
         self.command.as_deref()?.split(' ').nth(1)
     }
 
@@ -116,33 +115,35 @@ impl Container {
     }
 
     /// Whether the listing has an ID in place of the image reference.
-    pub(crate) fn has_image_id(&self) -> bool {
+    pub fn has_image_id(&self) -> bool {
         let image = self.image();
         let id = image.strip_prefix("sha256:").unwrap_or(image);
         id.len() >= SHORT_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
     }
 
     /// Replaces the image reference.
-    pub(crate) fn set_image(&mut self, image: String) {
+    pub fn set_image(&mut self, image: String) {
         self.image = Some(image);
     }
 
-    /// Changes the container as if it was recreated so.
-    pub(crate) fn apply(&mut self, edit: &Edit) {
+    /// Sets or removes a label, as if the container was recreated so.
+    pub fn set_label(&mut self, name: &str, value: Option<&str>) {
         let labels = self.labels.get_or_insert_default();
-        match edit {
-            Edit::Label(label, None) => drop(labels.remove(label)),
-            Edit::Label(label, value) => drop(labels.insert(label.clone(), value.clone())),
-            Edit::Publish(_, option) => {
-                let port = option.rsplit(':').next().unwrap_or_default();
-                let ports = self.ports.get_or_insert_default();
-                ports.extend(PublishedPort::of_stopped(port, None, None));
-            }
-        }
+        match value {
+            Some(value) => labels.insert(name.to_owned(), Some(value.to_owned())),
+            None => labels.remove(name),
+        };
+    }
+
+    /// Adds a port, as if the container was recreated with this value of `-p`.
+    pub fn publish(&mut self, option: &str) {
+        let port = option.rsplit(':').next().unwrap_or_default();
+        let ports = self.ports.get_or_insert_default();
+        ports.extend(PublishedPort::of_stopped(port, None, None));
     }
 
     /// The display name, without its slash; the short ID if there is no name.
-    pub(crate) fn display_name(&self) -> &str {
+    pub fn display_name(&self) -> &str {
         match self.full_name().trim_start_matches('/') {
             "" => short_id(&self.id),
             name => name,
@@ -150,18 +151,18 @@ impl Container {
     }
 
     /// Name and short ID, as the subject of its problems.
-    pub(crate) fn subject(&self) -> String {
+    pub fn subject(&self) -> String {
         format!("{} ({})", self.display_name(), short_id(&self.id))
     }
 
     /// A label's value; a label without one is empty.
-    pub(crate) fn label(&self, name: &str) -> Option<&str> {
+    pub fn label(&self, name: &str) -> Option<&str> {
         let value = self.labels.as_ref()?.get(name)?;
         Some(value.as_deref().unwrap_or_default())
     }
 
     /// All labels in order of their names.
-    pub(crate) fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
         self.labels
             .iter()
             .flatten()
@@ -169,58 +170,58 @@ impl Container {
     }
 
     /// Whether it has any `ServicePort_` label.
-    pub(crate) fn has_port_labels(&self) -> bool {
+    pub fn has_port_labels(&self) -> bool {
         let mut labels = self.labels();
         labels.any(|(label, _)| label.starts_with(SERVICE_PORT))
     }
 
     /// The value of the `ServicePort_` label for a port in the container.
-    pub(crate) fn port_label(&self, port: u16) -> Option<&str> {
+    pub fn port_label(&self, port: u16) -> Option<&str> {
         self.label(&format!("{SERVICE_PORT}{port}"))
     }
 
-    pub(crate) fn mounts(&self) -> Vec<ContainerMount> {
+    pub fn mounts(&self) -> Vec<ContainerMount> {
         ContainerMount::list(&self.mounts)
     }
 
     /// Whether it may store data in a volume, named or not. Directories of the host do not count.
-    pub(crate) fn has_data_volume(&self) -> bool {
+    pub fn has_data_volume(&self) -> bool {
         self.mounts().iter().any(ContainerMount::is_data_volume)
     }
 
     /// Ports in the engine's order.
-    pub(crate) fn ports(&self) -> &[PublishedPort] {
+    pub fn ports(&self) -> &[PublishedPort] {
         self.ports.as_deref().unwrap_or_default()
     }
 
     /// Its name with the leading slash, as patterns for names expect it; empty without one.
-    pub(crate) fn full_name(&self) -> &str {
+    pub fn full_name(&self) -> &str {
         let mut names = self.names.iter().flatten();
         names.next().map_or("", String::as_str)
     }
 
     /// Whether it is waiting for a restart: listed, but not running and without its ports.
-    pub(crate) fn is_restarting(&self) -> bool {
+    pub fn is_restarting(&self) -> bool {
         self.state.as_deref() == Some("restarting")
     }
 
     /// Whether it is paused: it has its ports and answers no requests.
-    pub(crate) fn is_paused(&self) -> bool {
+    pub fn is_paused(&self) -> bool {
         self.state.as_deref() == Some("paused")
     }
 
     /// Whether it runs. Engines that do not list the state list only running containers.
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.state.as_deref().is_none_or(|state| state == "running")
     }
 
     /// Whether it has ended, or was never started. Listings of running containers leave it out.
-    pub(crate) fn is_stopped(&self) -> bool {
+    pub fn is_stopped(&self) -> bool {
         !(self.is_running() || self.is_paused() || self.is_restarting())
     }
 
     /// The exit code of a container that has ended, from `Exited (1) 3 minutes ago`.
-    pub(crate) fn exit_code(&self) -> Option<i64> {
+    pub fn exit_code(&self) -> Option<i64> {
         let status = self.status.as_deref()?;
         let ended = ["Exited (", "Restarting ("];
         let mut codes = ended.iter().filter_map(|start| status.strip_prefix(start));
@@ -228,13 +229,13 @@ impl Container {
     }
 
     /// Whether it has run for less than a minute, from `Up 3 seconds` or `Up Less than a second`.
-    pub(crate) fn is_new(&self) -> bool {
+    pub fn is_new(&self) -> bool {
         let status = self.status.as_deref().unwrap_or_default();
         status.starts_with("Up ") && status.contains("second")
     }
 
     /// The same container as if it ran with these ports.
-    pub(crate) fn running_with(&self, ports: Vec<PublishedPort>) -> Self {
+    pub fn running_with(&self, ports: Vec<PublishedPort>) -> Self {
         Self {
             state: None,
             ports: Some(ports),
@@ -243,13 +244,13 @@ impl Container {
     }
 
     /// `Exited (1) 3 minutes ago`, or at least `exited`.
-    pub(crate) fn state_for_people(&self) -> &str {
+    pub fn state_for_people(&self) -> &str {
         let status = self.status.as_deref().filter(|status| !status.is_empty());
         status.or(self.state.as_deref()).unwrap_or("unknown")
     }
 
     /// The same container without its state: an event has reported that the pause is over.
-    pub(crate) fn resumed(&self) -> Self {
+    pub fn resumed(&self) -> Self {
         Self {
             state: None,
             ..self.clone()
@@ -258,7 +259,7 @@ impl Container {
 
     /// The same container on an engine that lists a port bound to all addresses as `0.0.0.0` alone, and serves
     /// both families at that number.
-    pub(crate) fn bound_to_both_families(&self) -> Self {
+    pub fn bound_to_both_families(&self) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
             let ip = port.ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok());
@@ -270,14 +271,14 @@ impl Container {
     }
 
     /// The full ID of the container that owns its network, if that is another one.
-    pub(crate) fn network_owner(&self) -> Option<&str> {
+    pub fn network_owner(&self) -> Option<&str> {
         let mode = self.host_config.as_ref()?.network_mode.as_deref()?;
         mode.strip_prefix("container:")
     }
 
     /// The same container with the networks of `owner`, and with those of the owner's ports that its own labels
     /// name: the others belong to other containers.
-    pub(crate) fn in_network_of(&self, owner: &Self) -> Self {
+    pub fn in_network_of(&self, owner: &Self) -> Self {
         let is_named = |port: &&PublishedPort| self.port_label(port.private()).is_some();
         Self {
             ports: Some(owner.ports().iter().filter(is_named).cloned().collect()),
@@ -288,7 +289,7 @@ impl Container {
 
     /// Result of the engine's own check: `None` without a check, `Some(None)` while it starts. Podman's
     /// listings never contain it.
-    pub(crate) fn health(&self) -> Option<Option<bool>> {
+    pub fn health(&self) -> Option<Option<bool>> {
         let (_, note) = self.status.as_deref()?.rsplit_once('(')?;
         match note {
             "healthy)" => Some(Some(true)),
@@ -299,7 +300,7 @@ impl Container {
     }
 
     /// Its networks, by name; the address is `None` where it has none of its own.
-    pub(crate) fn networks(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+    pub fn networks(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
         let networks = self.network_settings.iter();
         let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
         networks.map(|(name, attachment)| {
@@ -312,19 +313,19 @@ impl Container {
     }
 
     /// Its own addresses in all networks.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.subnets().map(|(_, address)| address.addr())
     }
 
     /// The same with the lengths of their prefixes, and the names of their networks.
-    pub(crate) fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
+    pub fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
         self.network_settings
             .iter()
             .flat_map(NetworkSettings::subnets)
     }
 
     /// Whether the address is in one of its networks, or one of them has a gateway for it.
-    pub(crate) fn has_route_to(&self, ip: IpAddr) -> bool {
+    pub fn has_route_to(&self, ip: IpAddr) -> bool {
         let networks = self.network_settings.iter();
         let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
         let attachments = networks.filter_map(|(_, attachment)| attachment.as_ref());
@@ -337,7 +338,7 @@ impl Container {
     }
 
     /// The same container, in which these ports are only exposed.
-    pub(crate) fn unpublishing(&self, ports: &[u16]) -> Self {
+    pub fn unpublishing(&self, ports: &[u16]) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
             if ports.contains(&port.private()) {
@@ -348,7 +349,7 @@ impl Container {
     }
 
     /// The same container, which also exposes those of these ports that its listing lacks.
-    pub(crate) fn exposing<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
+    pub fn exposing<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
         let mut ports = self.ports().to_vec();
         for port in exposed {
             if !ports
@@ -416,28 +417,28 @@ impl PublishedPort {
     }
 
     /// The port on the host; `None` when it is not published.
-    pub(crate) fn public(&self) -> Option<u16> {
+    pub fn public(&self) -> Option<u16> {
         self.public.filter(|port| *port != 0)
     }
 
     /// The port inside the container.
-    pub(crate) fn private(&self) -> u16 {
+    pub fn private(&self) -> u16 {
         self.private.unwrap_or_default()
     }
 
     /// `tcp`, `udp`, or the name of another protocol.
-    pub(crate) fn kind(&self) -> &str {
+    pub fn kind(&self) -> &str {
         self.kind.as_deref().unwrap_or_default()
     }
 
     /// The host address of its binding, as listed.
-    pub(crate) fn ip(&self) -> &str {
+    pub fn ip(&self) -> &str {
         self.ip.as_deref().unwrap_or_default()
     }
 }
 
 /// The short ID, by which users and records name a container: the first 12 characters.
-pub(crate) fn short_id(id: &str) -> &str {
+pub fn short_id(id: &str) -> &str {
     id.char_indices()
         .nth(SHORT_ID_DIGITS)
         .map_or(id, |(end, _)| &id[..end])
@@ -445,24 +446,24 @@ pub(crate) fn short_id(id: &str) -> &str {
 
 /// A listing, with unreadable containers set aside.
 #[derive(Debug, Default)]
-pub(crate) struct Listing {
-    pub(crate) containers: Vec<Container>,
-    pub(crate) unreadable: Vec<Unreadable>,
+pub struct Listing {
+    pub containers: Vec<Container>,
+    pub unreadable: Vec<Unreadable>,
 }
 
 /// A container with an unexpected description.
 #[derive(Debug)]
-pub(crate) struct Unreadable {
+pub struct Unreadable {
     /// Its full ID, if at least that could be read.
-    pub(crate) id: Option<String>,
-    pub(crate) reason: String,
+    pub id: Option<String>,
+    pub reason: String,
 }
 
 /// Parses a listing. Leaves out infra containers of Podman.
 ///
 /// # Errors
 /// When it is not a JSON array.
-pub(crate) fn listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
+pub fn listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
     let mut listing = Listing::default();
     // An engine that marshals an empty list as null means an empty list.
     for value in serde_json::from_slice::<Option<Vec<Value>>>(bytes)?.unwrap_or_default() {

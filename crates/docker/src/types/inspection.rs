@@ -6,52 +6,61 @@ use catalog::Protocol;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{PublishedPort, container::NetworkSettings};
-use crate::{EngineHealth, binding::HostAddress, docker::signal::parse_signal};
+use super::{HostAddress, PublishedPort, container::NetworkSettings};
+use crate::signal::parse_signal;
 
 /// Maximum length of the output of the engine's check that is kept, in characters.
 const HEALTH_OUTPUT_CHARS_MAX: usize = 512;
 
 /// Details from `GET /containers/ID/json` that the listing lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Inspected {
+pub struct Inspected {
     /// Start of the current run by the engine's clock, in nanoseconds since the epoch; `None` if the container
     /// does not run.
-    pub(crate) running_since: Option<i64>,
+    pub running_since: Option<i64>,
     /// The container's stop signal, if it is not the default one.
-    pub(crate) stop_signal: Option<u8>,
+    pub stop_signal: Option<u8>,
     /// Grace period after the stop signal, in seconds, if it is not the default one; negative means no limit.
-    pub(crate) stop_timeout: Option<i64>,
+    pub stop_timeout: Option<i64>,
     /// Result of the engine's check, if the container has one.
-    pub(crate) health: Option<EngineHealth>,
+    pub health: Option<EngineHealth>,
     /// The image reference with which it was created.
-    pub(crate) image: Option<String>,
+    pub image: Option<String>,
     /// Ports that the container publishes under fixed numbers, also while it does not run.
-    pub(crate) port_bindings: Vec<PortBinding>,
+    pub port_bindings: Vec<PortBinding>,
     /// All ports that it has when it runs. One that is published without a fixed number has that of the container's port.
-    pub(crate) ports: Vec<PublishedPort>,
+    pub ports: Vec<PublishedPort>,
     /// End of the last run by the engine's clock, in nanoseconds since the epoch.
-    pub(crate) ended_at: Option<i64>,
+    pub ended_at: Option<i64>,
     /// Whether the last run ended for lack of memory.
-    pub(crate) is_out_of_memory: bool,
+    pub is_out_of_memory: bool,
     /// Whether the engine has started it again by its restart policy.
-    pub(crate) is_restarted: bool,
+    pub is_restarted: bool,
     /// Whether the engine removes it when it ends (`--rm`).
-    pub(crate) removes_itself: bool,
+    pub removes_itself: bool,
     /// Its first process, in the engine's PID namespace; `None` if the container does not run.
-    pub(crate) process: Option<u32>,
+    pub process: Option<u32>,
     /// The value of `--network`; empty if it is unknown.
-    pub(crate) network_mode: String,
+    pub network_mode: String,
     /// Its own addresses in all networks.
-    pub(crate) addresses: Vec<IpAddr>,
+    pub addresses: Vec<IpAddr>,
     /// The file of the engine's host that is its `/etc/resolv.conf`.
-    pub(crate) resolv_conf: PathBuf,
+    pub resolv_conf: PathBuf,
+}
+
+/// Result of the check that is part of an image and that the engine runs.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct EngineHealth {
+    /// Whether the instance works; `None` while it starts and there is no result.
+    pub healthy: Option<bool>,
+    /// Beginning of the check's last output; empty if that is unknown.
+    pub output: String,
 }
 
 /// A port of the host that a container publishes by its settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PortBinding {
-    pub(crate) host: HostAddress,
+pub struct PortBinding {
+    pub host: HostAddress,
     pub(super) protocol: Protocol,
     /// The engine selects one of these.
     pub(super) numbers: RangeInclusive<u16>,
@@ -71,7 +80,7 @@ impl PortBinding {
         })
     }
 
-    pub(crate) fn ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+    pub fn ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
         let protocol = self.protocol;
         self.numbers.clone().map(move |number| (protocol, number))
     }

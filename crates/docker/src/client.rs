@@ -22,22 +22,22 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
+use crate::{
     endpoint::{Encryption, EngineEndpoint},
     old_mount::is_old_mount,
     tls,
     types::{self, Container, EngineEvent, EventAction, Inspected, Listing, Network, short_id},
 };
-use crate::lines::{Line, LineBuffer};
 use net::{
     http_connection::{Body, BodyError, HttpConnection},
     interfaces::source_towards,
+    lines::{Line, LineBuffer},
     percent_encoded,
     resolver::{ResolveError, Resolver},
 };
 
 /// Timeout for a connection and the head of an answer, and for each next part of a listing.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a listing. A container takes one to four kilobytes.
 const LISTING_BYTES_MAX: usize = 64 << 20;
 /// Maximum sizes of an event, and of the description of one container. Both hold the container's labels.
@@ -98,7 +98,7 @@ pub enum EngineError {
 
 impl EngineError {
     /// Whether the engine does not know the subject of the request.
-    pub(super) fn is_not_found(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Status { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 }
@@ -129,7 +129,7 @@ pub async fn ping_engine(
 }
 
 /// Limits the time of one or more requests.
-pub(super) async fn within<T>(
+pub async fn within<T>(
     limit: Duration,
     requests: impl Future<Output = Result<T, EngineError>>,
 ) -> Result<T, EngineError> {
@@ -156,7 +156,7 @@ impl DockerResponse {
 
 /// Client for one engine.
 #[derive(Debug, Clone)]
-pub(super) struct DockerClient {
+pub struct DockerClient {
     endpoint: EngineEndpoint,
     resolver: Resolver,
     /// `/v1.41`, or empty.
@@ -181,7 +181,7 @@ struct DockerResponse {
 }
 
 impl DockerClient {
-    pub(super) fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
+    pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
         Self {
             endpoint,
             resolver,
@@ -196,7 +196,7 @@ impl DockerClient {
     }
 
     /// Selects the API version for the paths of later requests, and determines whether the engine is on this host.
-    pub(super) async fn negotiate(&mut self) -> Result<(), EngineError> {
+    pub async fn negotiate(&mut self) -> Result<(), EngineError> {
         let version = match self.get("/_ping").await {
             Ok(response) => {
                 self.software = response.software();
@@ -213,30 +213,30 @@ impl DockerClient {
 
     /// Whether one number of a published port serves IPv4 and IPv6. Docker 20.10, with version 1.41 of the API,
     /// gave each family a binding of its own.
-    pub(super) fn binds_both_families(&self) -> bool {
+    pub fn binds_both_families(&self) -> bool {
         let minor = self.version_prefix.strip_prefix("/v1.");
         let minor = minor.and_then(|minor| minor.parse::<u16>().ok());
         minor.is_some_and(|minor| minor < 41)
     }
 
     /// Name and version of the engine, such as `Docker 20.10.24`; `the engine` if it reported none.
-    pub(super) fn software(&self) -> &str {
+    pub fn software(&self) -> &str {
         self.software.as_deref().unwrap_or("the engine")
     }
 
     /// Whether an event reports the signal with which the engine stops a container. Podman has none.
-    pub(super) fn reports_signals(&self) -> bool {
+    pub fn reports_signals(&self) -> bool {
         !self.software().starts_with("Libpod")
     }
 
     /// Whether a new process of the engine ends the running containers and starts them with new ports, as Docker does
     /// without `live-restore`.
-    pub(super) fn renews_ports(&self) -> bool {
+    pub fn renews_ports(&self) -> bool {
         self.renews_ports
     }
 
     /// Whether the engine runs without root, and so has its bridges in a network namespace of its own.
-    pub(super) async fn is_rootless(&mut self) -> Result<bool, EngineError> {
+    pub async fn is_rootless(&mut self) -> Result<bool, EngineError> {
         if self.is_rootless.is_none() {
             self.read_settings().await?;
         }
@@ -244,7 +244,7 @@ impl DockerClient {
     }
 
     /// Whether the engine was at an address of this host at the last [`DockerClient::negotiate`].
-    pub(super) fn is_local(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         self.is_local
     }
 
@@ -259,7 +259,7 @@ impl DockerClient {
     }
 
     /// Reads the engine's settings. The known ones stay if a filter in front of the socket refuses this.
-    pub(super) async fn read_settings(&mut self) -> Result<(), EngineError> {
+    pub async fn read_settings(&mut self) -> Result<(), EngineError> {
         let (info, is_docker) = match self.info().await {
             Err(EngineError::Status { .. }) => return Ok(()),
             described => described?,
@@ -272,7 +272,7 @@ impl DockerClient {
     }
 
     /// The engine's description of itself, and whether it is Docker.
-    pub(super) async fn info(&self) -> Result<(Value, bool), EngineError> {
+    pub async fn info(&self) -> Result<(Value, bool), EngineError> {
         let response = self.get(&format!("{}/info", self.version_prefix)).await?;
         let software = response.software();
         let is_docker = software.is_some_and(|software| software.starts_with("Docker "));
@@ -281,7 +281,7 @@ impl DockerClient {
     }
 
     /// All containers, stopped ones included.
-    pub(super) async fn list(&mut self) -> Result<Listing, EngineError> {
+    pub async fn list(&mut self) -> Result<Listing, EngineError> {
         let listing = self.listing("/containers/json?all=1").await?;
         let listed = |id: &String| listing.containers.iter().any(|listed| listed.id == *id);
         self.images.retain(|id, _| listed(id));
@@ -289,7 +289,7 @@ impl DockerClient {
     }
 
     /// The container with this full ID, if it runs; nothing else.
-    pub(super) async fn list_one(&mut self, id: &str) -> Result<Listing, EngineError> {
+    pub async fn list_one(&mut self, id: &str) -> Result<Listing, EngineError> {
         let filter = serde_json::json!({ "id": [id] }).to_string();
         let path = format!("/containers/json?filters={}", percent_encoded(&filter));
         let mut listing = self.listing(&path).await?;
@@ -302,7 +302,7 @@ impl DockerClient {
     }
 
     /// All containers with this label, stopped ones included.
-    pub(super) async fn list_labelled(&self, label: &str) -> Result<Vec<Container>, EngineError> {
+    pub async fn list_labelled(&self, label: &str) -> Result<Vec<Container>, EngineError> {
         let filter = percent_encoded(&serde_json::json!({ "label": [label] }).to_string());
         let path = format!("/containers/json?all=1&filters={filter}");
         Ok(types::listing(&self.fetch(&path, LISTING_BYTES_MAX).await?)?.containers)
@@ -310,19 +310,19 @@ impl DockerClient {
 
     /// Container events from now on, and since `since` as far as the engine remembers: nanoseconds since the epoch by
     /// its clock.
-    pub(super) async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
+    pub async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
         const FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
         self.events_of(FILTER, since).await
     }
 
     /// Events of containers that are created or removed from now on.
-    pub(super) async fn creations(&self) -> Result<EventStream, EngineError> {
+    pub async fn creations(&self) -> Result<EventStream, EngineError> {
         const FILTER: &str = r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
         self.events_of(FILTER, None).await
     }
 
     /// Events of containers with this label that are created, start or end from now on.
-    pub(super) async fn events_of_labelled(&self, label: &str) -> Result<EventStream, EngineError> {
+    pub async fn events_of_labelled(&self, label: &str) -> Result<EventStream, EngineError> {
         let actions = [
             "create", "start", "die", "died", "stop", "destroy", "remove",
         ];
@@ -348,7 +348,7 @@ impl DockerClient {
     }
 
     /// Checks that the engine still answers.
-    pub(super) async fn ping(&self, limit: Duration) -> Result<(), EngineError> {
+    pub async fn ping(&self, limit: Duration) -> Result<(), EngineError> {
         match within(limit, self.get("/_ping")).await {
             // A filter in front of the socket may refuse pings; its answer counts as well.
             Ok(_) | Err(EngineError::Status { .. }) => Ok(()),
@@ -357,21 +357,21 @@ impl DockerClient {
     }
 
     /// Details of the container with this full ID, running or not.
-    pub(super) async fn inspect(&self, id: &str) -> Result<Inspected, EngineError> {
+    pub async fn inspect(&self, id: &str) -> Result<Inspected, EngineError> {
         let path = format!("/containers/{}/json", percent_encoded(id));
         let body = self.fetch(&path, INSPECTED_BYTES_MAX).await?;
         Ok(types::inspected(&body)?)
     }
 
     /// The same where a failure is expected at times, for example for a container that was just removed.
-    pub(super) async fn try_inspect(&self, id: &str) -> Option<Inspected> {
+    pub async fn try_inspect(&self, id: &str) -> Option<Inspected> {
         let container = short_id(id);
         let log = |error| tracing::debug!(container, %error, "cannot inspect a container");
         self.inspect(id).await.map_err(log).ok()
     }
 
     /// The whole inspections of the container with this full ID, and of its image.
-    pub(super) async fn describe(&self, id: &str) -> Result<(Value, Value), EngineError> {
+    pub async fn describe(&self, id: &str) -> Result<(Value, Value), EngineError> {
         let path = format!("/containers/{}/json", percent_encoded(id));
         let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
         let image = percent_encoded(container["Image"].as_str().unwrap_or_default());
@@ -380,7 +380,7 @@ impl DockerClient {
     }
 
     /// The variables of the container with this full ID, as `NAME=value`. They may be secrets.
-    pub(super) async fn environment(&self, id: &str) -> Result<Vec<String>, EngineError> {
+    pub async fn environment(&self, id: &str) -> Result<Vec<String>, EngineError> {
         let path = format!("/containers/{}/json", percent_encoded(id));
         let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
         let variables = container["Config"]["Env"].as_array().into_iter().flatten();
@@ -391,7 +391,7 @@ impl DockerClient {
     }
 
     /// The aliases of the container with this full ID, in all its networks. Listings lack them.
-    pub(super) async fn aliases(&self, id: &str) -> Result<Vec<String>, EngineError> {
+    pub async fn aliases(&self, id: &str) -> Result<Vec<String>, EngineError> {
         let path = format!("/containers/{}/json", percent_encoded(id));
         let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
         let networks = container["NetworkSettings"]["Networks"].as_object();
@@ -407,7 +407,7 @@ impl DockerClient {
     }
 
     /// The descriptions of the volumes with this label.
-    pub(super) async fn volumes(&self, label: &str) -> Result<Vec<Value>, EngineError> {
+    pub async fn volumes(&self, label: &str) -> Result<Vec<Value>, EngineError> {
         let filter = serde_json::json!({ "label": [label] }).to_string();
         let path = format!("/volumes?filters={}", percent_encoded(&filter));
         let listing: Value = self.json(&path, LISTING_BYTES_MAX).await?;
@@ -415,12 +415,12 @@ impl DockerClient {
     }
 
     /// All networks.
-    pub(super) async fn networks(&self) -> Result<Vec<Network>, EngineError> {
+    pub async fn networks(&self) -> Result<Vec<Network>, EngineError> {
         self.json("/networks", LISTING_BYTES_MAX).await
     }
 
     /// The network with this name.
-    pub(super) async fn network(&self, name: &str) -> Result<Network, EngineError> {
+    pub async fn network(&self, name: &str) -> Result<Network, EngineError> {
         let path = format!("/networks/{}", percent_encoded(name));
         self.json(&path, INSPECTED_BYTES_MAX).await
     }
@@ -561,14 +561,15 @@ impl DockerClient {
 }
 
 /// The event stream of one connection.
-pub(super) struct EventStream {
+#[derive(Debug)]
+pub struct EventStream {
     body: Body,
     lines: LineBuffer,
 }
 
 impl EventStream {
     /// The next event. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<EngineEvent, EngineError> {
+    pub async fn next(&mut self) -> Result<EngineEvent, EngineError> {
         loop {
             match self.lines.pop() {
                 Some(Line::Whole(line)) => return Ok(types::event(&line)),

@@ -15,13 +15,13 @@ const SHORT_ID_DIGITS: usize = 12;
 
 /// Whether a socket that refuses connections is a mount of a deleted file, or lies in the mount of a deleted directory.
 /// Only through a mount can a path lead to a file without a directory entry.
-pub(super) fn is_old_mount(socket: &Path) -> bool {
+pub(crate) fn is_old_mount(socket: &Path) -> bool {
     let is_deleted = |path: &Path| fs::metadata(path).is_ok_and(|file| file.nlink() == 0);
     is_deleted(socket) || socket.parent().is_some_and(is_deleted)
 }
 
 /// The short ID of the container in which this process runs.
-pub(super) fn own_container() -> Option<String> {
+pub(crate) fn own_container() -> Option<String> {
     container_of(&fs::read_to_string(MOUNTS).ok()?).map(str::to_owned)
 }
 

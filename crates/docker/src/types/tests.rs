@@ -4,7 +4,6 @@ use catalog::Protocol;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{EngineHealth, binding::HostAddress, docker::fixtures::parse};
 
 #[test]
 fn malformed_container_hides_no_other() {
@@ -129,7 +128,8 @@ fn reads_health_from_the_listed_status() {
         ("Up 2 minutes (Paused)", None),
         ("Exited (0) 3 seconds ago", None),
     ] {
-        let container = parse(json!({"Id": "aa", "Status": status}));
+        let container: Container =
+            serde_json::from_value(json!({"Id": "aa", "Status": status})).unwrap();
         assert_eq!(container.health(), health, "{status}");
     }
 }

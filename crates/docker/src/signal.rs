@@ -28,7 +28,7 @@ const SIGNAL_NUMBERS: &[(&str, u8)] = &[
 ];
 
 /// Parses a signal as engines and images write it: `15`, `SIGTERM`, `TERM`, `SIGRTMIN+3`.
-pub(super) fn parse_signal(text: &str) -> Option<u8> {
+pub(crate) fn parse_signal(text: &str) -> Option<u8> {
     let text = text.trim().to_ascii_uppercase();
     if let Ok(number) = text.parse::<u8>() {
         return (1..=RTMAX).contains(&number).then_some(number);
@@ -51,7 +51,7 @@ pub(super) fn parse_signal(text: &str) -> Option<u8> {
 
 /// Whether a signal is meant to end any program. Other signals end a container only if they are its
 /// stop signal: `WINCH` for one, `RTMIN+3` for another.
-pub(super) fn is_stop_signal(signal: u8) -> bool {
+pub fn is_stop_signal(signal: u8) -> bool {
     matches!(signal, INT | QUIT | ABRT | KILL | TERM)
 }
 

@@ -4,7 +4,7 @@ use bytes::{Buf, BytesMut};
 
 /// Splits a stream at line feeds.
 #[derive(Debug)]
-pub(super) struct LineBuffer {
+pub struct LineBuffer {
     buffer: BytesMut,
     /// Length of the part of the buffer that is known to contain no line feed.
     scanned: usize,
@@ -15,7 +15,7 @@ pub(super) struct LineBuffer {
 
 /// One line of the stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Line {
+pub enum Line {
     /// A line without its line feed.
     Whole(BytesMut),
     /// A line longer than allowed; its bytes were dropped.
@@ -23,7 +23,7 @@ pub(super) enum Line {
 }
 
 impl LineBuffer {
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub fn new(bytes_max: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
             scanned: 0,
@@ -33,12 +33,12 @@ impl LineBuffer {
     }
 
     /// Adds received bytes. Lines should be popped before more is pushed.
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
     /// The next complete line.
-    pub(super) fn pop(&mut self) -> Option<Line> {
+    pub fn pop(&mut self) -> Option<Line> {
         loop {
             let Some(at) = self.buffer[self.scanned..]
                 .iter()

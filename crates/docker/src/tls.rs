@@ -23,7 +23,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 ///
 /// # Errors
 /// Returns the problem with the files, or with the engine's certificate.
-pub(super) async fn encrypt(
+pub(crate) async fn encrypt(
     stream: TcpStream,
     host: &str,
     certificates: Option<&Path>,
@@ -115,9 +115,9 @@ mod tests {
 
     #[tokio::test]
     async fn reads_ca_and_client_certificate_from_cert_path() {
-        let root = include_bytes!("../../../net/tests/vectors/tls/root.der");
-        let other = include_bytes!("../../../net/tests/vectors/tls/localhost.der");
-        let key = include_bytes!("../../../net/tests/vectors/tls/localhost.key.der");
+        let root = include_bytes!("../../net/tests/vectors/tls/root.der");
+        let other = include_bytes!("../../net/tests/vectors/tls/localhost.der");
+        let key = include_bytes!("../../net/tests/vectors/tls/localhost.key.der");
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text);
 
@@ -141,7 +141,7 @@ mod tests {
         // The server's own certificate, and an authority that has not issued it.
         write("ca.pem", &pem("CERTIFICATE", other)).unwrap();
         assert_eq!(connect(directory.path()).await.unwrap(), "hello");
-        let authority = include_bytes!("../../../net/tests/vectors/tls/authority.der");
+        let authority = include_bytes!("../../net/tests/vectors/tls/authority.der");
         write("ca.pem", &pem("CERTIFICATE", authority)).unwrap();
         assert!(connect(directory.path()).await.is_err());
     }

@@ -6,19 +6,19 @@
 
 mod container;
 mod event;
+mod host_address;
 mod inspection;
 mod mount;
 mod network;
 #[cfg(test)]
 mod tests;
 
-pub(super) use self::{
+pub use self::{
     container::{Container, Listing, PublishedPort, SERVICE_PORT, Unreadable, listing, short_id},
-    event::{EngineEvent, EventAction, event},
-    inspection::{Inspected, PortBinding, inspected},
+    event::{CHOICE_PREFIX, EngineEvent, EventAction},
+    host_address::{HostAddress, without_brackets},
+    inspection::{EngineHealth, Inspected, PortBinding},
+    mount::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
     network::Network,
 };
-pub use self::{
-    event::CHOICE_PREFIX,
-    mount::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
-};
+pub(crate) use self::{event::event, inspection::inspected};
