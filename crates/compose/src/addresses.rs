@@ -6,17 +6,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    str::FromStr,
 };
 
+use docker::Pool;
 use ipnet::IpNet;
 use problem::Problem;
 use serde_json::{Value, json};
 
-use crate::{
-    Failure,
-    networks::{USED, fixed_in, items, key, networks, parsed},
-    plan::Plan,
-};
+use crate::{Failure, plan::Plan};
 
 /// The fixed addresses of the stand-ins.
 #[derive(Debug, Default)]
@@ -30,13 +28,10 @@ pub struct Addresses {
 impl Addresses {
     pub fn of(plan: &Plan<'_>) -> Self {
         let mut addresses = Self::default();
-        for (network, settings) in networks(plan.project) {
+        for (network, settings) in &plan.project.networks {
             // Other hosts would choose the same addresses in a network that spans hosts.
-            if settings["driver"]
-                .as_str()
-                .is_none_or(|driver| driver == "bridge")
-            {
-                for pool in items(&settings["ipam"]["config"]) {
+            if settings.is_bridge() {
+                for pool in settings.pools() {
                     addresses.add_pool(plan, network, pool);
                 }
             }
@@ -61,17 +56,22 @@ impl Addresses {
     /// Adds the addresses of a stand-in to its settings.
     pub(crate) fn apply(&self, name: &str, mut settings: Value) -> Value {
         for (network, address) in self.given.get(name).into_iter().flatten() {
-            settings["networks"][network][key(*address)] = json!(address);
+            let key = if address.is_ipv4() {
+                "ipv4_address"
+            } else {
+                "ipv6_address"
+            };
+            settings["networks"][network][key] = json!(address);
         }
         settings
     }
 
-    fn add_pool(&mut self, plan: &Plan<'_>, network: &str, pool: &Value) {
-        let Some(subnet) = parsed::<IpNet>(&pool["subnet"]) else {
+    fn add_pool(&mut self, plan: &Plan<'_>, network: &str, pool: &Pool) {
+        let Some(subnet) = parsed::<IpNet>(pool.subnet.as_deref()) else {
             return;
         };
-        let range = parsed(&pool["ip_range"]).unwrap_or(subnet);
-        let fixed = fixed_in(plan.project, network);
+        let range = parsed(pool.range.as_deref()).unwrap_or(subnet);
+        let fixed = plan.project.fixed_in(network);
         let is_contested = fixed.iter().any(|address| range.contains(address));
         let taken = &taken_in(plan, network, pool, subnet) | &fixed;
         let mut free = range
@@ -82,7 +82,7 @@ impl Addresses {
             let mut addresses = addresses.iter().copied();
             addresses.find(|address| subnet.contains(address) && !fixed.contains(address))
         };
-        for name in stand_ins_in(plan, network, key(subnet.addr())) {
+        for name in stand_ins_in(plan, network, subnet) {
             let container = plan
                 .container(&name)
                 .filter(|container| container.is_stand_in);
@@ -107,7 +107,7 @@ impl Addresses {
 }
 
 /// The stand-ins in a network, without those that have the fixed address of the service that they replace.
-fn stand_ins_in(plan: &Plan<'_>, network: &str, key: &str) -> Vec<String> {
+fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
     let mut names = Vec::new();
     for (name, service) in &plan.project.services {
         let Some(attachment) = service.networks.get(network) else {
@@ -116,7 +116,8 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, key: &str) -> Vec<String> {
         if plan.doubles.contains(name.as_str()) {
             names.push(plan.double_of(name));
         }
-        let has_address = plan.project.is_own_network(network) && attachment[key].is_string();
+        let has_address = plan.project.is_own_network(network)
+            && attachment.has_fixed_address_like(subnet.addr());
         if plan.choice.stand_ins.contains_key(name) && !has_address {
             names.push(name.clone());
         }
@@ -125,14 +126,19 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, key: &str) -> Vec<String> {
 }
 
 /// The addresses of the network itself, and those of existing containers.
-fn taken_in(plan: &Plan<'_>, network: &str, pool: &Value, subnet: IpNet) -> BTreeSet<IpAddr> {
-    let listed = items(&pool["aux_addresses"]).chain(items(&plan.project.networks[network][USED]));
-    let mut taken: BTreeSet<IpAddr> = listed.filter_map(parsed).collect();
+fn taken_in(plan: &Plan<'_>, network: &str, pool: &Pool, subnet: IpNet) -> BTreeSet<IpAddr> {
+    let reserved = pool.reserved.iter().flat_map(BTreeMap::values);
+    let mut taken: BTreeSet<IpAddr> = reserved.filter_map(|text| text.parse().ok()).collect();
+    taken.extend(&plan.project.networks[network].used);
     taken.extend([subnet.network(), subnet.broadcast()]);
     let first = subnet.hosts().find(|address| *address != subnet.network());
-    taken.extend(parsed(&pool["gateway"]).or(first));
+    taken.extend(parsed(pool.gateway.as_deref()).or(first));
     for container in plan.containers {
         taken.extend(container.addresses.iter().chain(&container.fixed_addresses));
     }
     taken
+}
+
+fn parsed<T: FromStr>(text: Option<&str>) -> Option<T> {
+    text?.parse().ok()
 }

@@ -4,16 +4,20 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::plan::Plan;
+use crate::{
+    plan::Plan,
+    sections::{Build, Copied},
+};
 
 /// Key of a build with further contexts.
 const CONTEXTS: &str = "additional_contexts";
 
 /// Additions to the `build` of a local service or tool; null without any.
 pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
-    match borrowed(plan, name) {
-        Some(build) => with_builders(plan, build, build.clone()),
-        None => with_builders(plan, &plan.project.services[name].build, Value::Null),
+    match (borrowed(plan, name), &plan.project.services[name].build) {
+        (Some(build), _) => with_builders(plan, build, build.whole.clone()),
+        (None, Some(build)) => with_builders(plan, build, Value::Null),
+        (None, None) => Value::Null,
     }
 }
 
@@ -21,14 +25,15 @@ pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
 pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
-    let mut open = Vec::from_iter(
-        here.map(|name| borrowed(plan, name).unwrap_or_else(|| &services[*name].build)),
-    );
+    let mut open: Vec<_> = here
+        .filter_map(|name| borrowed(plan, name).or_else(|| services[*name].build.as_ref()))
+        .collect();
     while let Some(build) = open.pop() {
         for (_, name) in remote_contexts(plan, build) {
             let base = &services[name];
+            let build = base.build.as_ref();
             let settings = json!({
-                "build": with_builders(plan, &base.build, base.build.clone()),
+                "build": build.map(|build| with_builders(plan, build, build.whole.clone())),
                 "image": base.image,
                 "platform": base.platform,
                 "profiles": base.profiles,
@@ -36,7 +41,7 @@ pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
                 "deploy": { "replicas": 0 },
             });
             if builders.insert(builder_of(plan, name), settings).is_none() {
-                open.push(&base.build);
+                open.extend(build);
             }
         }
     }
@@ -44,9 +49,12 @@ pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
 }
 
 /// The build of a service's image, if only a service of another host has it.
-fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Value> {
+fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Copied<Build>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let image = service.image.as_str().filter(|_| service.build.is_null())?;
+    let image = service
+        .image
+        .as_deref()
+        .filter(|_| service.build.is_none())?;
     let services = project.services.iter();
     let builders = services.filter(|(name, _)| project.builds_image(name, image));
     if builders
@@ -56,11 +64,11 @@ fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Value> {
         return None;
     }
     let (_, builder) = builders.min_by_key(|(name, _)| !plan.is_active(name))?;
-    Some(&builder.build)
+    builder.build.as_ref()
 }
 
 /// Adds those contexts of `build` to `settings` that lead to [`builders`].
-fn with_builders(plan: &Plan<'_>, build: &Value, mut settings: Value) -> Value {
+fn with_builders(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
     for (context, name) in remote_contexts(plan, build) {
         settings[CONTEXTS][context] = json!(format!("service:{}", builder_of(plan, name)));
     }
@@ -68,8 +76,8 @@ fn with_builders(plan: &Plan<'_>, build: &Value, mut settings: Value) -> Value {
 }
 
 /// The contexts that name a service of another host, each with that service.
-fn remote_contexts<'a>(plan: &Plan<'_>, build: &'a Value) -> Vec<(&'a str, &'a str)> {
-    let contexts = build[CONTEXTS].as_object().into_iter().flatten();
+fn remote_contexts<'a>(plan: &Plan<'_>, build: &'a Build) -> Vec<(&'a str, &'a str)> {
+    let contexts = build.additional_contexts.iter();
     contexts
         .filter_map(|(context, source)| {
             Some((context.as_str(), source.as_str()?.strip_prefix("service:")?))

@@ -5,7 +5,7 @@
 use catalog::Protocol;
 use host::text::some_of;
 
-use crate::{networks::has_fixed_address, plan::Plan};
+use crate::plan::Plan;
 
 /// Maximum number of services in a note.
 const NAMED_MAX: usize = 8;
@@ -29,7 +29,10 @@ fn allow_lists(plan: &Plan<'_>) -> Option<String> {
     for (name, service) in &project.services {
         let is_served_here =
             |callee| plan.local.contains(callee) && !plan.is_called_directly(callee);
-        if service.networks.values().any(has_fixed_address)
+        if service
+            .networks
+            .values()
+            .any(|network| network.has_fixed_address())
             && project.callees(name).any(is_served_here)
         {
             callers.push(name);

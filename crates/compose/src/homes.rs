@@ -4,7 +4,7 @@
 //! choice never does, not even with `--force`: the deploy script of a returning host must not take the callers back.
 
 use catalog::HomeReason;
-use discovery::docker::is_for_logs_or_sockets;
+use docker::is_for_logs_or_sockets;
 use documents::{Home, Instance};
 
 use crate::{

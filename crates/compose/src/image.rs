@@ -5,7 +5,13 @@
 
 use std::{collections::BTreeSet, fs, io};
 
-use crate::{Failure, process::run, programs::failure};
+use docker::{DockerClient, within};
+
+use crate::{
+    Failure,
+    process::TIMEOUT,
+    programs::{cause_of, failure},
+};
 
 /// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for
 /// `up --pull always` and after a prune.
@@ -18,23 +24,16 @@ pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Makes the image, unless the engine has it.
-pub async fn provide() -> Result<(), Failure> {
-    if run(&["docker", "image", "inspect", NAME], &[])
-        .await
-        .is_ok()
-    {
+pub async fn provide(docker: &DockerClient) -> Result<(), Failure> {
+    if docker.image(NAME).await.is_ok() {
         return Ok(());
     }
     let fail = |cause: String| failure(&format!("cannot make the image {NAME}"), &cause);
     let archive = archive().map_err(|error| fail(error.to_string()))?;
-    let import = [
-        "docker",
-        "import",
-        "--change=ENV LD_LIBRARY_PATH=/lib",
-        "-",
-        NAME,
-    ];
-    run(&import, &archive).await.map(drop).map_err(fail)
+    let import = docker.import(NAME, "ENV LD_LIBRARY_PATH=/lib", archive);
+    within(TIMEOUT, import)
+        .await
+        .map_err(|error| fail(cause_of(&error)))
 }
 
 fn archive() -> io::Result<Vec<u8>> {

@@ -45,7 +45,10 @@ pub(crate) fn add_lock(
     container["network_mode"] = json!("none");
     container["restart"] = json!("no");
     // It waits for all that the job waits for, so that the job starts as soon as this host has the lock.
-    let mut depends_on = service.depends_on.clone();
+    let mut depends_on = serde_json::Map::new();
+    for (other, dependency) in &service.depends_on {
+        depends_on.insert(other.clone(), dependency.whole.clone());
+    }
     depends_on.extend(job["depends_on"].as_object().cloned().unwrap_or_default());
     container["depends_on"] = depends_on.into();
     if !plan.is_wanted(name) {

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use catalog::Timestamp;
-use discovery::docker::is_scratch_path;
+use docker::is_scratch_path;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::{
     contents::{may_hold_data, resolved},
+    sections::Volumes,
     storage::{Place, Usage},
 };
 
@@ -34,13 +34,14 @@ pub struct Mount {
 
 impl Mount {
     /// Finds its place. `volumes` are those of the project.
-    pub(crate) fn locate(&mut self, volumes: &Value) {
+    pub(crate) fn locate(&mut self, volumes: &Volumes) {
         let path = PathBuf::from(self.source.replace("$$", "$"));
         (self.place, self.holds_data) = match &*self.kind {
             "volume" if self.is_anonymous() => (None, !is_scratch_path(&self.target)),
             "volume" => {
-                let name = volumes[&self.source]["name"]
-                    .as_str()
+                let volume = volumes.get(&self.source);
+                let name = volume
+                    .and_then(|volume| volume.name.as_ref())
                     .unwrap_or(&self.source);
                 (Some(Place::Volume(name.to_owned())), true)
             }

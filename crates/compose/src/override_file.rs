@@ -12,9 +12,8 @@ use crate::{
     builds,
     choice::StandInChoice,
     image, jobs,
-    networks::items,
     plan::Plan,
-    project::{Project, aliases},
+    project::Project,
     stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
     targets::{PROJECT_VARIABLE, sides},
 };
@@ -139,7 +138,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Value {
             && plan.doubles.contains(callee)
             && (!plan.is_here(callee) || plan.is_recreated_by_plan(callee))
         {
-            settings["depends_on"][callee] = dependency.clone();
+            settings["depends_on"][callee] = dependency.whole.clone();
             settings["depends_on"][callee]["restart"] = json!(false);
         }
     }
@@ -194,9 +193,11 @@ fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandI
     if let Some(words) = settings["entrypoint"].as_array_mut() {
         match plan.lasting(name) {
             Some(container) => {
-                let is_partner =
-                    |word: &&Value| word.as_str().is_some_and(|word| word.starts_with(PARTNER));
-                words.extend(items(&container.entrypoint).filter(is_partner).cloned());
+                let kept = container.entrypoint.iter();
+                words.extend(
+                    kept.filter(|word| word.starts_with(PARTNER))
+                        .map(|word| json!(word)),
+                );
             }
             None => words.extend(partners(project, name)),
         }
@@ -222,9 +223,9 @@ fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandI
         let own = &mut settings["networks"][network];
         // In any other network, a fixed address may be in use by the service itself.
         if project.is_own_network(network) {
-            *own = attachment.clone();
+            *own = attachment.whole.clone();
         }
-        let mut names = Vec::from_iter(aliases(attachment).chain(shared_name).map(str::to_owned));
+        let mut names = Vec::from_iter(attachment.aliases().chain(shared_name).map(str::to_owned));
         if plan.is_linked_in_place(name) {
             names.extend(plan.link_aliases(name, network));
         }
@@ -255,11 +256,16 @@ fn double(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
     settings["image"] = json!(plan.image_of(&plan.double_of(name)));
     if let Some(words) = settings["entrypoint"].as_array_mut() {
         let lasting = plan.lasting(&plan.double_of(name));
-        match lasting.and_then(|container| container.entrypoint.as_array()) {
+        match lasting.filter(|container| !container.entrypoint.is_empty()) {
             // It opens further ports when the proxy asks for them, and a new partner names it.
             Some(kept) => {
                 words.truncate(WORDS_BEFORE_PORTS);
-                words.extend(kept.iter().skip(WORDS_BEFORE_PORTS).cloned());
+                words.extend(
+                    kept.entrypoint
+                        .iter()
+                        .skip(WORDS_BEFORE_PORTS)
+                        .map(|word| json!(word)),
+                );
             }
             None => words.extend(partners(plan.project, name)),
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use host::program_output::{output_within, piped};
-use tokio::{io::AsyncWriteExt as _, process::Command};
+use tokio::process::Command;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -27,33 +27,11 @@ pub(crate) async fn run_for_messages(words: &[impl AsRef<OsStr>]) -> Result<Stri
 
 /// Runs a program that changes containers. It has no time limit, since those of the containers are the user's.
 pub(crate) async fn run_to_end(words: &[impl AsRef<OsStr>]) -> Result<(), String> {
-    let mut command = sheltered(words);
+    let mut command = piped(words);
+    // Ctrl-C in a terminal does not reach another process group.
+    command.process_group(0);
     let outcome = command.stdin(Stdio::null()).output().await;
     judge(&command, outcome).map(drop)
-}
-
-/// Sends bytes to the engine, and returns all that it answers.
-pub(crate) async fn ask_engine(request: &[u8]) -> Result<String, String> {
-    let mut command = sheltered(&["docker", "system", "dial-stdio"]);
-    let outcome = async {
-        let mut child = command.spawn()?;
-        // The engine cancels a request whose client has closed its side.
-        let mut stdin = child.stdin.take();
-        if let Some(stdin) = &mut stdin {
-            let _ = stdin.write_all(request).await;
-        }
-        child.wait_with_output().await
-    };
-    let outcome = outcome.await;
-    let output = judge(&command, outcome)?;
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-/// A command in a process group of its own, which Ctrl-C in a terminal does not reach.
-fn sheltered(words: &[impl AsRef<OsStr>]) -> Command {
-    let mut command = piped(words);
-    command.process_group(0);
-    command
 }
 
 async fn within_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {

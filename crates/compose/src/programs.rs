@@ -1,4 +1,4 @@
-//! Calls of Compose and of `docker`. They find the engine as the user's own commands do.
+//! Calls of Compose, and questions to the engine. They find it as the user's own commands do.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,20 +8,20 @@ use std::{
 
 use catalog::Timestamp;
 use discovery::docker::{
-    ContainerMount,
     choice::FILES,
     project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
 };
+use docker::{
+    ContainerMount, ContainerState, Description, DockerClient, EngineError, Filter, HealthState,
+};
 use documents::{StandInDirectory, selection::short_id};
 use problem::{Problem, shell_word};
-use serde_json::Value;
 
 use crate::{
     Failure,
     contents::{may_hold_data, resolved},
     files::Files,
-    networks,
-    process::run,
+    process::{TIMEOUT, run},
     project::Project,
     storage::{Place, Usage},
     targets,
@@ -32,6 +32,11 @@ use crate::{
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
 /// What `docker` and Compose say, in lower case, to a user who may not open the engine's socket.
 const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
+
+/// Compose's label with the name of a container's service.
+pub(crate) const SERVICE: &str = "com.docker.compose.service";
+/// Leaves out the containers of `docker compose run`.
+const NO_ONE_OFF: Filter<'_> = Filter::Label("com.docker.compose.oneoff=False");
 
 /// Compose, with the user's flags.
 #[derive(Debug)]
@@ -50,13 +55,12 @@ pub struct LocalContainer {
     pub is_stand_in: bool,
     /// Whether it runs, is paused, or waits for a restart.
     pub is_running: bool,
-    /// The engine's word, such as `created`, `restarting` or `exited`.
-    pub status: String,
+    pub status: ContainerState,
     pub exit_code: i64,
     /// Number of restarts by the engine.
     pub restarts: u64,
-    /// `starting`, `healthy` or `unhealthy`; empty without a `healthcheck`.
-    pub health: String,
+    /// The state of its `healthcheck`.
+    pub health: HealthState,
     /// Output of the last run of that check.
     pub health_output: String,
     pub(crate) exposes_ports: bool,
@@ -83,7 +87,7 @@ pub struct LocalContainer {
     /// Compose recreates it when the settings of its service have another hash.
     pub(crate) hash: String,
     pub image: Option<String>,
-    pub(crate) entrypoint: Value,
+    pub(crate) entrypoint: Vec<String>,
     /// The names that an override file has linked, each with its [target](crate::links).
     pub(crate) links: BTreeMap<String, String>,
     /// The targets among its aliases.
@@ -103,6 +107,62 @@ pub struct Validated {
 }
 
 impl LocalContainer {
+    pub(crate) fn new(project: &str, container: &Description) -> Self {
+        let (state, config) = (&container.state, &container.config);
+        let (networks, mounts) = (&container.network_settings, container.mounts());
+        let label = |name| config.label(name).unwrap_or_default();
+        let created = time(&container.created).unwrap_or(Timestamp::EPOCH);
+        let fixed_addresses: Vec<_> = networks.fixed_addresses().collect();
+        Self {
+            id: short_id(&container.id).to_owned(),
+            name: container.name().to_owned(),
+            service: label(SERVICE).to_owned(),
+            is_stand_in: config.label(STAND_IN).is_some(),
+            is_running: state.running,
+            status: state.status.clone(),
+            exit_code: state.exit_code,
+            restarts: container.restart_count,
+            health: state.health.status,
+            health_output: state.health.output().to_owned(),
+            exposes_ports: container.exposes_ports(),
+            has_fixed_place: container.publishes_ports() || !fixed_addresses.is_empty(),
+            has_writable_mount: mounts
+                .iter()
+                .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
+            usages: mounts
+                .iter()
+                .filter_map(|mount| usage(label(SERVICE), mount, created))
+                .collect(),
+            path_variables: path_variables(&config.env),
+            last_run: time(&state.started_at).max(time(&state.finished_at)),
+            anonymous_volume: mounts
+                .iter()
+                .find(|mount| mount.is_data_volume() && mount.is_anonymous())
+                .map(|mount| mount.name.clone()),
+            has_labels: config.label(NAME).is_some(),
+            announced: label(SERVICES)
+                .split_terminator(',')
+                .map(str::to_owned)
+                .collect(),
+            is_accepted_copy: label(DATA) == ACCEPTED_COPY,
+            created: container.created.clone(),
+            files: label(FILES).split(',').map(PathBuf::from).collect(),
+            hash: label("com.docker.compose.config-hash").to_owned(),
+            image: config.image.clone(),
+            entrypoint: config.entrypoint.clone(),
+            links: networks
+                .links()
+                .filter_map(|link| targets::parse_link(link, project))
+                .collect(),
+            targets: networks
+                .aliases()
+                .filter_map(|alias| targets::parse_alias(alias, project))
+                .collect(),
+            addresses: networks.addresses().collect(),
+            fixed_addresses,
+        }
+    }
+
     /// Whether Compose has created it without the settings of an override file.
     pub fn is_uncovered(&self) -> bool {
         !self.has_labels && !self.is_stand_in
@@ -110,11 +170,11 @@ impl LocalContainer {
 
     /// Whether its program exists now.
     pub fn is_up(&self) -> bool {
-        self.is_running && self.status != "restarting"
+        self.is_running && self.status != ContainerState::Restarting
     }
 
     pub fn has_succeeded(&self) -> bool {
-        self.status == "exited" && self.exit_code == 0
+        self.status == ContainerState::Exited && self.exit_code == 0
     }
 
     /// The tag of its image; empty if it has none.
@@ -315,99 +375,24 @@ fn flags(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
         .flat_map(move |path| [flag.to_owned(), path.display().to_string()])
 }
 
-pub async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
-    let of_project = format!("--filter=label=com.docker.compose.project={project}");
-    let inspected = inspect(&[
-        &of_project,
-        "--filter=label=com.docker.compose.oneoff=False",
-    ])
-    .await?;
-    Ok(local_containers(project, &inspected))
+/// Returns the client for all requests of one command.
+pub fn docker() -> DockerClient {
+    DockerClient::of_command_line(TIMEOUT)
 }
 
-/// The same for the containers with these IDs.
-pub(crate) async fn describe(project: &str, ids: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
-    let inspected = descriptions(ids).await;
-    let inspected = inspected.map_err(|cause| failure("cannot inspect a container", &cause))?;
-    Ok(local_containers(project, &inspected))
+/// The label that Compose gives to all things of a project, with its value.
+pub(crate) fn project_label(project: &str) -> String {
+    format!("com.docker.compose.project={project}")
 }
 
-fn local_containers(project: &str, inspected: &[Value]) -> Vec<LocalContainer> {
-    let containers = inspected.iter().map(|container| {
-        let labels = &container["Config"]["Labels"];
-        let mounts = ContainerMount::list(&container["Mounts"]);
-        let service = text(&labels["com.docker.compose.service"]);
-        let created = time(&container["Created"]).unwrap_or(Timestamp::EPOCH);
-        let networks = container["NetworkSettings"]["Networks"].as_object();
-        let networks = || networks.into_iter().flat_map(|networks| networks.values());
-        let listed = |key: &'static str| {
-            networks()
-                .filter_map(move |network| network[key].as_array())
-                .flatten()
-                .map(text)
-        };
-        let addresses = |keys: [&str; 2]| {
-            let values = networks().flat_map(|network| keys.map(|key| network.pointer(key)));
-            Vec::from_iter(values.flatten().filter_map(networks::parsed::<IpAddr>))
-        };
-        let (state, fixed_addresses) = (
-            &container["State"],
-            addresses(["/IPAMConfig/IPv4Address", "/IPAMConfig/IPv6Address"]),
-        );
-        let last_check = state["Health"]["Log"].as_array().and_then(|log| log.last());
-        let has_entries =
-            |value: &Value| value.as_object().is_some_and(|entries| !entries.is_empty());
-        LocalContainer {
-            id: short_id(text(&container["Id"])).to_owned(),
-            name: text(&container["Name"]).trim_start_matches('/').to_owned(),
-            status: text(&state["Status"]).to_owned(),
-            exit_code: state["ExitCode"].as_i64().unwrap_or_default(),
-            restarts: container["RestartCount"].as_u64().unwrap_or_default(),
-            health: text(&state["Health"]["Status"]).to_owned(),
-            health_output: last_check
-                .map_or("", |check| text(&check["Output"]))
-                .to_owned(),
-            exposes_ports: has_entries(&container["Config"]["ExposedPorts"]),
-            has_fixed_place: has_entries(&container["HostConfig"]["PortBindings"])
-                || !fixed_addresses.is_empty(),
-            has_writable_mount: mounts
-                .iter()
-                .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
-            usages: mounts
-                .iter()
-                .filter_map(|mount| usage(service, mount, created))
-                .collect(),
-            last_run: time(&state["StartedAt"]).max(time(&state["FinishedAt"])),
-            path_variables: path_variables(&container["Config"]["Env"]),
-            hash: text(&labels["com.docker.compose.config-hash"]).to_owned(),
-            image: container["Config"]["Image"].as_str().map(str::to_owned),
-            entrypoint: container["Config"]["Entrypoint"].clone(),
-            links: listed("Links")
-                .filter_map(|link| targets::parse_link(link, project))
-                .collect(),
-            targets: listed("Aliases")
-                .filter_map(|alias| targets::parse_alias(alias, project))
-                .collect(),
-            addresses: addresses(["/IPAddress", "/GlobalIPv6Address"]),
-            fixed_addresses,
-            service: service.to_owned(),
-            is_stand_in: labels[STAND_IN].is_string(),
-            is_running: state["Running"] == true,
-            anonymous_volume: mounts
-                .iter()
-                .find(|mount| mount.is_data_volume() && mount.is_anonymous())
-                .map(|mount| mount.name.clone()),
-            has_labels: labels[NAME].is_string(),
-            announced: text(&labels[SERVICES])
-                .split_terminator(',')
-                .map(str::to_owned)
-                .collect(),
-            is_accepted_copy: labels[DATA] == ACCEPTED_COPY,
-            created: text(&container["Created"]).to_owned(),
-            files: text(&labels[FILES]).split(',').map(PathBuf::from).collect(),
-        }
-    });
-    containers.collect()
+pub async fn containers(
+    docker: &DockerClient,
+    project: &str,
+) -> Result<Vec<LocalContainer>, Failure> {
+    let label = project_label(project);
+    let described = describe_all(docker, &[Filter::Label(&label), NO_ONE_OFF]).await?;
+    let local = |container| LocalContainer::new(project, container);
+    Ok(described.iter().map(local).collect())
 }
 
 /// Returns `None` for a mount that holds no data.
@@ -431,8 +416,8 @@ fn usage(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<Usag
     })
 }
 
-fn path_variables(environment: &Value) -> Vec<(String, String)> {
-    let variables = networks::items(environment).filter_map(|entry| text(entry).split_once('='));
+fn path_variables(environment: &[String]) -> Vec<(String, String)> {
+    let variables = environment.iter().filter_map(|entry| entry.split_once('='));
     let paths = variables.filter(|(name, value)| name.contains("DATA") && value.starts_with('/'));
     paths
         .map(|(name, path)| (name.to_owned(), path.to_owned()))
@@ -440,35 +425,26 @@ fn path_variables(environment: &Value) -> Vec<(String, String)> {
 }
 
 /// The engine gives the year 1 for "never".
-fn time(value: &Value) -> Option<Timestamp> {
-    text(value)
-        .parse()
-        .ok()
-        .filter(|time| *time > Timestamp::EPOCH)
+fn time(text: &str) -> Option<Timestamp> {
+    text.parse().ok().filter(|time| *time > Timestamp::EPOCH)
 }
 
 /// Returns the running containers of all projects that have a mount at one of these paths.
-pub(crate) async fn containers_with_mounts(paths: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
-    let volumes: Vec<_> = paths
-        .iter()
-        .map(|path| format!("--filter=volume={path}"))
-        .collect();
-    let mut filters = vec![
-        "--filter=status=running",
-        "--filter=label=com.docker.compose.oneoff=False",
-    ];
-    filters.extend(volumes.iter().map(String::as_str));
-    Ok(local_containers("", &inspect(&filters).await?))
+pub(crate) async fn containers_with_mounts(
+    docker: &DockerClient,
+    paths: &[&str],
+) -> Result<Vec<LocalContainer>, Failure> {
+    let mut filters = vec![Filter::Running, NO_ONE_OFF];
+    filters.extend(paths.iter().copied().map(Filter::MountAt));
+    let described = describe_all(docker, &filters).await?;
+    let local = |container| LocalContainer::new("", container);
+    Ok(described.iter().map(local).collect())
 }
 
 /// Fails if `docker` leads to another engine than the one with this identity, which the agent watches.
-pub async fn require_engine(identity: &[String]) -> Result<(), Failure> {
-    let format = "--format={{.Name}}\n{{.DockerRootDir}}\n{{.ID}}";
-    // Podman's own client lacks these keys, and the other calls report an engine that is away.
-    let described = run(&["docker", "info", format], &[])
-        .await
-        .unwrap_or_default();
-    let own: Vec<_> = described.trim().lines().collect();
+pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Result<(), Failure> {
+    // The other requests report an engine that is away.
+    let own = docker.info().await.unwrap_or_default().identity();
     if own
         .iter()
         .zip(identity)
@@ -483,38 +459,31 @@ pub async fn require_engine(identity: &[String]) -> Result<(), Failure> {
 }
 
 /// Adds the subnets of the external networks in which a service has a fixed address.
-pub async fn describe_networks(project: &mut Project) {
-    for network in networks::external_networks(project) {
-        let settings = &mut project.networks[&network];
-        let inspect = ["docker", "network", "inspect", text(&settings["name"])];
+pub async fn describe_networks(docker: &DockerClient, project: &mut Project) {
+    for key in project.undescribed_networks() {
         // `up` reports a missing network.
-        let described = run(&inspect, &[]).await.unwrap_or_default();
-        let described: Value = serde_json::from_str(&described).unwrap_or_default();
-        networks::add_description(settings, &described[0]);
+        if let Some(network) = project.networks.get_mut(&key)
+            && let Ok(described) = docker.network(&network.name).await
+        {
+            network.add_description(&described);
+        }
     }
 }
 
-/// Returns the names of the engine's volumes that pass these filters, one in each line.
-pub(crate) async fn volumes(filters: &[&str]) -> Result<String, Failure> {
-    let listed = run(
-        &[&["docker", "volume", "ls", "--quiet"], filters].concat(),
-        &[],
-    )
-    .await;
-    listed.map_err(|cause| failure("cannot list the volumes of this host", &cause))
-}
-
 /// Returns the path at which the engine finds the agent's directory for stand-ins.
-pub async fn host_path(directory: &StandInDirectory) -> Result<String, Failure> {
+pub async fn host_path(
+    docker: &DockerClient,
+    directory: &StandInDirectory,
+) -> Result<String, Failure> {
     let agent = match &directory.container {
-        Some(id) => inspect(&[&format!("--filter=id={id}")]).await?.pop(),
+        Some(id) => describe_all(docker, &[Filter::Id(id)]).await?.pop(),
         None => None,
     };
     // An engine that does not know the agent's container runs in it too.
     let Some(agent) = agent else {
         return Ok(directory.path.clone());
     };
-    let mounts = ContainerMount::list(&agent["Mounts"]);
+    let mounts = agent.mounts();
     let covering = mounts.iter().filter_map(|mount| {
         let rest = Path::new(&directory.path)
             .strip_prefix(&mount.destination)
@@ -532,31 +501,32 @@ pub async fn host_path(directory: &StandInDirectory) -> Result<String, Failure> 
     }
 }
 
-/// Describes the containers that pass these filters of `docker ps`.
-async fn inspect(filters: &[&str]) -> Result<Vec<Value>, Failure> {
-    let describe = async {
-        let ids = run(
-            &[&["docker", "ps", "--all", "--quiet"], filters].concat(),
-            &[],
-        )
-        .await?;
-        descriptions(&Vec::from_iter(ids.lines())).await
+async fn describe_all(
+    docker: &DockerClient,
+    filters: &[Filter<'_>],
+) -> Result<Vec<Description>, Failure> {
+    let described = docker.describe_all(filters).await;
+    described.map_err(|error| engine_failure("cannot list the containers of this host", &error))
+}
+
+/// Returns the failure of a request to the engine.
+pub(crate) fn engine_failure(what: &str, error: &EngineError) -> Failure {
+    failure(what, &cause_of(error))
+}
+
+/// Has the engine's whole message, whose end is often the reason, and not the path of the request.
+pub(crate) fn cause_of(error: &EngineError) -> String {
+    let (message, status) = match error {
+        EngineError::NotFound { message, .. } => (message, 404),
+        EngineError::Status {
+            message, status, ..
+        } => (message, status.as_u16()),
+        _ => return error.to_string(),
     };
-    describe
-        .await
-        .map_err(|cause| failure("cannot list the containers of this host", &cause))
-}
-
-async fn descriptions(ids: &[&str]) -> Result<Vec<Value>, String> {
-    if ids.is_empty() {
-        return Ok(Vec::new());
-    }
-    let described = run(&[&["docker", "container", "inspect"], ids].concat(), &[]).await?;
-    serde_json::from_str(&described).map_err(|error| error.to_string())
-}
-
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+    format!(
+        "{} (engine, status {status})",
+        message.trim().replace('\n', " ")
+    )
 }
 
 /// Returns the failure of a call of `docker` or Compose, whose message is the `cause`.

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     path::Path,
 };
 
@@ -16,15 +17,21 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 pub use crate::mount::Mount;
-use crate::storage::{Contents, Place, Survey};
+use crate::{
+    sections::{
+        Attachment, Build, Condition, Copied, Dependency, Deploy, Healthcheck, Hook, Network, Port,
+        Volume, Volumes,
+    },
+    storage::{Contents, Place, Survey},
+};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Project {
     pub name: String,
     pub services: BTreeMap<String, ComposeService>,
-    pub(crate) networks: Value,
-    volumes: Value,
+    pub(crate) networks: BTreeMap<String, Network>,
+    volumes: Volumes,
     /// What this host has in the places of its services.
     #[serde(skip)]
     pub(crate) survey: Survey,
@@ -33,17 +40,17 @@ pub struct Project {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ComposeService {
-    pub image: Value,
-    pub build: Value,
+    pub image: Option<String>,
+    pub build: Option<Copied<Build>>,
     pub platform: Value,
     pub command: Value,
-    pub healthcheck: Value,
+    healthcheck: Healthcheck,
     pub container_name: Option<String>,
     pub hostname: Option<String>,
     pub labels: Map<String, Value>,
     pub environment: Map<String, Value>,
-    pub networks: Map<String, Value>,
-    pub depends_on: Map<String, Value>,
+    pub networks: BTreeMap<String, Copied<Attachment>>,
+    pub depends_on: BTreeMap<String, Copied<Dependency>>,
     pub profiles: Vec<String>,
     /// Whether `up` starts it although it is in a profile.
     #[serde(skip)]
@@ -52,10 +59,10 @@ pub struct ComposeService {
     pub external_links: Vec<String>,
     pub network_mode: String,
     restart: String,
-    pub(crate) scale: Value,
-    pub(crate) deploy: Value,
-    pub(crate) stop_grace_period: Value,
-    pub(crate) pre_stop: Vec<Value>,
+    pub(crate) scale: Option<i64>,
+    pub(crate) deploy: Deploy,
+    pub(crate) stop_grace_period: Option<String>,
+    pub(crate) pre_stop: Vec<Hook>,
     pub(crate) pull_policy: String,
     pub(crate) mac_address: Option<String>,
     pid: String,
@@ -63,7 +70,7 @@ pub struct ComposeService {
     pub(crate) volumes_from: Vec<String>,
     pub volumes: Vec<Mount>,
     expose: Vec<String>,
-    pub(crate) ports: Vec<Value>,
+    pub(crate) ports: Vec<Port>,
 }
 
 impl Project {
@@ -86,10 +93,14 @@ impl Project {
     pub(crate) fn find_sources(&mut self, directory: &Path) {
         let directory = Path::new(".").join(directory).canonicalize().ok();
         for service in self.services.values_mut() {
+            let context = service
+                .build
+                .as_ref()
+                .and_then(|build| build.context.as_ref());
             for mount in service.volumes.iter_mut().filter(|mount| mount.is_bind()) {
                 let path = Path::new(&mount.source).canonicalize().ok();
-                mount.is_source = service.build["context"] == mount.source
-                    || (path.is_some() && path == directory);
+                mount.is_source =
+                    context == Some(&mount.source) || (path.is_some() && path == directory);
             }
         }
     }
@@ -111,7 +122,7 @@ impl Project {
             .services
             .values()
             .filter_map(|other| other.depends_on.get(name));
-        dependencies.any(|dependency| dependency["condition"] == "service_completed_successfully")
+        dependencies.any(|dependency| dependency.condition == Condition::Completed)
     }
 
     /// The services that one can call by name. They do not depend on the hosts on which services run.
@@ -144,7 +155,7 @@ impl Project {
             .iter()
             .filter(|(network, _)| is_meant(network));
         let mut names =
-            BTreeSet::from_iter(networks.flat_map(|(_, attachment)| aliases(attachment)));
+            BTreeSet::from_iter(networks.flat_map(|(_, attachment)| attachment.aliases()));
         names.insert(name);
         names.extend(service.container_name.as_deref());
         names.extend(service.hostname.as_deref());
@@ -201,13 +212,14 @@ impl Project {
     /// Whether a service is another command in the image of a sibling, and nothing leads to it.
     pub(crate) fn is_other_command(&self, name: &str) -> bool {
         let service = &self.services[name];
-        let is_same = |one: &Value, other: &Value| !one.is_null() && one == other;
         let mut others = self
             .services
             .iter()
             .filter(|(other, _)| *other != name && !self.is_job(other));
         let has_sibling = others.any(|(_, other)| {
-            is_same(&service.image, &other.image) || is_same(&service.build, &other.build)
+            let builds = service.build.as_ref().zip(other.build.as_ref());
+            (service.image.is_some() && service.image == other.image)
+                || builds.is_some_and(|(own, theirs)| own.whole == theirs.whole)
         });
         has_sibling && !service.command.is_null() && !self.is_called(name)
     }
@@ -242,8 +254,8 @@ impl Project {
     /// Whether the `build` of a service makes this image.
     pub(crate) fn builds_image(&self, builder: &str, image: &str) -> bool {
         let (service, default) = (&self.services[builder], format!("{}-{builder}", self.name));
-        let built = service.image.as_str().unwrap_or(&default);
-        !service.build.is_null()
+        let built = service.image.as_deref().unwrap_or(&default);
+        service.build.is_some()
             && built.trim_end_matches(":latest") == image.trim_end_matches(":latest")
     }
 
@@ -279,11 +291,26 @@ impl Project {
 
     /// Whether a network exists for this project and this host alone.
     pub fn is_own_network(&self, name: &str) -> bool {
-        let network = &self.networks[name];
-        network["external"] != true
-            && network["driver"]
-                .as_str()
-                .is_none_or(|driver| driver == "bridge")
+        let network = self.networks.get(name);
+        network.is_none_or(|network| !network.external && network.is_bridge())
+    }
+
+    /// The fixed addresses of all services in a network, wherever they run.
+    pub(crate) fn fixed_in(&self, network: &str) -> BTreeSet<IpAddr> {
+        let services = self.services.values();
+        let attachments = services.filter_map(|service| service.networks.get(network));
+        attachments
+            .flat_map(|attachment| attachment.fixed_addresses())
+            .collect()
+    }
+
+    /// The networks with a fixed address whose subnets only the engine knows.
+    pub(crate) fn undescribed_networks(&self) -> Vec<String> {
+        self.networks
+            .iter()
+            .filter(|(name, network)| network.external && !self.fixed_in(name).is_empty())
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Whether two mounts lead to the same files on one host, and to different ones on two.
@@ -292,14 +319,7 @@ impl Project {
         {
             return false;
         }
-        let volume = &self.volumes[&one.source];
-        let is_remote = volume["driver"]
-            .as_str()
-            .is_some_and(|driver| driver != "local")
-            || matches!(
-                volume["driver_opts"]["type"].as_str(),
-                Some("nfs" | "nfs4" | "cifs" | "ceph" | "glusterfs")
-            );
+        let is_remote = self.volumes.get(&one.source).is_some_and(Volume::is_remote);
         // A program that mounts its source code has no use for the data of other services below it.
         let contains = |outer: &Mount, inner: &Mount| !outer.is_source && outer.contains(inner);
         !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))
@@ -321,7 +341,7 @@ impl ComposeService {
     }
 
     pub(crate) fn has_check(&self) -> bool {
-        self.healthcheck["test"].is_array() || self.label("HealthCheck").is_some()
+        self.healthcheck.test.is_some() || self.label("HealthCheck").is_some()
     }
 
     /// Whether the engine restarts it even after a successful end, so that it is no single command.
@@ -331,11 +351,10 @@ impl ComposeService {
 
     /// Number of containers that `up` leaves.
     pub fn replicas(&self) -> usize {
-        let number = self
-            .scale
-            .as_u64()
-            .or_else(|| self.deploy["replicas"].as_u64());
-        number.map_or(1, |number| usize::try_from(number).unwrap_or(usize::MAX))
+        let mut numbers = self.scale.into_iter().chain(self.deploy.replicas);
+        numbers
+            .find_map(|number| number.try_into().ok())
+            .unwrap_or(1)
     }
 
     /// Whether the file asks for no container, as for a base image.
@@ -395,7 +414,7 @@ impl ComposeService {
         let required = self
             .depends_on
             .iter()
-            .filter(|(_, dependency)| dependency["required"] != false);
+            .filter(|(_, dependency)| dependency.is_required());
         required.map(|(name, _)| name.as_str())
     }
 
@@ -468,8 +487,8 @@ impl ComposeService {
         let published = self.ports.iter().map(|port| {
             format!(
                 "{}/{}",
-                port["target"],
-                port["protocol"].as_str().unwrap_or("tcp")
+                port.target,
+                port.protocol.as_deref().unwrap_or("tcp")
             )
         });
         let ranges = self.expose.iter().cloned().chain(published);
@@ -478,15 +497,6 @@ impl ComposeService {
             .flatten()
             .collect()
     }
-}
-
-/// The aliases in a service's settings for one network.
-pub(crate) fn aliases(attachment: &Value) -> impl Iterator<Item = &str> {
-    attachment["aliases"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
 }
 
 /// Parses `80`, `53/udp` or `8000-8010`.

@@ -8,15 +8,16 @@ use std::{collections::BTreeSet, path::Path};
 use discovery::docker::choice::{
     ChoiceBody, ChoiceHead, DataService, LABEL, Peer, StoredChoice, VERSION, VOLUME_PREFIX,
 };
+use docker::{DockerClient, Filter, within};
 use serde::Deserialize as _;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     Failure,
     choice::Choice,
     plan::Plan,
-    process::run,
-    programs::{LocalContainer, failure},
+    process::TIMEOUT,
+    programs::{LocalContainer, engine_failure, failure},
     project::Project,
     storage::Place,
 };
@@ -24,23 +25,23 @@ use crate::{
 /// The volumes with choices for one project.
 #[derive(Debug)]
 pub struct Store {
+    docker: DockerClient,
     volumes: Vec<String>,
     latest: Option<StoredChoice>,
 }
 
 impl Store {
-    pub async fn open(project: &str) -> Result<Self, Failure> {
-        let mut described = describe_volumes()
+    pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Failure> {
+        let mut described = docker
+            .volumes(&[Filter::Label(LABEL)])
             .await
-            .map_err(|cause| failure("cannot list the volumes of this host", &cause))?;
+            .map_err(|error| engine_failure("cannot list the volumes of this host", &error))?;
         described.retain(|volume| {
             StoredChoice::of_volume(volume).is_some_and(|choice| choice.head.project == project)
         });
-        let names = described
-            .iter()
-            .filter_map(|volume| volume["Name"].as_str());
         Ok(Self {
-            volumes: names.map(str::to_owned).collect(),
+            docker: docker.clone(),
+            volumes: described.iter().map(|volume| volume.name.clone()).collect(),
             latest: StoredChoice::latest(&described).remove(project),
         })
     }
@@ -82,36 +83,22 @@ impl Store {
             project,
             number,
         };
-        let label = format!("--label={LABEL}={}", StoredChoice { head, body }.label());
-        run(&["docker", "volume", "create", &label, &name], &[])
+        let label = StoredChoice { head, body }.label();
+        within(TIMEOUT, self.docker.create_volume(&name, (LABEL, &label)))
             .await
-            .map_err(|cause| failure("cannot store the choice in the engine", &cause))?;
+            .map_err(|error| engine_failure("cannot store the choice in the engine", &error))?;
         self.clear().await
     }
 
     /// Removes the volumes that existed when it was opened.
     pub async fn clear(&self) -> Result<(), Failure> {
         for volume in &self.volumes {
-            run(&["docker", "volume", "rm", volume], &[])
+            within(TIMEOUT, self.docker.remove_volume(volume))
                 .await
-                .map_err(|cause| failure("cannot remove the earlier choice", &cause))?;
+                .map_err(|error| engine_failure("cannot remove the earlier choice", &error))?;
         }
         Ok(())
     }
-}
-
-async fn describe_volumes() -> Result<Vec<Value>, String> {
-    let filter = format!("--filter=label={LABEL}");
-    let names = run(&["docker", "volume", "ls", "--quiet", &filter], &[]).await?;
-    if names.trim().is_empty() {
-        return Ok(Vec::new());
-    }
-    let words = Vec::from_iter(
-        ["docker", "volume", "inspect"]
-            .into_iter()
-            .chain(names.lines()),
-    );
-    serde_json::from_str(&run(&words, &[]).await?).map_err(|error| error.to_string())
 }
 
 fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
@@ -220,8 +207,9 @@ mod tests {
     #[test]
     fn choices_of_released_versions_are_read_and_written() {
         for (release, text) in host::released::files("choice-labels.json") {
-            let labels: Value = serde_json::from_str(&text).unwrap();
-            let stored = StoredChoice::of_volume(&json!({ "Labels": labels })).unwrap();
+            let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
+            let volume = serde_json::from_value(json!({ "Labels": labels })).unwrap();
+            let stored = StoredChoice::of_volume(&volume).unwrap();
             assert_eq!(stored.label(), labels[LABEL], "{release}");
             host::released::assert_messages_survive::<Choice>([stored
                 .body

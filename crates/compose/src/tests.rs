@@ -441,9 +441,13 @@ fn stand_ins_take_no_fixed_address() {
     let mut project = project(
         json!({ "dns": at("10.0.0.2"), "web": at("10.0.0.6"), "db": { "networks": { "net": null } } }),
     );
+    let describe = |project: &mut Project, described: &Value| {
+        let network = project.networks.entry("net".into()).or_default();
+        network.add_description(&serde_json::from_value(described.clone()).unwrap());
+    };
     let pool = json!({ "Subnet": "10.0.0.0/29", "Gateway": "10.0.0.1" });
     let mut described = json!({ "Driver": "bridge", "IPAM": { "Config": [pool] } });
-    crate::networks::add_description(&mut project.networks["net"], &described);
+    describe(&mut project, &described);
     let file = file(&project, "web", "");
     for (name, last) in [
         ("db-stand-in", 5),
@@ -457,7 +461,7 @@ fn stand_ins_take_no_fixed_address() {
         );
     }
     described["Containers"] = json!({ "0a1b": { "IPv4Address": "10.0.0.4/29" } });
-    crate::networks::add_description(&mut project.networks["net"], &described);
+    describe(&mut project, &described);
     let cluster = cluster(&[]);
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert!(addresses::Addresses::of(&plan).check().is_err());

@@ -1,18 +1,20 @@
 //! The look into the volumes and directories of a project on this host.
 
-use std::{collections::BTreeSet, io, process::Stdio, time::SystemTime};
+use std::{collections::BTreeSet, time::SystemTime};
 
 use catalog::Timestamp;
+use docker::{DockerClient, Filter, within};
 use problem::Problem;
-use tokio::{process::Command, time::timeout};
+use serde_json::json;
+use tokio::time::timeout;
 
 use crate::{
     Failure,
     choice::Choice,
     contents::{self, archive_has_data},
     image, plan,
-    process::{TIMEOUT, run},
-    programs::{self, LocalContainer},
+    process::TIMEOUT,
+    programs::{self, LocalContainer, cause_of, engine_failure, project_label},
     project::Project,
     storage::{Contents, Files, Place, Survey, Usage},
 };
@@ -22,6 +24,7 @@ const MOUNT: &str = "/volume";
 
 /// Gives a project its survey. Returns a warning for each volume that cannot be read, and so counts as filled.
 pub async fn find_data(
+    docker: &DockerClient,
     project: &mut Project,
     chosen: &BTreeSet<String>,
     previous: Option<&Choice>,
@@ -31,7 +34,7 @@ pub async fn find_data(
     let mut survey = Survey {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
-        strangers: strangers(project, chosen, containers).await,
+        strangers: strangers(docker, project, chosen, containers).await,
     };
     let mut doubtful = Vec::new();
     for place in places(project, chosen, previous, &usages) {
@@ -49,7 +52,8 @@ pub async fn find_data(
         }
     }
     let seeks_spares = previous.is_none() && containers.is_empty();
-    let warnings = look_into_volumes(&project.name, doubtful, seeks_spares, &mut survey).await?;
+    let warnings =
+        look_into_volumes(docker, &project.name, doubtful, seeks_spares, &mut survey).await?;
     project.survey = survey;
     Ok(warnings)
 }
@@ -100,6 +104,7 @@ fn stays(project: &Project, place: &Place, containers: &[LocalContainer]) -> boo
 
 /// The containers of other projects that may use a place which is new to a chosen service.
 async fn strangers(
+    docker: &DockerClient,
     project: &Project,
     chosen: &BTreeSet<String>,
     containers: &[LocalContainer],
@@ -120,8 +125,8 @@ async fn strangers(
     if paths.is_empty() {
         return strangers;
     }
-    // That fails if one of them ends meanwhile, which must not stop this project.
-    for other in programs::containers_with_mounts(&paths)
+    // Trouble with the containers of others must not stop this project.
+    for other in programs::containers_with_mounts(docker, &paths)
         .await
         .unwrap_or_default()
     {
@@ -174,6 +179,7 @@ fn look_into_path(project: &Project, place: Place, usages: &[Usage], survey: &mu
 
 /// If it `seeks_spares`, it also looks into the project's volumes that the file no longer has.
 async fn look_into_volumes(
+    docker: &DockerClient,
     project: &str,
     wanted: Vec<Place>,
     seeks_spares: bool,
@@ -183,24 +189,21 @@ async fn look_into_volumes(
     if wanted.is_empty() {
         return Ok(warnings);
     }
-    let of_compose = programs::volumes(&[&format!(
-        "--filter=label=com.docker.compose.project={project}"
-    )])
-    .await?;
+    let of_compose = volume_names(docker, &[Filter::Label(&project_label(project))]).await?;
     let mut has_image = false;
-    for name in programs::volumes(&[]).await?.lines() {
-        let shows_use = of_compose.lines().any(|other| other == name);
+    for name in &volume_names(docker, &[]).await? {
+        let shows_use = of_compose.contains(name);
         let place = match wanted.iter().find(|place| matches!(place, Place::Volume(other) | Place::Anonymous(other) if other == name)) {
             Some(place) => place.clone(),
             None if shows_use && seeks_spares => Place::Volume(name.to_owned()),
             None => continue,
         };
         if !has_image {
-            image::provide().await?;
+            image::provide(docker).await?;
             has_image = true;
         }
-        let made = time_of_volume(name).await;
-        let has_data = volume_has_data(name).await;
+        let made = time_of_volume(docker, name).await;
+        let has_data = volume_has_data(docker, name).await;
         let files = if has_data == Ok(false) {
             Files::None
         } else {
@@ -223,49 +226,49 @@ async fn look_into_volumes(
     Ok(warnings)
 }
 
+/// Sorted, so that each run has the same messages.
+async fn volume_names(
+    docker: &DockerClient,
+    filters: &[Filter<'_>],
+) -> Result<BTreeSet<String>, Failure> {
+    let listed = docker.volumes(filters).await;
+    let listed =
+        listed.map_err(|error| engine_failure("cannot list the volumes of this host", &error))?;
+    let mut names = BTreeSet::new();
+    names.extend(listed.into_iter().map(|volume| volume.name));
+    Ok(names)
+}
+
 /// The time at which a volume was filled. A user who cannot open its files learns only that of its creation.
-async fn time_of_volume(name: &str) -> Option<Timestamp> {
-    let inspect = [
-        "docker",
-        "volume",
-        "inspect",
-        "--format={{.CreatedAt}} {{.Mountpoint}}",
-        name,
-    ];
-    let described = run(&inspect, &[]).await.ok()?;
-    let (created, path) = described.trim().split_once(' ')?;
+async fn time_of_volume(docker: &DockerClient, name: &str) -> Option<Timestamp> {
+    let volume = docker.volume(name).await.ok()?;
+    let created = volume.created_at.filter(|time| !time.is_empty())?;
+    let path = volume.mountpoint.filter(|path| !path.is_empty())?;
     let (contents, _) = contents::of_path(path.as_ref(), None);
     contents.made.or_else(|| created.parse().ok())
 }
 
 /// Only root can open the engine's files, but every user of the engine can copy from a container. That one never starts.
-async fn volume_has_data(volume: &str) -> Result<bool, String> {
-    let mount = format!("--volume={volume}:{MOUNT}:ro,nocopy");
-    let create = [
-        "docker",
-        "create",
-        "--network=none",
-        "--label=SidecarDiscover=false",
-        &mount,
-        image::NAME,
-        image::PROGRAM,
-    ];
-    let id = run(&create, &[]).await?;
-    let outcome = timeout(TIMEOUT, copy_has_data(id.trim())).await;
-    run(&["docker", "rm", id.trim()], &[]).await?;
+async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, String> {
+    let settings = json!({
+        "Image": image::NAME,
+        "Cmd": [image::PROGRAM],
+        "Labels": { "SidecarDiscover": "false" },
+        "HostConfig": { "NetworkMode": "none", "Binds": [format!("{volume}:{MOUNT}:ro,nocopy")] },
+    });
+    let cause = |error| cause_of(&error);
+    let id = within(TIMEOUT, docker.create("", settings))
+        .await
+        .map_err(cause)?;
+    // The copy ends at the first file.
+    let copy = async {
+        let archive = docker.archive(&id, MOUNT).await.map_err(cause)?;
+        archive_has_data(archive)
+            .await
+            .map_err(|error| error.to_string())
+    };
+    let outcome = timeout(TIMEOUT, copy).await;
+    within(TIMEOUT, docker.remove(&id)).await.map_err(cause)?;
     let outcome = outcome.map_err(|_| format!("docker cp has not ended within {TIMEOUT:?}"))?;
     outcome.map_err(|error| format!("docker cp has failed: {error}"))
-}
-
-/// Ends the copy at the first file.
-async fn copy_has_data(container: &str) -> io::Result<bool> {
-    let mut copy = Command::new("docker")
-        .args(["cp", &format!("{container}:{MOUNT}"), "-"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()?;
-    let archive = copy.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
-    archive_has_data(archive).await
 }

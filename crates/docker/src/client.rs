@@ -1,39 +1,36 @@
-//! Client for the Docker Engine API: ping, info, list, inspect, events.
+//! The client, and its requests that only read. Each has a limit for every wait and every body.
 //!
-//! Not a general client: a few GET requests over HTTP/1.1 on a Unix or TCP socket, a new connection for each, with a
-//! limit for every wait and every body. Paths contain the API version that the engine reports in its answer to
-//! `/_ping`, since it always accepts its own, and none if it reports none. Sources: the Docker Engine API reference,
-//! and the answers of engine 20.10.
+//! After [`DockerClient::negotiate`], paths contain the API version that the engine reports, since it always accepts its own. A
+//! path without a version means the same one. Sources: the Docker Engine API reference, and the answers of engine 20.10.
 
-use std::{collections::BTreeMap, io, net::IpAddr, time::Duration};
+mod changes;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http_body_util::Full;
-use hyper::{
-    Request, StatusCode,
-    header::{CONTENT_LENGTH, HOST, SERVER, USER_AGENT},
-    http::response::Parts,
-};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, UnixStream},
-    time::timeout,
-};
-
-use crate::{
-    endpoint::{Encryption, EngineEndpoint},
-    old_mount::is_old_mount,
-    tls,
-    types::{self, Container, EngineEvent, EventAction, Inspected, Listing, Network, short_id},
-};
+use futures_util::stream::try_unfold;
+use hyper::Method;
 use net::{
-    http_connection::{Body, BodyError, HttpConnection},
-    interfaces::source_towards,
     lines::{Line, LineBuffer},
     percent_encoded,
-    resolver::{ResolveError, Resolver},
+    resolver::Resolver,
+};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::io::AsyncRead;
+use tokio_util::io::StreamReader;
+
+use crate::{
+    endpoint::EngineEndpoint,
+    error::{EngineError, within},
+    response::Response,
+    transport::{Content, Transport},
+    types::{
+        self, Container, Description, EngineEvent, EventAction, Identified, Image, Info, Inspected,
+        Listing, Network, Volume, Volumes, short_id,
+    },
 };
 
 /// Timeout for a connection and the head of an answer, and for each next part of a listing.
@@ -45,72 +42,10 @@ const EVENT_BYTES_MAX: usize = 4 << 20;
 const INSPECTED_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the description of the engine, which has a few kilobytes.
 const INFO_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of the last lines of a log.
+const LOG_BYTES_MAX: usize = 8 << 20;
 /// Nanoseconds of a second.
 const NANOS: i64 = 1_000_000_000;
-/// Maximum length of an engine's name and version, in characters.
-const SOFTWARE_CHARS_MAX: usize = 64;
-/// Maximum size of an error's body that is read.
-const MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// Idle time after which the kernel sends keepalive probes to a TCP engine.
-const KEEPALIVE: Duration = Duration::from_secs(30);
-
-/// Reason for a failed request to an engine. Nothing was changed; a retry may succeed.
-#[derive(Debug, thiserror::Error)]
-pub enum EngineError {
-    /// The name of a TCP endpoint has no address.
-    #[error(transparent)]
-    Resolve(#[from] ResolveError),
-    /// The connection failed.
-    #[error("cannot connect: {0}")]
-    Connect(#[source] io::Error),
-    /// The socket, or its directory, was deleted and exists only as a mount. A retry does not help.
-    #[error("the mounted socket is stale: the engine deleted it when it stopped")]
-    OldMount,
-    /// TLS failed: certificates or keys do not match.
-    #[error("cannot encrypt the connection: {0}")]
-    Tls(String),
-    /// The engine did not answer in time; it may have accepted the connection.
-    #[error("no answer within {} s", .0.as_secs_f32())]
-    Timeout(Duration),
-    /// The connection failed or did not speak HTTP.
-    #[error("the connection failed: {}", innermost(.0))]
-    Connection(#[from] hyper::Error),
-    /// The engine answered with an error.
-    #[error("it answered {path} with {status}: {message}")]
-    Status {
-        /// Path of the request.
-        path: String,
-        /// The HTTP status.
-        status: StatusCode,
-        /// Message of the engine.
-        message: String,
-    },
-    /// The answer is not the API's JSON.
-    #[error("its answer does not match the Docker API: {0}")]
-    Decode(#[from] serde_json::Error),
-    /// The answer exceeds the size limit.
-    #[error("the response is longer than {0} bytes")]
-    TooLong(usize),
-    /// The event stream ended, as it does when the engine stops.
-    #[error("it closed the event stream")]
-    Closed,
-}
-
-impl EngineError {
-    /// Whether the engine does not know the subject of the request.
-    pub fn is_not_found(&self) -> bool {
-        matches!(self, Self::Status { status, .. } if *status == StatusCode::NOT_FOUND)
-    }
-}
-
-/// The innermost cause: hyper's own text is only "client error".
-fn innermost(error: &hyper::Error) -> String {
-    let mut error: &dyn std::error::Error = error;
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
-}
 
 /// Pings the engine at `endpoint`, and returns the API version that it reports.
 ///
@@ -128,37 +63,10 @@ pub async fn ping_engine(
     Ok(client.get("/_ping").await?.version())
 }
 
-/// Limits the time of one or more requests.
-pub async fn within<T>(
-    limit: Duration,
-    requests: impl Future<Output = Result<T, EngineError>>,
-) -> Result<T, EngineError> {
-    let result = timeout(limit, requests).await;
-    result.map_err(|_| EngineError::Timeout(limit))?
-}
-
-impl DockerResponse {
-    /// API version that the engine reports, if it is valid.
-    fn version(&self) -> Option<String> {
-        let named = self.head.headers.get("api-version")?;
-        let named = named.to_str().ok()?.trim();
-        is_version(named).then(|| named.to_owned())
-    }
-
-    /// Name and version of the engine, such as `Docker 20.10.24`, if it reports them.
-    fn software(&self) -> Option<String> {
-        let named = self.head.headers.get(SERVER)?.to_str().ok()?;
-        let named = named.split_whitespace().next()?;
-        let named: String = named.chars().take(SOFTWARE_CHARS_MAX).collect();
-        Some(named.replacen('/', " ", 1))
-    }
-}
-
 /// Client for one engine.
 #[derive(Debug, Clone)]
 pub struct DockerClient {
-    endpoint: EngineEndpoint,
-    resolver: Resolver,
+    transport: Transport,
     /// `/v1.41`, or empty.
     version_prefix: String,
     /// Name and version of the engine, as last reported.
@@ -174,24 +82,27 @@ pub struct DockerClient {
     timeout: Duration,
 }
 
-/// An answer with a body that is still to be read. Dropping it closes the connection.
-struct DockerResponse {
-    head: Parts,
-    body: Body,
-}
-
 impl DockerClient {
+    /// A client for the engine at an endpoint.
     pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
+        Self::with(Transport::Socket { endpoint, resolver }, RESPONSE_TIMEOUT)
+    }
+
+    /// A client for the engine that the user's `docker` reaches. Its first request starts that program; clones share it.
+    pub fn of_command_line(timeout: Duration) -> Self {
+        Self::with(Transport::CommandLine(Arc::default()), timeout)
+    }
+
+    fn with(transport: Transport, timeout: Duration) -> Self {
         Self {
-            endpoint,
-            resolver,
+            transport,
             version_prefix: String::new(),
             software: None,
             is_local: false,
             renews_ports: false,
             is_rootless: None,
             images: BTreeMap::new(),
-            timeout: RESPONSE_TIMEOUT,
+            timeout,
         }
     }
 
@@ -203,11 +114,11 @@ impl DockerClient {
                 response.version()
             }
             // A filter in front of the socket may refuse pings and allow other requests.
-            Err(EngineError::Status { .. }) => None,
+            Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => None,
             Err(error) => return Err(error),
         };
         self.version_prefix = version.map_or_else(String::new, |version| format!("/v{version}"));
-        self.is_local = self.has_own_address().await?;
+        self.is_local = self.transport.has_own_address().await?;
         Ok(())
     }
 
@@ -248,36 +159,25 @@ impl DockerClient {
         self.is_local
     }
 
-    async fn has_own_address(&self) -> Result<bool, EngineError> {
-        let EngineEndpoint::Tcp { host, port, .. } = &self.endpoint else {
-            return Ok(true);
-        };
-        let is_own =
-            |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || source_towards(ip) == Some(ip);
-        let addresses = self.resolver.endpoints(host, *port).await?;
-        Ok(addresses.iter().all(|address| is_own(address.ip())))
-    }
-
     /// Reads the engine's settings. The known ones stay if a filter in front of the socket refuses this.
     pub async fn read_settings(&mut self) -> Result<(), EngineError> {
-        let (info, is_docker) = match self.info().await {
-            Err(EngineError::Status { .. }) => return Ok(()),
+        let info = match self.info().await {
+            Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => return Ok(()),
             described => described?,
         };
-        // Podman, which keeps its containers, describes itself as an engine without `live-restore`.
-        self.renews_ports = is_docker && info["LiveRestoreEnabled"] == false;
-        let mut options = info["SecurityOptions"].as_array().into_iter().flatten();
-        self.is_rootless = Some(options.any(|option| option == "name=rootless"));
+        self.renews_ports = info.renews_ports();
+        self.is_rootless = Some(info.is_rootless());
         Ok(())
     }
 
-    /// The engine's description of itself, and whether it is Docker.
-    pub async fn info(&self) -> Result<(Value, bool), EngineError> {
+    /// The engine's description of itself.
+    pub async fn info(&self) -> Result<Info, EngineError> {
         let response = self.get(&format!("{}/info", self.version_prefix)).await?;
         let software = response.software();
-        let is_docker = software.is_some_and(|software| software.starts_with("Docker "));
-        let body = self.body(response, INFO_BYTES_MAX).await?;
-        Ok((serde_json::from_slice(&body).unwrap_or_default(), is_docker))
+        let body = response.whole(INFO_BYTES_MAX).await?;
+        let mut info: Info = serde_json::from_slice(&body).unwrap_or_default();
+        info.is_docker = software.is_some_and(|software| software.starts_with("Docker "));
+        Ok(info)
     }
 
     /// All containers, stopped ones included.
@@ -290,8 +190,7 @@ impl DockerClient {
 
     /// The container with this full ID, if it runs; nothing else.
     pub async fn list_one(&mut self, id: &str) -> Result<Listing, EngineError> {
-        let filter = serde_json::json!({ "id": [id] }).to_string();
-        let path = format!("/containers/json?filters={}", percent_encoded(&filter));
+        let path = format!("/containers/json?{}", query(&[Filter::Id(id)]));
         let mut listing = self.listing(&path).await?;
         // The filter also matches longer IDs with this prefix.
         listing.containers.retain(|container| container.id == id);
@@ -303,8 +202,7 @@ impl DockerClient {
 
     /// All containers with this label, stopped ones included.
     pub async fn list_labelled(&self, label: &str) -> Result<Vec<Container>, EngineError> {
-        let filter = percent_encoded(&serde_json::json!({ "label": [label] }).to_string());
-        let path = format!("/containers/json?all=1&filters={filter}");
+        let path = format!("/containers/json?all=1&{}", query(&[Filter::Label(label)]));
         Ok(types::listing(&self.fetch(&path, LISTING_BYTES_MAX).await?)?.containers)
     }
 
@@ -326,8 +224,7 @@ impl DockerClient {
         let actions = [
             "create", "start", "die", "died", "stop", "destroy", "remove",
         ];
-        let filter =
-            serde_json::json!({ "type": ["container"], "event": actions, "label": [label] });
+        let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
         self.events_of(&filter.to_string(), None).await
     }
 
@@ -342,25 +239,46 @@ impl DockerClient {
             format!("&since={seconds}.{nanos:09}")
         });
         let path = format!("{prefix}/events?filters={}{since}", percent_encoded(filter));
-        let body = self.get(&path).await?.body;
+        let response = self.get(&path).await?;
         let lines = LineBuffer::new(EVENT_BYTES_MAX);
-        Ok(EventStream { body, lines })
+        Ok(EventStream { response, lines })
     }
 
     /// Checks that the engine still answers.
     pub async fn ping(&self, limit: Duration) -> Result<(), EngineError> {
         match within(limit, self.get("/_ping")).await {
             // A filter in front of the socket may refuse pings; its answer counts as well.
-            Ok(_) | Err(EngineError::Status { .. }) => Ok(()),
+            Ok(_) | Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Details of the container with this full ID, running or not.
+    /// The description of a container, running or not.
+    pub async fn describe(&self, id: &str) -> Result<Description, EngineError> {
+        self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
+            .await
+    }
+
+    /// The same for all that pass these filters, the newest first. One that is removed meanwhile is left out.
+    pub async fn describe_all(
+        &self,
+        filters: &[Filter<'_>],
+    ) -> Result<Vec<Description>, EngineError> {
+        let path = format!("/containers/json?all=1&{}", query(filters));
+        let listed: Option<Vec<Identified>> = self.json(&path, LISTING_BYTES_MAX).await?;
+        let mut descriptions = Vec::new();
+        for container in listed.unwrap_or_default() {
+            match self.describe(&container.id).await {
+                Err(EngineError::NotFound { .. }) => {}
+                described => descriptions.push(described?),
+            }
+        }
+        Ok(descriptions)
+    }
+
+    /// The part of a container's description that an agent keeps.
     pub async fn inspect(&self, id: &str) -> Result<Inspected, EngineError> {
-        let path = format!("/containers/{}/json", percent_encoded(id));
-        let body = self.fetch(&path, INSPECTED_BYTES_MAX).await?;
-        Ok(types::inspected(&body)?)
+        self.describe(id).await.map(Inspected::from)
     }
 
     /// The same where a failure is expected at times, for example for a container that was just removed.
@@ -370,48 +288,68 @@ impl DockerClient {
         self.inspect(id).await.map_err(log).ok()
     }
 
-    /// The whole inspections of the container with this full ID, and of its image.
-    pub async fn describe(&self, id: &str) -> Result<(Value, Value), EngineError> {
-        let path = format!("/containers/{}/json", percent_encoded(id));
-        let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
-        let image = percent_encoded(container["Image"].as_str().unwrap_or_default());
-        let path = format!("/images/{image}/json");
+    /// The whole description of a container, for a copy of its settings.
+    pub async fn document(&self, id: &str) -> Result<Value, EngineError> {
+        self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
+            .await
+    }
+
+    /// The same, and that of its image.
+    pub async fn document_with_image(&self, id: &str) -> Result<(Value, Value), EngineError> {
+        let container = self.document(id).await?;
+        let path = image_path(container["Image"].as_str().unwrap_or_default(), "/json");
         Ok((container, self.json(&path, INSPECTED_BYTES_MAX).await?))
     }
 
-    /// The variables of the container with this full ID, as `NAME=value`. They may be secrets.
-    pub async fn environment(&self, id: &str) -> Result<Vec<String>, EngineError> {
-        let path = format!("/containers/{}/json", percent_encoded(id));
-        let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
-        let variables = container["Config"]["Env"].as_array().into_iter().flatten();
-        Ok(variables
-            .filter_map(Value::as_str)
-            .map(str::to_owned)
-            .collect())
+    /// The last lines of a container's log: first those of standard output, then those of standard error.
+    pub async fn log(&self, id: &str, lines: usize) -> Result<String, EngineError> {
+        let path = container_path(id, &format!("/logs?stdout=1&stderr=1&tail={lines}"));
+        Ok(types::log_text(&self.fetch(&path, LOG_BYTES_MAX).await?))
     }
 
-    /// The aliases of the container with this full ID, in all its networks. Listings lack them.
-    pub async fn aliases(&self, id: &str) -> Result<Vec<String>, EngineError> {
-        let path = format!("/containers/{}/json", percent_encoded(id));
-        let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
-        let networks = container["NetworkSettings"]["Networks"].as_object();
-        let lists = networks
+    /// A tar archive of a path in a container. The caller limits the reading, and may end it early.
+    pub async fn archive(
+        &self,
+        id: &str,
+        path: &str,
+    ) -> Result<impl AsyncRead + Unpin + use<>, EngineError> {
+        let path = container_path(id, &format!("/archive?path={}", percent_encoded(path)));
+        let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
+        let pieces = try_unfold(response, |mut response| async move {
+            let piece = response.next().await.map_err(io::Error::other)?;
+            io::Result::Ok(piece.map(|piece| (piece, response)))
+        });
+        Ok(StreamReader::new(Box::pin(pieces)))
+    }
+
+    /// The names, with their tags, of the images that pass these filters.
+    pub async fn image_names(&self, filters: &[Filter<'_>]) -> Result<Vec<String>, EngineError> {
+        let path = format!("/images/json?{}", query(filters));
+        let listed: Option<Vec<Image>> = self.json(&path, LISTING_BYTES_MAX).await?;
+        Ok(listed
             .into_iter()
             .flatten()
-            .filter_map(|(_, network)| network["Aliases"].as_array());
-        Ok(lists
-            .flatten()
-            .filter_map(Value::as_str)
-            .map(str::to_owned)
+            .flat_map(Image::into_names)
             .collect())
     }
 
-    /// The descriptions of the volumes with this label.
-    pub async fn volumes(&self, label: &str) -> Result<Vec<Value>, EngineError> {
-        let filter = serde_json::json!({ "label": [label] }).to_string();
-        let path = format!("/volumes?filters={}", percent_encoded(&filter));
-        let listing: Value = self.json(&path, LISTING_BYTES_MAX).await?;
-        Ok(listing["Volumes"].as_array().cloned().unwrap_or_default())
+    /// The image with this name.
+    pub async fn image(&self, name: &str) -> Result<Image, EngineError> {
+        self.json(&image_path(name, "/json"), INSPECTED_BYTES_MAX)
+            .await
+    }
+
+    /// The volumes that pass these filters, in no order.
+    pub async fn volumes(&self, filters: &[Filter<'_>]) -> Result<Vec<Volume>, EngineError> {
+        let path = format!("/volumes?{}", query(filters));
+        let listed: Volumes = self.json(&path, LISTING_BYTES_MAX).await?;
+        Ok(listed.volumes.unwrap_or_default())
+    }
+
+    /// The volume with this name.
+    pub async fn volume(&self, name: &str) -> Result<Volume, EngineError> {
+        let path = format!("/volumes/{}", percent_encoded(name));
+        self.json(&path, INSPECTED_BYTES_MAX).await
     }
 
     /// All networks.
@@ -436,7 +374,7 @@ impl DockerClient {
     /// The body for a path below the API's version.
     async fn fetch(&self, path: &str, bytes_max: usize) -> Result<Bytes, EngineError> {
         let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
-        self.body(response, bytes_max).await
+        response.whole(bytes_max).await
     }
 
     async fn listing(&mut self, path: &str) -> Result<Listing, EngineError> {
@@ -461,109 +399,18 @@ impl DockerClient {
         self.images.get(id).cloned()
     }
 
-    async fn body(&self, response: DockerResponse, bytes_max: usize) -> Result<Bytes, EngineError> {
-        let whole = response.body.whole(bytes_max, Some(self.timeout)).await;
-        whole.map_err(|error| match error {
-            BodyError::Http(error) => error.into(),
-            BodyError::TooLong(bytes_max) => EngineError::TooLong(bytes_max),
-            BodyError::Silent(limit) => EngineError::Timeout(limit),
-        })
-    }
-
-    /// Sends one request, and returns the head of a successful answer.
-    async fn get(&self, path: &str) -> Result<DockerResponse, EngineError> {
-        let response = within(self.timeout, self.exchange(path)).await?;
-        let status = response.head.status;
-        if status.is_success() {
-            return Ok(response);
-        }
-        let message = match response.head.headers.get(CONTENT_LENGTH) {
-            Some(length) if length == "0" => String::new(),
-            _ => {
-                let body = self.body(response, MESSAGE_BYTES_MAX).await;
-                message(&body.unwrap_or_default())
-            }
-        };
-        let path = path.split('?').next().unwrap_or(path).to_owned();
-        Err(EngineError::Status {
-            path,
-            status,
-            message,
-        })
-    }
-
-    async fn exchange(&self, path: &str) -> Result<DockerResponse, EngineError> {
-        match &self.endpoint {
-            EngineEndpoint::Unix(socket) => {
-                let stream = UnixStream::connect(socket).await;
-                let stream = stream.map_err(|error| {
-                    if is_old_mount(socket) {
-                        EngineError::OldMount
-                    } else {
-                        EngineError::Connect(error)
-                    }
-                })?;
-                self.request(stream, path).await
-            }
-            EngineEndpoint::Tcp {
-                host,
-                port,
-                encryption,
-            } => {
-                let stream = self.connect_tcp(host, *port).await?;
-                match encryption {
-                    Encryption::None => self.request(stream, path).await,
-                    Encryption::Tls { certificates } => {
-                        let encrypted = tls::encrypt(stream, host, certificates.as_deref()).await;
-                        self.request(encrypted.map_err(EngineError::Tls)?, path)
-                            .await
-                    }
-                }
-            }
-        }
-    }
-
-    async fn connect_tcp(&self, host: &str, port: u16) -> Result<TcpStream, EngineError> {
-        let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        for address in self.resolver.lookup(host).await? {
-            match TcpStream::connect((address, port)).await {
-                Ok(stream) => {
-                    // Without keepalive, an engine on a vanished host would look like one without events.
-                    let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE);
-                    let socket = socket2::SockRef::from(&stream);
-                    socket
-                        .set_tcp_keepalive(&keepalive)
-                        .map_err(EngineError::Connect)?;
-                    return Ok(stream);
-                }
-                Err(error) => failure = error,
-            }
-        }
-        Err(EngineError::Connect(failure))
-    }
-
-    async fn request(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        path: &str,
-    ) -> Result<DockerResponse, EngineError> {
-        let mut connection = HttpConnection::open(stream).await?;
-        let request = Request::get(path)
-            .header(HOST, self.endpoint.authority())
-            .header(USER_AGENT, concat!("sidecar/", env!("CARGO_PKG_VERSION")))
-            .body(Full::default());
-        let request = request.map_err(|error| {
-            EngineError::Connect(io::Error::new(io::ErrorKind::InvalidInput, error))
-        })?;
-        let (head, body) = connection.send(request).await?;
-        Ok(DockerResponse { head, body })
+    /// Returns the head of a successful answer.
+    async fn get(&self, path: &str) -> Result<Response, EngineError> {
+        self.transport
+            .send(Method::GET, path, Content::None, self.timeout)
+            .await
     }
 }
 
 /// The event stream of one connection.
 #[derive(Debug)]
 pub struct EventStream {
-    body: Body,
+    response: Response,
     lines: LineBuffer,
 }
 
@@ -580,62 +427,49 @@ impl EventStream {
                 }
                 None => {}
             }
-            let data = self.body.next().await?.ok_or(EngineError::Closed)?;
+            let data = self.response.next().await?.ok_or(EngineError::Closed)?;
             self.lines.push(&data);
         }
     }
 }
 
-/// Whether a text is digits, a dot and digits, and so may become part of a path.
-fn is_version(text: &str) -> bool {
-    let number =
-        |part: &str| (1..=4).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_digit());
-    text.split_once('.')
-        .is_some_and(|(major, minor)| number(major) && number(minor))
+/// A condition for the entries of a list. All labels have to match, and one condition of each other kind.
+#[derive(Debug, Clone, Copy)]
+pub enum Filter<'a> {
+    /// The beginning of a container's ID.
+    Id(&'a str),
+    /// `NAME` or `NAME=value`.
+    Label(&'a str),
+    /// A container that runs, and is not paused.
+    Running,
+    /// A container with a mount at this path.
+    MountAt(&'a str),
+    /// A pattern for the name of an image.
+    Reference(&'a str),
 }
 
-/// The `message` of an error body, or the body itself, in one readable line.
-fn message(body: &[u8]) -> String {
-    let value: Option<Value> = serde_json::from_slice(body).ok();
-    let message = value
-        .as_ref()
-        .and_then(|json| json.get("message")?.as_str());
-    let whole = String::from_utf8_lossy(body);
-    let line = message.unwrap_or(&whole).lines().next().unwrap_or_default();
-    line.chars()
-        .filter(|char| !char.is_control())
-        .take(200)
-        .collect()
+fn query(filters: &[Filter<'_>]) -> String {
+    let mut lists = json!({});
+    for filter in filters {
+        let (key, value) = match *filter {
+            Filter::Id(id) => ("id", id),
+            Filter::Label(label) => ("label", label),
+            Filter::Running => ("status", "running"),
+            Filter::MountAt(path) => ("volume", path),
+            Filter::Reference(pattern) => ("reference", pattern),
+        };
+        match &mut lists[key] {
+            Value::Array(list) => list.push(value.into()),
+            absent => *absent = json!([value]),
+        }
+    }
+    format!("filters={}", percent_encoded(&lists.to_string()))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn container_path(id: &str, rest: &str) -> String {
+    format!("/containers/{}{rest}", percent_encoded(id))
+}
 
-    #[test]
-    fn only_valid_versions_are_used_in_paths() {
-        for version in ["1.24", "1.41", "1.5", "2.0"] {
-            assert!(is_version(version), "{version}");
-        }
-        for version in [
-            "",
-            "1",
-            "1.",
-            ".1",
-            "1.41/../x",
-            "1.41 x",
-            "99999.1",
-            "1.2.3",
-        ] {
-            assert!(!is_version(version), "{version}");
-        }
-    }
-
-    #[test]
-    fn error_bodies_become_one_line() {
-        assert_eq!(message(br#"{"message":"too old"}"#), "too old");
-        assert_eq!(message(b"<html>\nno</html>"), "<html>");
-        assert_eq!(message(b""), "");
-        assert_eq!(message("x".repeat(900).as_bytes()).len(), 200);
-    }
+fn image_path(name: &str, rest: &str) -> String {
+    format!("/images/{}{rest}", percent_encoded(name))
 }

@@ -1,6 +1,6 @@
 //! Address of a Docker engine: the text of `DOCKER_URL`, parsed once.
 //!
-//! `client` makes the connections. The supported forms are those of the Docker command line that need
+//! `transport` makes the connections. The supported forms are those of the Docker command line that need
 //! no other program.
 
 use std::{fmt, path::PathBuf, str::FromStr};

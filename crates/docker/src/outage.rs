@@ -4,7 +4,7 @@ use std::{env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path};
 
 use problem::{Problem, shell_word};
 
-use crate::{client::EngineError, endpoint::EngineEndpoint, old_mount::own_container};
+use crate::{endpoint::EngineEndpoint, error::EngineError, old_mount::own_container};
 
 /// Paths of the socket that the service `docker` opens.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -29,7 +29,9 @@ impl EngineError {
                 let command = own_container().map(|id| format!("docker restart {id}"));
                 return problem.fix(remedy).run(command.unwrap_or_default());
             }
-            (Self::Connect(_), _) => "check that the engine runs and DOCKER_URL is correct",
+            (Self::Connect(_) | Self::CommandLine(_), _) => {
+                "check that the engine runs and DOCKER_URL is correct"
+            }
             (Self::Resolve(_), _) => "check the host in DOCKER_URL",
             (Self::Tls(_), _) => {
                 "check that ca.pem, cert.pem and key.pem in DOCKER_CERT_PATH belong to this engine, and that its \
@@ -39,7 +41,9 @@ impl EngineError {
             (Self::Status { message, .. }, _) if message.contains("HTTPS server") => {
                 "it requires TLS: set DOCKER_TLS_VERIFY and DOCKER_CERT_PATH"
             }
-            (Self::Status { .. }, _) => "read the log of the engine, or of its socket's proxy",
+            (Self::Status { .. } | Self::NotFound { .. } | Self::Import(_), _) => {
+                "read the log of the engine, or of its socket's proxy"
+            }
             (Self::Connection(_) | Self::Decode(_) | Self::TooLong(_), _) => {
                 "check that DOCKER_URL names a Docker engine, and set DOCKER_TLS_VERIFY if it requires TLS"
             }

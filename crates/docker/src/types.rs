@@ -1,24 +1,37 @@
-//! JSON types of the engine's API, as far as they are used: containers, one by one and listed, events and networks.
+//! JSON types of the engine's API, as far as they are used.
 //!
-//! Not the engine's schema: only the fields read here are declared, each may be absent or `null`, enumerations
+//! Not the engine's schema: only the fields read here are declared, each may be absent or `null`, unknown words
 //! are kept as text, and one unreadable container does not hide the others. Shapes are those of the Docker
 //! Engine API 1.24 to 1.51 and of Podman's compatible API.
 
 mod container;
+mod description;
 mod event;
+mod exec;
 mod host_address;
+mod image;
+mod info;
 mod inspection;
+mod log;
 mod mount;
 mod network;
+mod state;
 #[cfg(test)]
 mod tests;
+mod volume;
 
+pub(crate) use self::{container::Identified, event::event, log::log_text, volume::Volumes};
 pub use self::{
     container::{Container, Listing, PublishedPort, SERVICE_PORT, Unreadable, listing, short_id},
+    description::Description,
     event::{CHOICE_PREFIX, EngineEvent, EventAction},
+    exec::Exec,
     host_address::{HostAddress, without_brackets},
+    image::Image,
+    info::Info,
     inspection::{EngineHealth, Inspected, PortBinding},
     mount::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
-    network::Network,
+    network::{Network, Pool},
+    state::{ContainerState, HealthState},
+    volume::Volume,
 };
-pub(crate) use self::{event::event, inspection::inspected};

@@ -53,7 +53,7 @@ impl Plan<'_> {
             let image = self
                 .container(&usage.service)
                 .and_then(|orphan| orphan.image.as_deref());
-            usage.place.is_anonymous() && image.is_some_and(|image| service.image == image)
+            usage.place.is_anonymous() && image.is_some() && service.image.as_deref() == image
         };
         is_new
             && !self.project.services.contains_key(&usage.service)

@@ -6,7 +6,7 @@
 use std::{path::Path, time::Duration};
 
 use catalog::Timestamp;
-use discovery::docker::is_for_logs_or_sockets;
+use docker::is_for_logs_or_sockets;
 
 use super::remote::RemoteData;
 use crate::{

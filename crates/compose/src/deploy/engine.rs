@@ -5,29 +5,34 @@
 
 use std::path::PathBuf;
 
-use serde_json::Value;
+use docker::{DockerClient, EngineError};
+use futures_util::future::join_all;
 
 use crate::{
     Failure,
-    process::{run_for_messages, run_to_end},
-    programs::{self, Compose, LocalContainer, failure},
+    process::run_to_end,
+    programs::{self, Compose, LocalContainer, cause_of, engine_failure, failure},
     project::ComposeService,
 };
 
 /// Number of lines of a failed container's log that are shown.
 const LOG_LINES: usize = 15;
+/// Number of containers that stop at a time, as with `docker stop`. Each takes a connection.
+const STOPS_MAX: usize = 50;
 
 /// The engine of this host, and Compose with all files of one project.
 #[derive(Debug)]
 pub struct Engine {
     pub project: String,
+    pub(super) docker: DockerClient,
     words: Vec<String>,
 }
 
 impl Engine {
-    pub fn new(compose: &Compose, project: &str, files: &[PathBuf]) -> Self {
+    pub fn new(docker: &DockerClient, compose: &Compose, project: &str, files: &[PathBuf]) -> Self {
         Self {
             project: project.to_owned(),
+            docker: docker.clone(),
             words: compose.with(files),
         }
     }
@@ -44,7 +49,7 @@ impl Engine {
 
     /// The containers of these services, running or not.
     pub async fn containers(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
-        let mut containers = programs::containers(&self.project).await?;
+        let mut containers = programs::containers(&self.docker, &self.project).await?;
         containers.retain(|container| services.contains(&container.service.as_str()));
         Ok(containers)
     }
@@ -54,7 +59,25 @@ impl Engine {
         &self,
         containers: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Failure> {
-        programs::describe(&self.project, &ids(containers)).await
+        let mut present = Vec::new();
+        for container in containers {
+            let described = self.docker.describe(&container.id).await;
+            let described = described.map_err(|error| failed_inspection(&error))?;
+            present.push(LocalContainer::new(&self.project, &described));
+        }
+        Ok(present)
+    }
+
+    /// Whether the engine still has all these containers.
+    pub async fn has_all(&self, containers: &[LocalContainer]) -> Result<bool, Failure> {
+        for container in containers {
+            match self.docker.describe(&container.id).await {
+                Ok(_) => {}
+                Err(EngineError::NotFound { .. }) => return Ok(false),
+                Err(error) => return Err(failed_inspection(&error)),
+            }
+        }
+        Ok(true)
     }
 
     /// Runs `up` for these services alone. `flags` say which containers it may replace.
@@ -63,71 +86,71 @@ impl Engine {
         let outcome = run_to_end(&self.compose(&[&up, flags, services].concat())).await;
         outcome.map_err(|cause| failure(&format!("cannot start {}", services.join(", ")), &cause))
     }
-}
 
-/// Starts containers that have run before.
-pub async fn start(containers: &[LocalContainer]) -> Result<(), Failure> {
-    act(&["start"], containers).await
-}
-
-/// Stops containers as Compose does: after the hooks of their service, and with their own grace period.
-pub async fn stop(
-    containers: &[LocalContainer],
-    service: Option<&ComposeService>,
-) -> Result<(), Failure> {
-    let hooks = service.map_or(&[][..], |service| &service.pre_stop);
-    for container in containers
-        .iter()
-        .filter(|container| container.is_up() && !container.is_stand_in)
-    {
-        for hook in hooks {
-            // The hook is that of the new release, and the old container may lack its program.
-            let _ = run_to_end(&hook_command(hook, &container.id)).await;
+    /// Starts containers that have run before.
+    pub async fn start(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+        let mut outcomes = Vec::new();
+        for container in containers {
+            outcomes.push(self.docker.start(&container.id).await);
         }
+        require_all("start", outcomes)
     }
-    act(&["stop"], containers).await
+
+    /// Stops containers as Compose does: after the hooks of their service, and with their own grace period.
+    pub async fn stop(
+        &self,
+        containers: &[LocalContainer],
+        service: Option<&ComposeService>,
+    ) -> Result<(), Failure> {
+        let hooks = service.map_or(&[][..], |service| &service.pre_stop);
+        for container in containers
+            .iter()
+            .filter(|container| container.is_up() && !container.is_stand_in)
+        {
+            for hook in hooks {
+                // The hook is that of the new release, and the old container may lack its program.
+                let _ = self.docker.exec(&container.id, &hook.exec()).await;
+            }
+        }
+        let mut outcomes = Vec::new();
+        for batch in containers.chunks(STOPS_MAX) {
+            let stops = batch
+                .iter()
+                .map(|container| self.docker.stop(&container.id));
+            outcomes.extend(join_all(stops).await);
+        }
+        require_all("stop", outcomes)
+    }
+
+    /// Removes containers, and keeps their volumes.
+    pub async fn remove(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+        let mut outcomes = Vec::new();
+        for container in containers {
+            outcomes.push(self.docker.remove(&container.id).await);
+        }
+        require_all("rm", outcomes)
+    }
+
+    /// The end of a container's log; empty if its log driver has none.
+    pub async fn last_lines(&self, container: &LocalContainer) -> Vec<String> {
+        let log = self.docker.log(&container.id, LOG_LINES).await;
+        log.unwrap_or_default().lines().map(str::to_owned).collect()
+    }
 }
 
-/// Removes containers, and keeps their volumes.
-pub async fn remove(containers: &[LocalContainer]) -> Result<(), Failure> {
-    act(&["rm", "--force"], containers).await
+fn failed_inspection(error: &EngineError) -> Failure {
+    engine_failure("cannot inspect a container", error)
 }
 
-async fn act(action: &[&str], containers: &[LocalContainer]) -> Result<(), Failure> {
-    if containers.is_empty() {
+/// Fails if an action has failed for any container. Users know it by its command of `docker`.
+fn require_all(action: &str, outcomes: Vec<Result<(), EngineError>>) -> Result<(), Failure> {
+    let errors = outcomes.into_iter().filter_map(Result::err);
+    let causes: Vec<_> = errors.map(|error| cause_of(&error)).collect();
+    if causes.is_empty() {
         return Ok(());
     }
-    let outcome = run_to_end(&[&["docker"], action, &ids(containers)].concat()).await;
-    outcome.map_err(|cause| failure(&format!("`docker {}` has failed", action[0]), &cause))
-}
-
-/// The end of a container's log; empty if its log driver has none.
-pub async fn last_lines(container: &LocalContainer) -> Vec<String> {
-    let tail = format!("--tail={LOG_LINES}");
-    let log = run_for_messages(&["docker", "logs", &tail, &container.id]).await;
-    log.unwrap_or_default().lines().map(str::to_owned).collect()
-}
-
-fn ids(containers: &[LocalContainer]) -> Vec<&str> {
-    Vec::from_iter(containers.iter().map(|container| container.id.as_str()))
-}
-
-pub(crate) fn hook_command(hook: &Value, container: &str) -> Vec<String> {
-    let text = |value: &Value| value.as_str().map(|text| text.replace("$$", "$"));
-    let mut words = vec!["docker".to_owned(), "exec".to_owned()];
-    words.extend(text(&hook["user"]).map(|user| format!("--user={user}")));
-    words.extend(text(&hook["working_dir"]).map(|directory| format!("--workdir={directory}")));
-    words.extend((hook["privileged"] == true).then(|| "--privileged".to_owned()));
-    for (name, value) in hook["environment"].as_object().into_iter().flatten() {
-        words.extend(text(value).map(|value| format!("--env={name}={value}")));
-    }
-    words.push(container.to_owned());
-    words.extend(
-        hook["command"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(text),
-    );
-    words
+    Err(failure(
+        &format!("`docker {action}` has failed"),
+        &causes.join(" "),
+    ))
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use docker::ContainerState;
 use documents::selection::SHORT_ID_CHARS;
 use problem::Problem;
 
@@ -67,8 +68,9 @@ pub(crate) fn parse(
         }
     }
     // Compose is silent on a current container that does not run, such as one between two restarts.
-    let is_steady =
-        |container: &&&LocalContainer| container.status == "running" && container.restarts == 0;
+    let is_steady = |container: &&&LocalContainer| {
+        container.status == ContainerState::Running && container.restarts == 0
+    };
     if let Some(container) = containers
         .iter()
         .find(is_steady)

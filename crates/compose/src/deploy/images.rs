@@ -5,7 +5,7 @@ use std::{io, process::Stdio};
 use tokio::process::Command;
 
 use super::{engine::Engine, release::Release};
-use crate::{Failure, image, process::run, programs::failure};
+use crate::{Failure, image, programs::failure};
 
 /// The user's wishes.
 #[derive(Debug, Clone, Copy)]
@@ -19,13 +19,13 @@ pub struct Policy {
 /// The services whose images are built.
 pub fn built<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
     let services = release.services();
-    Vec::from_iter(services.filter(|name| policy.builds && !release.service(name).build.is_null()))
+    Vec::from_iter(services.filter(|name| policy.builds && release.service(name).build.is_some()))
 }
 
 /// The services whose images are pulled. Call it after the build, which may make the images of other services.
-pub async fn pulled<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
+pub async fn pulled<'a>(engine: &Engine, release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
     let built = built(release, policy);
-    let image_of = |name: &str| release.service(name).image.as_str();
+    let image_of = |name: &str| release.service(name).image.as_deref();
     let (mut pulled, mut if_missing) = (Vec::new(), Vec::new());
     for name in release.services().filter(|name| release.replicas(name) > 0) {
         let Some(image) = image_of(name).filter(|image| *image != image::NAME) else {
@@ -43,20 +43,12 @@ pub async fn pulled<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
             _ => pulled.push(name),
         }
     }
-    // One call settles the usual case.
-    if !exist(&Vec::from_iter(if_missing.iter().map(|(_, image)| *image))).await {
-        for (name, image) in if_missing {
-            if !exist(&[image]).await {
-                pulled.push(name);
-            }
+    for (name, image) in if_missing {
+        if engine.docker.image(image).await.is_err() {
+            pulled.push(name);
         }
     }
     pulled
-}
-
-async fn exist(images: &[&str]) -> bool {
-    let words = [&["docker", "image", "inspect", "--format={{.Id}}"], images].concat();
-    images.is_empty() || run(&words, &[]).await.is_ok()
 }
 
 /// Runs Compose's `build` or `pull`. Its output goes to standard error, and it has no time limit.

@@ -2,20 +2,17 @@
 //!
 //! Compose cannot leave an old container beside a new one with the same `container_name`, and `up` would start both. A snapshot
 //! is an image of the container's files, with its settings in a label. It is in the engine, so it outlasts a killed command.
-//!
-//! The command line of `docker` cannot create a container from such settings, and would show their secrets to all users. So
-//! this module speaks to the engine's API, through `docker system dial-stdio`.
 
 use std::collections::BTreeMap;
 
+use docker::{Description, Filter};
 use documents::selection::short_id;
-use net::percent_encoded;
 use serde_json::{Value, json};
 
+use super::engine::Engine;
 use crate::{
     Failure,
-    process::{ask_engine, run, run_to_end},
-    programs::{LocalContainer, failure, text},
+    programs::{LocalContainer, SERVICE, engine_failure, project_label},
 };
 
 /// Beginning of the names of the images.
@@ -28,84 +25,95 @@ const LABEL: &str = "SidecarPrevious";
 pub struct Snapshot {
     pub service: String,
     image: String,
-    /// The engine's description of the container.
+    /// Full ID and name of the container.
+    id: String,
+    name: String,
+    /// The engine's whole description, from which the settings are copied.
     description: Value,
 }
 
 /// The snapshots of a project. They exist only during a replacement, and after a killed one.
-pub async fn list(project: &str) -> Result<Vec<Snapshot>, Failure> {
-    let fail = |cause: String| failure("cannot list the images of this host", &cause);
-    let words = [
-        "docker",
-        "images",
-        "--format={{.Repository}}:{{.Tag}}",
-        &format!("--filter=reference={REPOSITORY}/*"),
-        &format!("--filter=label=com.docker.compose.project={project}"),
-    ];
+pub async fn list(engine: &Engine) -> Result<Vec<Snapshot>, Failure> {
+    let fail = |error| engine_failure("cannot list the images of this host", &error);
+    let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(&engine.project));
+    let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
     let mut snapshots = Vec::new();
-    for image in run(&words, &[]).await.map_err(fail)?.lines() {
-        let described = request("GET", &format!("/images/{image}/json"), &Value::Null).await;
-        let described = described.map_err(fail)?;
-        let description = serde_json::from_str(text(&described["Config"]["Labels"][LABEL]));
-        snapshots.extend(description.map(|description| Snapshot::new(image, description)));
+    for name in engine.docker.image_names(&filters).await.map_err(fail)? {
+        let image = engine.docker.image(&name).await.map_err(fail)?;
+        snapshots.extend(Snapshot::parse(
+            &name,
+            image.label(LABEL).unwrap_or_default(),
+        ));
     }
     Ok(snapshots)
 }
 
 impl Snapshot {
-    fn new(image: &str, description: Value) -> Self {
-        Self {
-            service: text(&description["Config"]["Labels"]["com.docker.compose.service"])
+    fn parse(image: &str, label: &str) -> serde_json::Result<Self> {
+        let container: Description = serde_json::from_slice(label.as_bytes())?;
+        Ok(Self {
+            service: container
+                .config
+                .label(SERVICE)
+                .unwrap_or_default()
                 .to_owned(),
             image: image.to_owned(),
-            description,
-        }
+            name: container.name().to_owned(),
+            id: container.id,
+            description: serde_json::from_str(label)?,
+        })
     }
 
     /// Takes one, while the container goes on running.
-    pub async fn take(container: &LocalContainer) -> Result<Self, Failure> {
-        let fail = |cause: String| failure(&format!("cannot save {}", container.name), &cause);
+    pub async fn take(engine: &Engine, container: &LocalContainer) -> Result<Self, Failure> {
+        let fail = |error| engine_failure(&format!("cannot save {}", container.name), &error);
         let id = &container.id;
-        let described = request("GET", &format!("/containers/{id}/json"), &Value::Null).await;
-        let description = described.map_err(fail)?;
+        let label = engine.docker.document(id).await.map_err(fail)?.to_string();
         // The tag is the version that the cluster shows.
         let tag = container.version();
         let tag = if tag.is_empty() { "latest" } else { tag };
-        let path = format!("/commit?container={id}&pause=false&repo={REPOSITORY}/{id}&tag={tag}");
-        let labels = json!({ "Labels": { LABEL: description.to_string() } });
-        request("POST", &path, &labels).await.map_err(fail)?;
-        Ok(Self::new(&format!("{REPOSITORY}/{id}:{tag}"), description))
+        let repository = format!("{REPOSITORY}/{id}");
+        let snapshot = Self::parse(&format!("{repository}:{tag}"), &label);
+        let snapshot = snapshot.map_err(|error| fail(error.into()))?;
+        let commit = engine.docker.commit(id, &repository, tag, (LABEL, &label));
+        commit.await.map_err(fail)?;
+        Ok(snapshot)
     }
 
     /// Removes the name of its image. A container that has returned keeps the content.
-    pub async fn discard(&self) -> Result<(), Failure> {
-        let outcome = run_to_end(&["docker", "rmi", "--force", &self.image]).await;
-        outcome.map_err(|cause| failure(&format!("cannot remove the image {}", self.image), &cause))
+    pub async fn discard(&self, engine: &Engine) -> Result<(), Failure> {
+        let outcome = engine.docker.remove_image(&self.image).await;
+        outcome.map_err(|error| {
+            engine_failure(&format!("cannot remove the image {}", self.image), &error)
+        })
     }
 
     /// Creates and starts the container. `successors` has the new IDs of the containers that have returned before it, since it
     /// may join one of them; its own is added.
-    pub async fn restore(&self, successors: &mut BTreeMap<String, String>) -> Result<(), Failure> {
-        let name = text(&self.description["Name"]).trim_start_matches('/');
-        let fail = |cause: String| failure(&format!("cannot bring back {name}"), &cause);
+    pub async fn restore(
+        &self,
+        engine: &Engine,
+        successors: &mut BTreeMap<String, String>,
+    ) -> Result<(), Failure> {
+        let (docker, name) = (&engine.docker, &self.name);
+        let fail = |error| engine_failure(&format!("cannot bring back {name}"), &error);
         let (settings, further_networks) = self.settings(successors);
-        let path = format!("/containers/create?name={}", percent_encoded(name));
-        let created = request("POST", &path, &settings).await.map_err(fail)?;
-        let id = text(&created["Id"]);
+        let id = docker.create(name, settings).await.map_err(fail)?;
         for (network, endpoint) in further_networks {
-            let path = format!("/networks/{}/connect", percent_encoded(&network));
-            let connection = json!({ "Container": id, "EndpointConfig": endpoint });
-            request("POST", &path, &connection).await.map_err(fail)?;
+            docker
+                .connect(&id, &network, &endpoint)
+                .await
+                .map_err(fail)?;
         }
-        run_to_end(&["docker", "start", id]).await.map_err(fail)?;
-        successors.insert(text(&self.description["Id"]).to_owned(), id.to_owned());
+        docker.start(&id).await.map_err(fail)?;
+        successors.insert(self.id.clone(), id);
         Ok(())
     }
 
     /// The request that creates the container, and its other networks: engines before 25 accept only one there.
     fn settings(&self, successors: &BTreeMap<String, String>) -> (Value, Vec<(String, Value)>) {
         let described = &self.description;
-        let short_id = short_id(text(&described["Id"]));
+        let short_id = short_id(&self.id);
         let mut host_settings = described["HostConfig"].to_string();
         for (old, new) in successors {
             host_settings = host_settings.replace(old, new);
@@ -114,7 +122,8 @@ impl Snapshot {
         settings["HostConfig"] = serde_json::from_str(&host_settings).unwrap_or_default();
         settings["Image"] = json!(self.image);
         settings["Labels"][LABEL] = json!("");
-        let mode = text(&settings["HostConfig"]["NetworkMode"]).to_owned();
+        let mode = settings["HostConfig"]["NetworkMode"].as_str();
+        let mode = mode.unwrap_or_default().to_owned();
         // The engine has filled these in, and rejects them from a container that joins another.
         if settings["Hostname"] == short_id || mode.starts_with("container:") {
             settings["Hostname"] = Value::Null;
@@ -141,31 +150,6 @@ impl Snapshot {
     }
 }
 
-/// Sends one request to the engine's API, and returns its document.
-async fn request(method: &str, path: &str, body: &Value) -> Result<Value, String> {
-    let body = if body.is_null() {
-        String::new()
-    } else {
-        body.to_string()
-    };
-    // With version 1.0, the response has no chunks and ends with the connection.
-    let request = format!(
-        "{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let response = ask_engine(request.as_bytes()).await?;
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
-    let document: Value = serde_json::from_str(body).unwrap_or_default();
-    match head.split(' ').nth(1) {
-        Some(status) if status.starts_with('2') => Ok(document),
-        Some(status) => Err(format!(
-            "{} (engine, status {status})",
-            text(&document["message"])
-        )),
-        None => Err("the engine does not answer".to_owned()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,11 +158,10 @@ mod tests {
     fn snapshots_of_released_versions_give_their_container() {
         for (release, labels) in host::released::files("snapshot-labels.json") {
             let labels: Value = serde_json::from_str(&labels).unwrap();
-            let snapshot =
-                Snapshot::new("saved", serde_json::from_str(text(&labels[LABEL])).unwrap());
+            let snapshot = Snapshot::parse("saved", labels[LABEL].as_str().unwrap()).unwrap();
             let (settings, _) = snapshot.settings(&BTreeMap::new());
             assert_eq!(
-                [&*snapshot.service, text(&settings["Cmd"][1])],
+                [&*snapshot.service, settings["Cmd"][1].as_str().unwrap()],
                 ["worker", "sleep"],
                 "{release}"
             );

@@ -10,9 +10,8 @@ use documents::Instance;
 use super::{
     order,
     release::{Release, Step},
-    settings::Order,
 };
-use crate::programs::LocalContainer;
+use crate::{programs::LocalContainer, sections::Order};
 
 /// The difference between the containers and the release.
 #[derive(Debug, Default)]
@@ -73,9 +72,9 @@ impl<'a> Release<'a> {
                 .filter(|name| self.is_local(name) && !self.is_job(name))
             {
                 let mut dependencies = self.service(name).depends_on.iter();
-                if dependencies.any(|(other, dependency)| {
-                    dependency["restart"] == true && is_changed(other, changes)
-                }) {
+                if dependencies
+                    .any(|(other, dependency)| dependency.restart && is_changed(other, changes))
+                {
                     changes
                         .outdated
                         .extend(self.containers(name).map(|container| container.id.clone()));
@@ -139,7 +138,7 @@ impl<'a> Release<'a> {
         let is_in_order = |instance: &Instance| instance.is_alive() || instance.is_draining();
         let is_instance = self.is_announced(name) && container.has_labels;
         container.is_up()
-            && ["", "healthy"].contains(&&*container.health)
+            && container.health.is_good()
             && (!is_instance || self.instance(container).is_some_and(is_in_order))
     }
 
@@ -150,10 +149,10 @@ impl<'a> Release<'a> {
             _ if changes.unfinished.contains(name) => Some("an earlier run has begun that"),
             // Only Compose's own replacement passes such a volume on.
             _ if self.has_data(name) && self.has_anonymous_volume(name) => Some("it has data"),
-            Some(Order::StartFirst) => service.obstacle(),
-            Some(Order::StopFirst) => Some("its update_config says so"),
-            None if self.plan.has_data_here(name) => Some("it has data"),
-            None => service.obstacle().or_else(|| {
+            Order::StartFirst => service.obstacle(),
+            Order::StopFirst => Some("its update_config says so"),
+            Order::Unstated if self.plan.has_data_here(name) => Some("it has data"),
+            Order::Unstated => service.obstacle().or_else(|| {
                 (!self.has_port(name)).then_some("it has no port, and may be a scheduler")
             }),
         };

@@ -1,10 +1,10 @@
 //! The steps of `sidecar deploy`, and the reading of Compose's dry run.
 
+use docker::{ContainerState, Exec};
 use documents::Port;
 
 use super::*;
 use crate::deploy::{
-    engine::hook_command,
     forecast,
     release::{Release, Step},
     steps::Changes,
@@ -17,7 +17,7 @@ fn container(id: &str) -> LocalContainer {
         name: format!("shop-{id}"),
         service: id.rsplit_once('-').unwrap().0.into(),
         is_running: true,
-        status: "running".into(),
+        status: ContainerState::Running,
         has_labels: true,
         ..LocalContainer::default()
     }
@@ -26,7 +26,7 @@ fn container(id: &str) -> LocalContainer {
 fn ended(id: &str, exit_code: i64) -> LocalContainer {
     LocalContainer {
         is_running: false,
-        status: "exited".into(),
+        status: ContainerState::Exited,
         exit_code,
         ..container(id)
     }
@@ -318,17 +318,14 @@ fn dry_run_that_is_unreadable_or_replaces_a_network_is_an_error() {
 #[test]
 fn hook_runs_with_its_settings() {
     let hook = json!({ "command": ["sh", "-c", "kill $$PID"], "user": "app", "environment": { "PID": "1" } });
-    let words = [
-        "docker",
-        "exec",
-        "--user=app",
-        "--env=PID=1",
-        "0f",
-        "sh",
-        "-c",
-        "kill $PID",
-    ];
-    assert_eq!(hook_command(&hook, "0f"), words);
+    let project = project(json!({ "web": { "pre_stop": [hook] } }));
+    let expected = Exec {
+        command: ["sh", "-c", "kill $PID"].map(str::to_owned).into(),
+        user: "app".into(),
+        environment: vec!["PID=1".into()],
+        ..Exec::default()
+    };
+    assert_eq!(project.services["web"].pre_stop[0].exec(), expected);
 }
 
 #[test]

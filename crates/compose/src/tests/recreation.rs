@@ -29,7 +29,7 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
             has_labels: labels["SidecarCompose"].is_string(),
             announced: announced.split(',').map(str::to_owned).collect(),
             image: value("image:").as_str().map(str::to_owned),
-            entrypoint: value("entrypoint:"),
+            entrypoint: serde_json::from_value(value("entrypoint:")).unwrap_or_default(),
             links: links
                 .filter_map(|link| targets::parse_link(link, PROJECT_VARIABLE))
                 .collect(),

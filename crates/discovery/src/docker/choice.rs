@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{Coverage, LocalProjects, Timestamp, Traits, Uncovered};
-use docker::Container;
+use docker::{Container, Volume};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -93,7 +93,7 @@ pub struct Peer {
 
 impl StoredChoice {
     /// Returns the latest choice of each project, from the engine's descriptions of volumes.
-    pub fn latest<'a>(volumes: impl IntoIterator<Item = &'a Value>) -> BTreeMap<String, Self> {
+    pub fn latest<'a>(volumes: impl IntoIterator<Item = &'a Volume>) -> BTreeMap<String, Self> {
         let mut latest = BTreeMap::<String, Self>::new();
         for choice in volumes.into_iter().filter_map(Self::of_volume) {
             let known = latest.get(&choice.head.project);
@@ -105,8 +105,8 @@ impl StoredChoice {
     }
 
     /// Returns `None` for any other volume.
-    pub fn of_volume(volume: &Value) -> Option<Self> {
-        let label: Value = serde_json::from_str(volume["Labels"][LABEL].as_str()?).ok()?;
+    pub fn of_volume(volume: &Volume) -> Option<Self> {
+        let label: Value = serde_json::from_str(volume.label(LABEL)?).ok()?;
         let head = ChoiceHead::deserialize(&label).ok()?;
         let body = match head.version {
             ..=VERSION => Some(ChoiceBody::deserialize(&label["choice"]).ok()?),

@@ -105,7 +105,9 @@ impl ClientContainer {
             return None;
         }
         let client = DockerClient::new(endpoint.clone(), Resolver::default());
-        let (mut old, image) = within(timeout, client.describe(&self.id)).await.ok()?;
+        let (mut old, image) = within(timeout, client.document_with_image(&self.id))
+            .await
+            .ok()?;
         let settings = old.get_mut("HostConfig")?.as_object_mut()?;
         settings.insert("Dns".to_owned(), json!(servers));
         settings.extend(network.map(|network| ("NetworkMode".to_owned(), json!(network))));

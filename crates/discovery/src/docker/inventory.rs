@@ -2,7 +2,7 @@
 //! the volumes that `down` leaves.
 
 use catalog::Timestamp;
-use docker::{Container, ContainerMount, DockerClient, EngineEndpoint, EngineError};
+use docker::{Container, ContainerMount, DockerClient, EngineEndpoint, EngineError, Filter};
 use net::resolver::Resolver;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -45,29 +45,27 @@ pub async fn take(
     containers.truncate(ENTRIES_MAX);
     for container in &containers {
         let last_run = match client.inspect(&container.id).await {
-            Err(error) if error.is_not_found() => None,
+            Err(EngineError::NotFound { .. }) => None,
             inspected => inspected.map(|state| state.running_since.or(state.ended_at))?,
         };
         inventory
             .services
             .extend(last_run.map(|nanos| describe(container, nanos)));
     }
-    if let Some(stored) =
-        StoredChoice::latest(&client.volumes(choice::LABEL).await?).remove(project)
-    {
+    let choices = client.volumes(&[Filter::Label(choice::LABEL)]).await?;
+    if let Some(stored) = StoredChoice::latest(&choices).remove(project) {
         inventory
             .services
             .extend(stored.body.unwrap_or_default().data);
     } else {
-        let volumes = client.volumes(&label).await?;
-        let names = volumes.iter().filter_map(|volume| volume["Name"].as_str());
-        inventory.volumes = names.take(ENTRIES_MAX).map(str::to_owned).collect();
+        let volumes = client.volumes(&[Filter::Label(&label)]).await?;
+        let names = volumes.into_iter().map(|volume| volume.name);
+        inventory.volumes = names.take(ENTRIES_MAX).collect();
     }
     Ok(inventory)
 }
 
-/// Returns the values of `docker info` that tell an engine from others: `Name`, `DockerRootDir` and `ID`. Copies of a machine
-/// share the ID.
+/// Returns the [identity](docker::Info::identity) of an engine.
 ///
 /// # Errors
 /// When the engine does not answer.
@@ -76,15 +74,7 @@ pub async fn identity(
     resolver: &Resolver,
 ) -> Result<Vec<String>, EngineError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
-    let (info, is_docker) = client.info().await?;
-    // Podman makes up an ID for each answer.
-    let keys = ["Name", "DockerRootDir"]
-        .into_iter()
-        .chain(is_docker.then_some("ID"));
-    Ok(keys
-        .map_while(|key| info[key].as_str())
-        .map(str::to_owned)
-        .collect())
+    Ok(client.info().await?.identity())
 }
 
 fn may_have_data(container: &Container) -> bool {

@@ -61,10 +61,7 @@ pub use self::{
     labels::LabelRules,
     names::Naming,
 };
-pub use docker::{
-    ContainerMount, Encryption, EngineEndpoint, EngineError, is_for_logs_or_sockets,
-    is_scratch_path, ping_engine,
-};
+pub use docker::{Encryption, EngineEndpoint, EngineError, ping_engine};
 
 /// Settings for the discovery of containers.
 #[derive(Debug, Clone)]

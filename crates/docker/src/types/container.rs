@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use super::mount::ContainerMount;
+use super::{mount::ContainerMount, state::ContainerState};
 use host::invisible::is_invisible;
 
 /// Prefix of the labels for a container's ports.
@@ -15,7 +15,14 @@ pub const SERVICE_PORT: &str = "ServicePort_";
 const SHORT_ID_DIGITS: usize = 12;
 
 /// Values of labels by name.
-type Labels = BTreeMap<String, Option<String>>;
+pub(super) type Labels = BTreeMap<String, Option<String>>;
+
+/// An object of which only the ID is read.
+#[derive(Deserialize)]
+pub(crate) struct Identified {
+    #[serde(rename = "Id")]
+    pub(crate) id: String,
+}
 
 /// One container of `GET /containers/json`.
 #[derive(Debug, Clone, Deserialize)]
@@ -32,7 +39,7 @@ pub struct Container {
     #[serde(default, deserialize_with = "visible_labels")]
     labels: Option<Labels>,
     ports: Option<Vec<PublishedPort>>,
-    state: Option<String>,
+    state: Option<ContainerState>,
     /// For people: `Up 3 minutes (healthy)`.
     status: Option<String>,
     network_settings: Option<NetworkSettings>,
@@ -60,13 +67,13 @@ struct HostConfig {
     network_mode: Option<String>,
 }
 
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct NetworkSettings {
+pub struct NetworkSettings {
     networks: Option<BTreeMap<String, Option<Attachment>>>,
 }
 
-/// A container's addresses in a network.
+/// A container's addresses and names in a network.
 #[derive(Debug, Clone, Deserialize)]
 struct Attachment {
     #[serde(rename = "IPAddress")]
@@ -81,6 +88,20 @@ struct Attachment {
     ipv4_gateway: Option<String>,
     #[serde(rename = "IPv6Gateway")]
     ipv6_gateway: Option<String>,
+    #[serde(rename = "IPAMConfig")]
+    fixed: Option<FixedAddresses>,
+    #[serde(rename = "Aliases")]
+    aliases: Option<Vec<String>>,
+    #[serde(rename = "Links")]
+    links: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct FixedAddresses {
+    #[serde(rename = "IPv4Address")]
+    ipv4: Option<String>,
+    #[serde(rename = "IPv6Address")]
+    ipv6: Option<String>,
 }
 
 /// One port of a container; published when it has a public port.
@@ -202,17 +223,17 @@ impl Container {
 
     /// Whether it is waiting for a restart: listed, but not running and without its ports.
     pub fn is_restarting(&self) -> bool {
-        self.state.as_deref() == Some("restarting")
+        self.state == Some(ContainerState::Restarting)
     }
 
     /// Whether it is paused: it has its ports and answers no requests.
     pub fn is_paused(&self) -> bool {
-        self.state.as_deref() == Some("paused")
+        self.state == Some(ContainerState::Paused)
     }
 
     /// Whether it runs. Engines that do not list the state list only running containers.
     pub fn is_running(&self) -> bool {
-        self.state.as_deref().is_none_or(|state| state == "running")
+        matches!(self.state, None | Some(ContainerState::Running))
     }
 
     /// Whether it has ended, or was never started. Listings of running containers leave it out.
@@ -246,7 +267,8 @@ impl Container {
     /// `Exited (1) 3 minutes ago`, or at least `exited`.
     pub fn state_for_people(&self) -> &str {
         let status = self.status.as_deref().filter(|status| !status.is_empty());
-        status.or(self.state.as_deref()).unwrap_or("unknown")
+        let state = self.state.as_ref().map(ContainerState::as_str);
+        status.or(state).unwrap_or("unknown")
     }
 
     /// The same container without its state: an event has reported that the pause is over.
@@ -326,9 +348,10 @@ impl Container {
 
     /// Whether the address is in one of its networks, or one of them has a gateway for it.
     pub fn has_route_to(&self, ip: IpAddr) -> bool {
-        let networks = self.network_settings.iter();
-        let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
-        let attachments = networks.filter_map(|(_, attachment)| attachment.as_ref());
+        let attachments = self
+            .network_settings
+            .iter()
+            .flat_map(NetworkSettings::attachments);
         let mut gateways = attachments.filter_map(|attachment| match ip {
             IpAddr::V4(_) => attachment.ipv4_gateway.as_deref(),
             IpAddr::V6(_) => attachment.ipv6_gateway.as_deref(),
@@ -371,8 +394,38 @@ impl Container {
 }
 
 impl NetworkSettings {
+    /// The present addresses in all networks.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.subnets().map(|(_, subnet)| subnet.addr())
+    }
+
+    /// The addresses that the container's settings ask for.
+    pub fn fixed_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let fixed = self.attachments().flat_map(|attachment| &attachment.fixed);
+        let addresses = fixed.flat_map(|fixed| [&fixed.ipv4, &fixed.ipv6]);
+        addresses.filter_map(|address| address.as_ref()?.parse().ok())
+    }
+
+    /// The aliases in all networks. Listings lack them.
+    pub fn aliases(&self) -> impl Iterator<Item = &String> {
+        self.attachments()
+            .flat_map(|attachment| &attachment.aliases)
+            .flatten()
+    }
+
+    /// The same for links, as `target:name`.
+    pub fn links(&self) -> impl Iterator<Item = &String> {
+        self.attachments()
+            .flat_map(|attachment| &attachment.links)
+            .flatten()
+    }
+
+    fn attachments(&self) -> impl Iterator<Item = &Attachment> {
+        self.networks.iter().flat_map(BTreeMap::values).flatten()
+    }
+
     /// See [`Container::subnets`].
-    pub(super) fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
+    fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
         self.networks
             .iter()
             .flatten()

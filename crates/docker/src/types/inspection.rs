@@ -1,12 +1,14 @@
-//! Description of one container (`GET /containers/ID/json`).
+//! The part of a container's description that an agent keeps. It has no secrets.
 
-use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, path::PathBuf};
+use std::{net::IpAddr, ops::RangeInclusive, path::PathBuf};
 
 use catalog::Protocol;
-use serde::Deserialize;
 use serde_json::Value;
 
-use super::{HostAddress, PublishedPort, container::NetworkSettings};
+use super::{
+    HealthState, HostAddress, PublishedPort,
+    description::{Description, Health, HostPort},
+};
 use crate::signal::parse_signal;
 
 /// Maximum length of the output of the engine's check that is kept, in characters.
@@ -68,7 +70,7 @@ pub struct PortBinding {
 
 impl PortBinding {
     /// Reads a binding of the container's port `private`, such as `80/tcp`; `None` for a random port.
-    fn read(private: &str, binding: &RawPortBinding) -> Option<Self> {
+    fn read(private: &str, binding: &HostPort) -> Option<Self> {
         let (_, protocol) = private.split_once('/').unwrap_or((private, "tcp"));
         let numbers = binding.host_port.as_deref()?;
         let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
@@ -86,146 +88,67 @@ impl PortBinding {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawInspected {
-    restart_count: Option<u64>,
-    resolv_conf_path: Option<String>,
-    state: Option<RawState>,
-    config: Option<RawConfig>,
-    host_config: Option<RawHostConfig>,
-    network_settings: Option<NetworkSettings>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawHostConfig {
-    port_bindings: Option<BTreeMap<String, Option<Vec<RawPortBinding>>>>,
-    publish_all_ports: Option<bool>,
-    network_mode: Option<String>,
-    auto_remove: Option<bool>,
-}
-
-impl RawHostConfig {
-    fn bindings(&self) -> impl Iterator<Item = (&str, &RawPortBinding)> {
-        let ports = self.port_bindings.iter().flatten();
-        ports.flat_map(|(private, bindings)| {
-            let bindings = bindings.iter().flatten();
-            bindings.map(|binding| (private.as_str(), binding))
-        })
+impl From<Description> for Inspected {
+    fn from(container: Description) -> Self {
+        let Description {
+            state,
+            config,
+            host_config,
+            ..
+        } = container;
+        let nanos = |time: String| {
+            let time = time.parse::<jiff::Timestamp>().ok()?;
+            i64::try_from(time.as_nanosecond()).ok()
+        };
+        let bindings = || host_config.bindings();
+        let port_bindings =
+            bindings().filter_map(|(private, binding)| PortBinding::read(private, binding));
+        let fixed = bindings().filter_map(|(private, binding)| {
+            let public = PortBinding::read(private, binding).map(|fixed| *fixed.numbers.start());
+            PublishedPort::of_stopped(private, binding.host_ip.clone(), public)
+        });
+        let publishes_all = host_config.publish_all_ports == Some(true);
+        let exposed = config.exposed_ports.iter();
+        let others = exposed
+            .filter(|(private, _)| bindings().all(|(bound, _)| bound != *private))
+            .filter_map(|(private, _)| PublishedPort::of_stopped(private, None, None))
+            .map(|port| PublishedPort {
+                public: port.public.filter(|_| publishes_all),
+                ..port
+            });
+        Self {
+            addresses: container.network_settings.addresses().collect(),
+            resolv_conf: container.resolv_conf_path.unwrap_or_default().into(),
+            removes_itself: host_config.auto_remove == Some(true),
+            is_restarted: container.restart_count > 0,
+            process: state.pid.filter(|process| *process != 0),
+            network_mode: host_config.network_mode.clone().unwrap_or_default(),
+            port_bindings: port_bindings.collect(),
+            ports: fixed.chain(others).collect(),
+            ended_at: nanos(state.finished_at),
+            is_out_of_memory: state.is_out_of_memory == Some(true),
+            running_since: nanos(state.started_at).filter(|_| state.running),
+            stop_signal: config.stop_signal.and_then(|signal| match signal {
+                Value::String(text) => parse_signal(&text),
+                other => parse_signal(&other.to_string()),
+            }),
+            stop_timeout: config.stop_timeout,
+            image: config.image,
+            health: EngineHealth::of(&state.health),
+        }
     }
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawPortBinding {
-    host_ip: Option<String>,
-    host_port: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawState {
-    running: Option<bool>,
-    pid: Option<u32>,
-    started_at: Option<String>,
-    finished_at: Option<String>,
-    #[serde(rename = "OOMKilled")]
-    is_out_of_memory: Option<bool>,
-    health: Option<RawHealth>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawHealth {
-    status: Option<String>,
-    log: Option<Vec<RawHealthResult>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawHealthResult {
-    output: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawConfig {
-    /// A number or a name.
-    stop_signal: Option<Value>,
-    stop_timeout: Option<i64>,
-    image: Option<String>,
-    exposed_ports: Option<BTreeMap<String, Value>>,
-}
-
-/// Parses the description of one container.
-///
-/// # Errors
-/// When it has another shape.
-pub(crate) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
-    let raw: RawInspected = serde_json::from_slice(bytes)?;
-    let state = raw.state.unwrap_or_default();
-    let config = raw.config.unwrap_or_default();
-    let host_config = raw.host_config.unwrap_or_default();
-    let nanos = |time: Option<String>| {
-        let time = time?.parse::<jiff::Timestamp>().ok()?;
-        i64::try_from(time.as_nanosecond()).ok()
-    };
-    let bindings = || host_config.bindings();
-    let port_bindings =
-        bindings().filter_map(|(private, binding)| PortBinding::read(private, binding));
-    let fixed = bindings().filter_map(|(private, binding)| {
-        let public = PortBinding::read(private, binding).map(|fixed| *fixed.numbers.start());
-        PublishedPort::of_stopped(private, binding.host_ip.clone(), public)
-    });
-    let publishes_all = host_config.publish_all_ports == Some(true);
-    let exposed = config.exposed_ports.iter().flatten();
-    let others = exposed
-        .filter(|(private, _)| bindings().all(|(bound, _)| bound != *private))
-        .filter_map(|(private, _)| PublishedPort::of_stopped(private, None, None))
-        .map(|port| PublishedPort {
-            public: port.public.filter(|_| publishes_all),
-            ..port
-        });
-    let subnets = raw
-        .network_settings
-        .iter()
-        .flat_map(NetworkSettings::subnets);
-    Ok(Inspected {
-        addresses: subnets.map(|(_, subnet)| subnet.addr()).collect(),
-        resolv_conf: raw.resolv_conf_path.unwrap_or_default().into(),
-        removes_itself: host_config.auto_remove == Some(true),
-        is_restarted: raw.restart_count > Some(0),
-        process: state.pid.filter(|process| *process != 0),
-        network_mode: host_config.network_mode.clone().unwrap_or_default(),
-        port_bindings: port_bindings.collect(),
-        ports: fixed.chain(others).collect(),
-        ended_at: nanos(state.finished_at),
-        is_out_of_memory: state.is_out_of_memory == Some(true),
-        running_since: nanos(state.started_at).filter(|_| state.running == Some(true)),
-        stop_signal: config.stop_signal.and_then(|signal| match signal {
-            Value::String(text) => parse_signal(&text),
-            other => parse_signal(&other.to_string()),
-        }),
-        stop_timeout: config.stop_timeout,
-        image: config.image,
-        health: state.health.and_then(RawHealth::read),
-    })
-}
-
-impl RawHealth {
-    /// Podman describes the health of every container, with an empty status if it has no check.
-    fn read(self) -> Option<EngineHealth> {
-        let healthy = match self.status.as_deref() {
-            Some("healthy") => Some(true),
-            Some("unhealthy") => Some(false),
-            Some("starting") => None,
-            _ => return None,
+impl EngineHealth {
+    fn of(health: &Health) -> Option<Self> {
+        let healthy = match health.status {
+            HealthState::Healthy => Some(true),
+            HealthState::Unhealthy => Some(false),
+            HealthState::Starting => None,
+            HealthState::Unchecked | HealthState::Other => return None,
         };
-        let output = self.log.and_then(|mut log| log.pop()?.output);
-        let output = output.unwrap_or_default();
-        let output = output.trim().chars().take(HEALTH_OUTPUT_CHARS_MAX);
-        Some(EngineHealth {
+        let output = health.output().trim().chars().take(HEALTH_OUTPUT_CHARS_MAX);
+        Some(Self {
             healthy,
             output: output.collect(),
         })

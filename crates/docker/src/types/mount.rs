@@ -28,7 +28,7 @@ pub struct ContainerMount {
 
 impl ContainerMount {
     /// Reads the entries that have the usual form.
-    pub fn list(mounts: &Value) -> Vec<Self> {
+    pub(super) fn list(mounts: &Value) -> Vec<Self> {
         let entries = mounts.as_array().into_iter().flatten();
         entries
             .filter_map(|entry| Self::deserialize(entry).ok())

@@ -1,7 +1,11 @@
 //! Description of a network (`GET /networks`).
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::IpAddr,
+};
 
+use ipnet::IpNet;
 use serde::Deserialize;
 
 /// A network, listed or inspected.
@@ -17,18 +21,36 @@ pub struct Network {
     pub is_internal: bool,
     #[serde(rename = "IPAM")]
     addresses: Option<NetworkAddresses>,
+    containers: Option<HashMap<String, Member>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Member {
+    #[serde(rename = "IPv4Address")]
+    ipv4: Option<String>,
+    #[serde(rename = "IPv6Address")]
+    ipv6: Option<String>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct NetworkAddresses {
-    config: Option<Vec<Subnet>>,
+    config: Option<Vec<Pool>>,
 }
 
+/// A subnet of a network. The aliases are the keys that Compose has for it.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Subnet {
-    subnet: Option<String>,
+pub struct Pool {
+    #[serde(rename = "Subnet", alias = "subnet")]
+    pub subnet: Option<String>,
+    /// The part from which the engine gives out addresses.
+    #[serde(rename = "IPRange", alias = "ip_range")]
+    pub range: Option<String>,
+    #[serde(rename = "Gateway", alias = "gateway")]
+    pub gateway: Option<String>,
+    /// Addresses that the engine leaves to others, by name.
+    #[serde(rename = "AuxiliaryAddresses", alias = "aux_addresses")]
+    pub reserved: Option<BTreeMap<String, String>>,
 }
 
 impl Network {
@@ -45,9 +67,20 @@ impl Network {
 
     /// Its subnets, such as `172.17.0.0/16`.
     pub fn subnets(&self) -> impl Iterator<Item = &str> {
-        let configs = self.addresses.iter().flat_map(|ipam| &ipam.config);
-        configs
+        self.pools().filter_map(|pool| pool.subnet.as_deref())
+    }
+
+    pub fn pools(&self) -> impl Iterator<Item = &Pool> {
+        self.addresses
+            .iter()
+            .flat_map(|ipam| &ipam.config)
             .flatten()
-            .filter_map(|config| config.subnet.as_deref())
+    }
+
+    /// The addresses of the containers in an inspected network, in no order.
+    pub fn used_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let members = self.containers.iter().flat_map(HashMap::values);
+        let addresses = members.flat_map(|member| [&member.ipv4, &member.ipv6]);
+        addresses.filter_map(|address| Some(address.as_ref()?.parse::<IpNet>().ok()?.addr()))
     }
 }

@@ -5,6 +5,10 @@ use serde_json::{Value, json};
 
 use super::*;
 
+fn inspected(bytes: &[u8]) -> serde_json::Result<Inspected> {
+    serde_json::from_slice::<Description>(bytes).map(Inspected::from)
+}
+
 #[test]
 fn malformed_container_hides_no_other() {
     let parsed = listing(
@@ -274,4 +278,22 @@ fn short_id_never_splits_a_character() {
     assert_eq!(short_id("0123456789abcdef"), "0123456789ab");
     assert_eq!(short_id("01"), "01");
     assert_eq!(short_id("ééééééééééééé"), "éééééééééééé");
+}
+
+#[test]
+fn unknown_states_are_no_error() {
+    let document = json!({"State": {"Status": "stopping", "Health": {"Status": "reset"}}});
+    let container: Description = serde_json::from_value(document).unwrap();
+    assert_eq!(container.state.status.as_str(), "stopping");
+    assert_eq!(container.state.health.status, HealthState::Other);
+}
+
+#[test]
+fn log_is_read_with_whole_frames_broken_ones_or_none() {
+    assert_eq!(
+        log_text(b"\x02\0\0\0\0\0\0\x02e\n\x01\0\0\0\0\0\0\x02o\n"),
+        "o\ne\n"
+    );
+    assert_eq!(log_text(b"\x01\0\0\0\xff\xff\xff\xffcut"), "cut");
+    assert_eq!(log_text(b"a terminal\r\n"), "a terminal\r\n");
 }

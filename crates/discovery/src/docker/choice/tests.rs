@@ -24,7 +24,7 @@ fn covered(service: &str) -> Container {
     container(service, &labels, &json!([]))
 }
 
-fn volume(version: u32, number: u64) -> Value {
+fn volume(version: u32, number: u64) -> Volume {
     let choice = json!({
         "file": "compose.yaml", "local": ["web"], "tools": ["backup"], "has_data": { "web": false, "db": true, "backup": false },
         "peers": [
@@ -35,7 +35,11 @@ fn volume(version: u32, number: u64) -> Value {
     });
     let label =
         json!({ "version": version, "project": "shop", "number": number, "choice": choice });
-    json!({ "Labels": { LABEL: label.to_string() } })
+    labelled(&label.to_string())
+}
+
+fn labelled(label: &str) -> Volume {
+    serde_json::from_value(json!({ "Labels": { LABEL: label } })).unwrap()
 }
 
 fn uncovered(projects: &Projects) -> Vec<(Coverage, bool)> {
@@ -127,11 +131,11 @@ fn stand_in_that_was_never_routed_is_awaited() {
 
 #[test]
 fn latest_choice_counts_and_a_later_version_is_not_parsed() {
-    let other = json!({ "Labels": { LABEL: "no JSON" } });
+    let other = labelled("no JSON");
     let latest = StoredChoice::latest([&volume(1, 10), &volume(1, 9), &other]);
     let choice = &latest["shop"];
     assert_eq!(choice.head.number, 10);
-    let written = json!({ "Labels": { LABEL: choice.label() } });
+    let written = labelled(&choice.label());
     assert_eq!(StoredChoice::of_volume(&written).as_ref(), Some(choice));
     assert_eq!(StoredChoice::of_volume(&volume(2, 1)).unwrap().body, None);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use docker::{Container, within};
+use docker::{Container, Filter, within};
 use problem::Problem;
 use tokio::time::Instant;
 
@@ -48,7 +48,8 @@ impl DockerWatcher {
         let known = &mut self.tracked.entry(&container.id).has_service_alias;
         if known.is_none() {
             // After a failure, the next listing asks again.
-            let aliases = Box::pin(self.client.aliases(&container.id)).await.ok()?;
+            let described = Box::pin(self.client.describe(&container.id)).await.ok()?;
+            let aliases: Vec<_> = described.network_settings.aliases().cloned().collect();
             *known = Some(compose::has_service_alias(container, &aliases));
         }
         (*known == Some(true)).then(|| compose::called_by_name(container))
@@ -59,7 +60,7 @@ impl DockerWatcher {
         if !matches!(self.choices, ChoicesState::Due) || !self.spread.has_containers() {
             return;
         }
-        let request = Box::pin(self.client.volumes(LABEL));
+        let request = Box::pin(self.client.volumes(&[Filter::Label(LABEL)]));
         self.choices = match within(READ_WITHIN, request).await {
             Ok(volumes) => {
                 self.spread.choices = StoredChoice::latest(&volumes);

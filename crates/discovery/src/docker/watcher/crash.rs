@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use catalog::{Port, Timestamp};
-use docker::{Container, short_id};
+use docker::{Container, EngineError, short_id};
 use tokio::time::Instant;
 
 use super::{super::labels, DockerWatcher, SessionEnd, tracked::EventOverride};
@@ -84,7 +84,7 @@ impl DockerWatcher {
         let removes_itself = match self.client.inspect(id).await {
             Ok(container) => container.removes_itself,
             // Only the engine is that fast, unless the event is an old one.
-            Err(error) => error.is_not_found() && !self.is_replay(),
+            Err(error) => matches!(error, EngineError::NotFound { .. }) && !self.is_replay(),
         };
         let Some(instance) = self
             .announced

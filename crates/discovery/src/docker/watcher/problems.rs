@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::Timestamp;
-use docker::{Container, Listing, short_id};
+use docker::{Container, EngineError, Listing, short_id};
 use problem::{Problem, shell_word};
 use tokio::time::{Instant, timeout_at};
 
@@ -58,7 +58,11 @@ impl DockerWatcher {
         {
             return advice.clone();
         }
-        let described = timeout_at(self.describe_until, self.client.describe(&container.id)).await;
+        let described = timeout_at(
+            self.describe_until,
+            self.client.document_with_image(&container.id),
+        )
+        .await;
         // The next listing asks again.
         let Ok(Ok((old, image))) = described else {
             return (remedy, String::new());
@@ -85,10 +89,10 @@ impl DockerWatcher {
         }
         let known = &mut self.tracked.entry(&container.id).variables;
         if known.is_none() && Instant::now() < self.describe_until {
-            let request = self.client.environment(&container.id);
+            let request = self.client.describe(&container.id);
             // After a failure, the next listing asks again.
-            let environment = timeout_at(self.describe_until, request).await.ok()?.ok()?;
-            *known = Some(variables::select(&environment));
+            let described = timeout_at(self.describe_until, request).await.ok()?.ok()?;
+            *known = Some(variables::select(&described.config.env));
         }
         variables::mistake(container, known.as_ref()?, &self.config.naming)
     }
@@ -127,7 +131,7 @@ impl DockerWatcher {
         }
         let container = match self.client.inspect(id).await {
             Ok(container) => container,
-            Err(error) => return error.is_not_found(),
+            Err(error) => return matches!(error, EngineError::NotFound { .. }),
         };
         // The events of its first end and restart may still be queued.
         let lately = Timestamp::from(SystemTime::now()).minus(LOOP_OVER_AFTER);

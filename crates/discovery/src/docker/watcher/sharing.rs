@@ -4,7 +4,6 @@
 use std::ops::ControlFlow;
 
 use docker::{Container, EngineError, short_id};
-use hyper::StatusCode;
 use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
@@ -129,10 +128,8 @@ impl DockerWatcher {
                 lost("which owns the network, is not running")
                     .run(format!("docker start {short} && docker restart {user}"))
             }
-            Err(EngineError::Status { status, .. }) if status == StatusCode::NOT_FOUND => {
-                lost("which owned the network, was removed")
-                    .fix("recreate it with the network of a running container")
-            }
+            Err(EngineError::NotFound { .. }) => lost("which owned the network, was removed")
+                .fix("recreate it with the network of a running container"),
             _ => return None,
         }))
     }

@@ -39,18 +39,19 @@ impl From<compose::Failure> for Failure {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let source = Source::find(&options.project).await?;
     if options.off {
-        preparation::require_own_engine(&options.project).await?;
+        preparation::require_own_engine(&source.docker, &options.project).await?;
         return turn_off(&source, output).await;
     }
     let facts = Facts::gather(source, &options.project).await?;
     let Source {
+        docker,
         compose,
         files,
         project,
         target,
     } = &facts.source;
     let mut plan = facts.plan(&options.project, false)?;
-    let provide_image = async { Ok(image::provide().await?) };
+    let provide_image = async { Ok(image::provide(docker).await?) };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let decisions = facts.commit(&plan, draft).await?;
     let is_passed = coverage::is_passed(target, files, &plan.previous, plan.containers);
@@ -94,12 +95,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 /// Needs no agent, which may be uninstalled already.
 async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Failure> {
     let Source {
+        docker,
         compose,
         files,
         project,
         target,
     } = source;
-    let store = Store::open(&project.name).await;
+    let store = Store::open(docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
     warn_if_failed(async { store?.clear().await }.await);
     if target.previous.is_none() {

@@ -18,6 +18,7 @@ use compose::{
     volumes,
 };
 use discovery::SourceName;
+use docker::DockerClient;
 use host::draft::Draft;
 use problem::{Finding, Problem};
 
@@ -30,6 +31,7 @@ use crate::{
 
 /// The user's project, and the place of its override file.
 pub(in crate::commands) struct Source {
+    pub(in crate::commands) docker: DockerClient,
     pub(in crate::commands) compose: Compose,
     pub(in crate::commands) files: Files,
     pub(in crate::commands) project: Project,
@@ -60,6 +62,7 @@ impl Source {
         let project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
         Ok(Self {
+            docker: programs::docker(),
             compose,
             files,
             project,
@@ -75,17 +78,19 @@ impl Facts {
         options: &ProjectOptions,
     ) -> Result<Self, Failure> {
         let Source {
+            docker,
             compose,
             files,
             project,
             target,
         } = &mut source;
-        require_own_engine(options).await?;
+        require_own_engine(docker, options).await?;
         // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
-        let engine = tokio::try_join!(
-            programs::containers(&project.name),
-            Store::open(&project.name)
-        );
+        let ask_engine = async {
+            let containers = programs::containers(docker, &project.name).await?;
+            Ok((containers, Store::open(docker, &project.name).await?))
+        };
+        let engine: Result<_, compose::Failure> = ask_engine.await;
         let previous = match &engine {
             Ok((containers, store)) => store::last_choice(
                 target.previous.clone(),
@@ -103,9 +108,9 @@ impl Facts {
         if last.is_none_or(|last| !services.is_subset(&last.services)) {
             cluster.inventories = agent.inventories(&project.name).await?.unwrap_or_default();
         }
-        programs::describe_networks(project).await;
-        let directory = programs::host_path(&directory).await?;
-        warn(volumes::find_data(project, &services, last, &containers).await?);
+        programs::describe_networks(docker, project).await;
+        let directory = programs::host_path(docker, &directory).await?;
+        warn(volumes::find_data(docker, project, &services, last, &containers).await?);
         let profiles = options.profiles(last);
         let active = compose.active(project, files, &profiles).await;
         let kept_tools = coverage::switch_on(project, &active, &services, last, &containers);
@@ -224,11 +229,14 @@ impl Facts {
 }
 
 /// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.
-pub(super) async fn require_own_engine(options: &ProjectOptions) -> Result<(), Failure> {
+pub(super) async fn require_own_engine(
+    docker: &DockerClient,
+    options: &ProjectOptions,
+) -> Result<(), Failure> {
     if let Ok(agent) = Agent::of(&options.connection)
         && let Ok(EngineIdentity { identity }) = agent.engine().await
     {
-        programs::require_engine(&identity).await?;
+        programs::require_engine(docker, &identity).await?;
     }
     Ok(())
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use api::schema::InstanceDetail;
 use catalog::Status;
-use compose::{deploy::engine, programs::LocalContainer};
+use compose::programs::LocalContainer;
+use docker::HealthState;
 use host::values::print_duration;
 use problem::Problem;
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ use crate::terminal::{Exit, Failure, text::printable_message};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a dependency on another host, which may be pulling its images.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
-/// Pause between two looks at a container. Each takes a call of `docker`.
+/// Pause between two looks at a container.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
 enum Health {
@@ -88,7 +89,10 @@ impl Rollout<'_, '_> {
                 return Ok(present);
             };
             // A `healthcheck` has a limit of its own, which its author has chosen.
-            if container.health == "starting" && container.restarts == 0 && self.timeout.is_none() {
+            if container.health == HealthState::Starting
+                && container.restarts == 0
+                && self.timeout.is_none()
+            {
                 deadline = self.deadline();
             }
             match health {
@@ -168,12 +172,14 @@ impl Rollout<'_, '_> {
                 _ => Health::Failed(reason),
             };
         }
-        match &*container.health {
-            "unhealthy" => Health::Failed(format!(
+        match container.health {
+            HealthState::Unhealthy => Health::Failed(format!(
                 "its healthcheck fails: {}",
                 container.health_output.trim()
             )),
-            "starting" => Health::Pending("its healthcheck has not passed yet".to_owned()),
+            HealthState::Starting => {
+                Health::Pending("its healthcheck has not passed yet".to_owned())
+            }
             _ if self.release.is_announced(&container.service) => {
                 self.health_of_instance(container).await
             }
@@ -266,8 +272,7 @@ impl Rollout<'_, '_> {
         if awaited.is_empty() {
             return Ok(());
         }
-        let is_awaited =
-            |container: &LocalContainer| !["", "healthy"].contains(&&*container.health);
+        let is_awaited = |container: &LocalContainer| !container.health.is_good();
         let mut containers = self.engine.containers(&awaited).await?;
         containers.retain(is_awaited);
         if containers.is_empty() {
@@ -316,7 +321,7 @@ impl Rollout<'_, '_> {
 
     /// Shows the end of a failed container's log, and returns the failure.
     pub(super) async fn blame(&self, container: &LocalContainer, reason: &str) -> Failure {
-        let log = engine::last_lines(container).await;
+        let log = self.engine.last_lines(container).await;
         self.progress.fail();
         let lines = log
             .iter()

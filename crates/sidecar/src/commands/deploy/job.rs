@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use compose::{deploy::engine, programs::LocalContainer};
+use compose::programs::LocalContainer;
+use docker::ContainerState;
 use tokio::time::Instant;
 
 use super::{
@@ -56,14 +57,15 @@ impl Rollout<'_, '_> {
         };
         let containers = self.engine.containers(&[&lock]).await?;
         // It would go on asking, and then keep the lock from the other hosts.
-        engine::stop(&containers, None).await?;
+        self.engine.stop(&containers, None).await?;
         Err(
             match containers
                 .iter()
-                .find(|lock| lock.status == "exited" && lock.exit_code != 0)
+                .find(|lock| lock.status == ContainerState::Exited && lock.exit_code != 0)
             {
                 Some(lock) => Failure::no(
-                    engine::last_lines(lock)
+                    self.engine
+                        .last_lines(lock)
                         .await
                         .pop()
                         .unwrap_or_else(|| failure.to_string()),
@@ -80,7 +82,9 @@ impl Rollout<'_, '_> {
             // Compose may be replacing the container.
             let containers = self.engine.containers(&[service]).await.unwrap_or_default();
             if let Some(container) = containers.iter().find(|container| container.is_up()) {
-                let line = engine::last_lines(container)
+                let line = self
+                    .engine
+                    .last_lines(container)
                     .await
                     .pop()
                     .unwrap_or_default();

@@ -155,6 +155,7 @@ async fn deploy(
     let (source, _lock) = lock_project(options, progress).await?;
     let facts = Facts::gather(source, &options.project).await?;
     let Source {
+        docker,
         compose,
         files,
         target,
@@ -168,7 +169,7 @@ async fn deploy(
         if options.dry_run {
             Ok(())
         } else {
-            Ok(image::provide().await?)
+            Ok(image::provide(docker).await?)
         }
     };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
@@ -177,7 +178,7 @@ async fn deploy(
         project: &meant.project,
     };
     check_services(&release, options)?;
-    let engine = Engine::new(compose, &project.name, &files.with(draft.path()));
+    let engine = Engine::new(docker, compose, &project.name, &files.with(draft.path()));
     let policy = Policy {
         builds: !options.no_build,
         pulls_always: options.pull,
@@ -187,7 +188,7 @@ async fn deploy(
     }
     let (outdated, snapshots) = tokio::try_join!(
         forecast::outdated(&engine, &release),
-        snapshots::list(&project.name)
+        snapshots::list(&engine)
     )?;
     let mut changes = changes(&release, outdated, &snapshots, options);
     let steps = release.steps(&mut changes);
@@ -202,7 +203,7 @@ async fn deploy(
     if options.dry_run {
         let (built, pulled) = (
             images::built(&release, policy),
-            images::pulled(&release, policy).await,
+            images::pulled(&engine, &release, policy).await,
         );
         progress.lines(&report::plan(&release, &steps, &built, &pulled));
         return Ok(Exit::Ok);
@@ -215,7 +216,7 @@ async fn deploy(
     interruption.set(Interruption::Possible);
     let rollout = Rollout {
         release,
-        engine: Engine::new(compose, &project.name, &files.with(&target.path)),
+        engine: Engine::new(docker, compose, &project.name, &files.with(&target.path)),
         agent: &facts.agent,
         progress,
         interruption,
@@ -317,5 +318,5 @@ async fn provide_images(
         Ok::<_, Failure>(())
     };
     provide("build", &images::built(release, policy)).await?;
-    provide("pull", &images::pulled(release, policy).await).await
+    provide("pull", &images::pulled(engine, release, policy).await).await
 }

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use compose::{
-    deploy::{engine, snapshots::Snapshot},
-    programs::LocalContainer,
-};
+use compose::{deploy::snapshots::Snapshot, programs::LocalContainer};
+use docker::ContainerState;
 use documents::selection::short_id;
 
 use super::{
@@ -21,7 +19,7 @@ impl Rollout<'_, '_> {
         let mut containers = self.engine.containers(&[name]).await?;
         // Compose would start them.
         let stopped = Vec::from_iter(containers.extract_if(.., |container| !container.is_up()));
-        engine::remove(&stopped).await?;
+        self.engine.remove(&stopped).await?;
         let (mut old, mut current): (Vec<_>, Vec<_>) = containers
             .into_iter()
             .partition(|container| self.is_outdated(container));
@@ -46,7 +44,7 @@ impl Rollout<'_, '_> {
                     ));
                 }
             };
-            engine::remove(&batch).await?;
+            self.engine.remove(&batch).await?;
             if old.is_empty() {
                 break;
             }
@@ -94,7 +92,7 @@ impl Rollout<'_, '_> {
             new.retain(|container| !self.is_outdated(container));
             if let Err(failure) = started {
                 // A container cannot join one that has ended, whose own failure says more.
-                new.retain(|container| container.status != "created");
+                new.retain(|container| container.status != ContainerState::Created);
                 self.require_running(&new).await?;
                 return Err(unhealthy(failure));
             }
@@ -148,7 +146,7 @@ impl Rollout<'_, '_> {
                 &report::services_of(&stopped),
                 &format!("start {} again", report::names(&stopped)),
             );
-            engine::start(&stopped).await?;
+            self.engine.start(&stopped).await?;
             self.await_health(&stopped, Patience::Restarts, self.deadline())
                 .await?;
         }
@@ -162,7 +160,7 @@ impl Rollout<'_, '_> {
             self.progress.note(&failure.to_string());
         }
         self.stop(failed).await?;
-        Ok(engine::remove(failed).await?)
+        Ok(self.engine.remove(failed).await?)
     }
 
     pub(super) async fn stop_first(&self, services: &[&str], reason: &str) -> Result<(), Failure> {
@@ -215,18 +213,19 @@ impl Rollout<'_, '_> {
         };
         let failure = self.failed(failure);
         let name = services[0];
-        let undone = if !old.is_empty() && self.engine.refresh(&old).await.is_ok() {
+        let undone = match self.engine.has_all(&old).await {
+            Err(second) => Err(second.into()),
             // Compose has not replaced them, so the release has not touched their data.
-            self.resume(&old).await
-        } else if !snapshots.is_empty() {
-            self.bring_back(services, &snapshots).await
-        } else {
-            let mut problem = failure.problem;
-            problem.remedy = report::no_way_back(
-                name,
-                services.iter().any(|name| self.release.has_data(name)),
-            );
-            return Err(Failure { problem, ..failure });
+            Ok(true) if !old.is_empty() => self.resume(&old).await,
+            Ok(_) if !snapshots.is_empty() => self.bring_back(services, &snapshots).await,
+            Ok(_) => {
+                let mut problem = failure.problem;
+                problem.remedy = report::no_way_back(
+                    name,
+                    services.iter().any(|name| self.release.has_data(name)),
+                );
+                return Err(Failure { problem, ..failure });
+            }
         };
         if undone.is_ok() {
             self.forget(&snapshots).await;
@@ -256,7 +255,7 @@ impl Rollout<'_, '_> {
         for container in old.iter().filter(|_| !has_data) {
             self.progress
                 .begin(&container.service, &format!("save {}", container.name));
-            match Snapshot::take(container).await {
+            match Snapshot::take(&self.engine, container).await {
                 Ok(snapshot) => snapshots.push(snapshot),
                 Err(failure) => {
                     self.progress.fail();
@@ -279,7 +278,7 @@ impl Rollout<'_, '_> {
             .begin(&services.join(", "), "bring back the old release");
         let mut returned = BTreeMap::new();
         for snapshot in snapshots {
-            snapshot.restore(&mut returned).await?;
+            snapshot.restore(&self.engine, &mut returned).await?;
         }
         let ids = returned.values().map(|id| short_id(id).to_owned());
         self.outdated.borrow_mut().extend(ids);
@@ -291,7 +290,7 @@ impl Rollout<'_, '_> {
 
     async fn forget(&self, snapshots: &[Snapshot]) {
         for snapshot in snapshots {
-            if let Err(failure) = snapshot.discard().await {
+            if let Err(failure) = snapshot.discard(&self.engine).await {
                 self.progress.note(&Failure::from(failure).to_string());
             }
         }

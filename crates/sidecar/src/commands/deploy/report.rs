@@ -196,7 +196,7 @@ pub(super) fn versions(
         let state = if container.is_up() {
             String::new()
         } else {
-            format!("({})", container.status)
+            format!("({})", container.status.as_str())
         };
         let words = [
             age,

@@ -8,7 +8,7 @@ use std::{
 
 use compose::{
     deploy::{
-        engine::{self, Engine},
+        engine::Engine,
         release::{Release, Step},
         snapshots::Snapshot,
     },
@@ -73,7 +73,7 @@ impl Rollout<'_, '_> {
             .iter()
             .filter(|snapshot| !has_step(&snapshot.service))
         {
-            warn_if_failed(snapshot.discard().await);
+            warn_if_failed(snapshot.discard(&self.engine).await);
         }
         self.progress.lines(&[report::summary(
             &self.release,
@@ -131,7 +131,7 @@ impl Rollout<'_, '_> {
         }
         self.drain(&surplus).await?;
         self.stop(&surplus).await?;
-        Ok(engine::remove(&surplus).await?)
+        Ok(self.engine.remove(&surplus).await?)
     }
 
     /// Gives their ports back to the orphans that this run has stopped, unless their successors may have changed their data.
@@ -152,7 +152,7 @@ impl Rollout<'_, '_> {
             successors.retain(|container| container.has_fixed_place);
             self.discard(&successors).await?;
             self.progress.begin(&names, "start again");
-            Ok(engine::start(&orphans).await?)
+            Ok(self.engine.start(&orphans).await?)
         };
         self.with_outcome(failure, undone.await, &format!("{names} runs again"))
     }
@@ -164,7 +164,9 @@ impl Rollout<'_, '_> {
             let name = &of_service[0].service;
             self.progress
                 .begin(name, &format!("stop {}", report::names(of_service)));
-            engine::stop(of_service, self.release.project.services.get(name)).await?;
+            self.engine
+                .stop(of_service, self.release.project.services.get(name))
+                .await?;
         }
         Ok(())
     }
@@ -186,8 +188,8 @@ impl Rollout<'_, '_> {
         }
     }
 
-    /// Ends the present step as failed, and lets the waits of its undoing run. Returns the reason for the user: Ctrl-C also
-    /// makes the programs fail that only read.
+    /// Ends the present step as failed, and lets the waits of its undoing run. Returns the reason for the user, which is the
+    /// interruption if there was one.
     pub(super) fn failed(&self, failure: Failure) -> Failure {
         self.progress.fail();
         let interruption = self.heed_interruption().err();

@@ -1,0 +1,242 @@
+//! The nested settings of a project, as far as decisions depend on them. Compose prints each in its long form. Pure.
+
+use std::{collections::HashMap, net::IpAddr, ops::Deref};
+
+use docker::{Exec, Pool};
+use serde::{
+    Deserialize, Deserializer,
+    de::{DeserializeOwned, Error as _},
+};
+use serde_json::{Map, Value};
+
+/// Settings of which some are read, while the override file repeats all, also those of a later Compose.
+#[derive(Debug, Default)]
+pub struct Copied<T> {
+    known: T,
+    pub(crate) whole: Value,
+}
+
+impl<T> Deref for Copied<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.known
+    }
+}
+
+impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Copied<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let whole = Value::deserialize(deserializer)?;
+        let known = Option::<T>::deserialize(&whole).map_err(D::Error::custom)?;
+        Ok(Self {
+            known: known.unwrap_or_default(),
+            whole,
+        })
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Build {
+    pub(crate) context: Option<String>,
+    pub(crate) additional_contexts: Map<String, Value>,
+}
+
+/// An entry of `depends_on`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Dependency {
+    pub(crate) condition: Condition,
+    /// Whether the dependent service restarts with this one.
+    pub(crate) restart: bool,
+    required: Option<bool>,
+}
+
+impl Dependency {
+    pub(crate) fn is_required(&self) -> bool {
+        self.required != Some(false)
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+pub(crate) enum Condition {
+    #[serde(rename = "service_healthy")]
+    Healthy,
+    #[serde(rename = "service_completed_successfully")]
+    Completed,
+    #[default]
+    #[serde(other)]
+    Started,
+}
+
+/// A service's settings for one network.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Attachment {
+    aliases: Vec<String>,
+    ipv4_address: Option<String>,
+    ipv6_address: Option<String>,
+    pub(crate) mac_address: Option<String>,
+}
+
+impl Attachment {
+    pub(crate) fn aliases(&self) -> impl Iterator<Item = &str> {
+        self.aliases.iter().map(String::as_str)
+    }
+
+    pub(crate) fn fixed_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let texts = self.ipv4_address.iter().chain(&self.ipv6_address);
+        texts.filter_map(|text| text.parse().ok())
+    }
+
+    pub(crate) fn has_fixed_address(&self) -> bool {
+        self.ipv4_address.is_some() || self.ipv6_address.is_some()
+    }
+
+    /// The same for the family of an address.
+    pub(crate) fn has_fixed_address_like(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(_) => self.ipv4_address.is_some(),
+            IpAddr::V6(_) => self.ipv6_address.is_some(),
+        }
+    }
+}
+
+/// An entry of `ports`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Port {
+    /// Compose does not check its range.
+    pub(crate) target: u32,
+    /// A number or a range; empty if the engine chooses.
+    pub(crate) published: String,
+    pub(crate) protocol: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Healthcheck {
+    pub(crate) test: Option<Vec<String>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Deploy {
+    pub(crate) replicas: Option<i64>,
+    pub(crate) update_config: UpdateConfig,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct UpdateConfig {
+    /// 0 means all at once.
+    pub(crate) parallelism: usize,
+    pub(crate) monitor: Option<String>,
+    pub(crate) order: Order,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Order {
+    StartFirst,
+    StopFirst,
+    #[default]
+    #[serde(other)]
+    Unstated,
+}
+
+/// An entry of `pre_stop`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Hook {
+    command: Option<Vec<String>>,
+    user: String,
+    working_dir: String,
+    privileged: bool,
+    environment: Map<String, Value>,
+}
+
+impl Hook {
+    pub(crate) fn exec(&self) -> Exec {
+        let unescaped = |text: &str| text.replace("$$", "$");
+        let words = self.command.iter().flatten();
+        let variables = self
+            .environment
+            .iter()
+            .filter_map(|(name, value)| Some(format!("{name}={}", unescaped(value.as_str()?))));
+        Exec {
+            command: words.map(|word| unescaped(word)).collect(),
+            user: unescaped(&self.user),
+            directory: unescaped(&self.working_dir),
+            environment: variables.collect(),
+            is_privileged: self.privileged,
+        }
+    }
+}
+
+/// A network of the project.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Network {
+    /// Its name in the engine.
+    pub(crate) name: String,
+    pub(crate) external: bool,
+    driver: Option<String>,
+    ipam: Ipam,
+    /// The addresses of the containers in an external network.
+    #[serde(skip)]
+    pub(crate) used: Vec<IpAddr>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Ipam {
+    config: Vec<Pool>,
+}
+
+impl Network {
+    /// Whether it ends at this host.
+    pub(crate) fn is_bridge(&self) -> bool {
+        matches!(self.driver.as_deref(), None | Some("bridge"))
+    }
+
+    pub(crate) fn pools(&self) -> &[Pool] {
+        &self.ipam.config
+    }
+
+    /// Adds what only the engine knows of an external network.
+    pub(crate) fn add_description(&mut self, described: &docker::Network) {
+        self.driver = Some(described.driver.clone());
+        self.ipam.config = described.pools().cloned().collect();
+        self.used = described.used_addresses().collect();
+    }
+}
+
+/// A volume of the project.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Volume {
+    /// Its name in the engine.
+    pub(crate) name: Option<String>,
+    driver: Option<String>,
+    driver_opts: DriverOptions,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct DriverOptions {
+    #[serde(rename = "type")]
+    file_system: String,
+}
+
+/// By their keys in the project.
+pub(crate) type Volumes = HashMap<String, Volume>;
+
+impl Volume {
+    /// Whether all hosts see the same files in it.
+    pub(crate) fn is_remote(&self) -> bool {
+        !matches!(self.driver.as_deref(), None | Some("local"))
+            || ["nfs", "nfs4", "cifs", "ceph", "glusterfs"]
+                .contains(&&*self.driver_opts.file_system)
+    }
+}

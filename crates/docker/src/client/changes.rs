@@ -1,0 +1,156 @@
+//! The requests that change something. They have no time limit, since those of containers are the user's.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use net::percent_encoded;
+use serde_json::{Value, json};
+
+use super::{DockerClient, container_path, image_path};
+use crate::{
+    error::EngineError,
+    response::Response,
+    transport::Content,
+    types::{Exec, Identified},
+};
+
+/// Maximum size of an answer. That for a new volume repeats its label.
+const ANSWER_BYTES_MAX: usize = 8 << 20;
+
+impl DockerClient {
+    /// Creates a container, and returns its ID. For an empty name, the engine makes one up.
+    pub async fn create(&self, name: &str, settings: Value) -> Result<String, EngineError> {
+        let path = format!("/containers/create?name={}", percent_encoded(name));
+        let answer = self.post(&path, Content::Json(settings)).await?;
+        Ok(serde_json::from_slice::<Identified>(&answer)?.id)
+    }
+
+    /// Connects a container to a further network.
+    pub async fn connect(
+        &self,
+        id: &str,
+        network: &str,
+        endpoint: &Value,
+    ) -> Result<(), EngineError> {
+        let path = format!("/networks/{}/connect", percent_encoded(network));
+        let connection = json!({ "Container": id, "EndpointConfig": endpoint });
+        self.post(&path, Content::Json(connection)).await.map(drop)
+    }
+
+    /// Starts a container, unless it runs.
+    pub async fn start(&self, id: &str) -> Result<(), EngineError> {
+        self.change_state(id, "/start").await
+    }
+
+    /// Stops a container with its own signal and grace period, unless it has ended.
+    pub async fn stop(&self, id: &str) -> Result<(), EngineError> {
+        self.change_state(id, "/stop").await
+    }
+
+    /// Removes a container if it exists, running or not. Its volumes stay.
+    pub async fn remove(&self, id: &str) -> Result<(), EngineError> {
+        self.delete(&container_path(id, "?force=1")).await
+    }
+
+    /// Runs a program in a container, and waits for its end. Its output and its exit code are dropped.
+    pub async fn exec(&self, id: &str, exec: &Exec) -> Result<(), EngineError> {
+        let answer = self
+            .post(&container_path(id, "/exec"), Content::Json(exec.request()))
+            .await?;
+        let created: Identified = serde_json::from_slice(&answer)?;
+        let path = format!("/exec/{}/start", percent_encoded(&created.id));
+        let attached = Content::Json(json!({ "Detach": false }));
+        let mut output = self.send(Method::POST, &path, attached).await?;
+        while output.next().await?.is_some() {}
+        Ok(())
+    }
+
+    /// Makes an image of a container's files, with one more label. The container is not paused.
+    pub async fn commit(
+        &self,
+        id: &str,
+        repository: &str,
+        tag: &str,
+        (label, value): (&str, &str),
+    ) -> Result<(), EngineError> {
+        let [id, repository, tag] = [id, repository, tag].map(percent_encoded);
+        let path = format!("/commit?container={id}&pause=false&repo={repository}&tag={tag}");
+        let settings = json!({ "Labels": { label: value } });
+        self.post(&path, Content::Json(settings)).await.map(drop)
+    }
+
+    /// Makes an image of a tar archive, and of one instruction of a Dockerfile.
+    pub async fn import(
+        &self,
+        name: &str,
+        instruction: &str,
+        archive: Vec<u8>,
+    ) -> Result<(), EngineError> {
+        let [name, instruction] = [name, instruction].map(percent_encoded);
+        let path = format!("/images/create?fromSrc=-&repo={name}&changes={instruction}");
+        let progress = self.post(&path, Content::Tar(archive)).await?;
+        // The status is sent with the first line, so a later failure is only another line.
+        for line in progress.split(|byte| *byte == b'\n') {
+            let line: Value = serde_json::from_slice(line).unwrap_or_default();
+            if let Some(message) = line["errorDetail"]["message"].as_str() {
+                return Err(EngineError::Import(message.to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the name of an image if it exists. The content stays while a container uses it.
+    pub async fn remove_image(&self, name: &str) -> Result<(), EngineError> {
+        self.delete(&image_path(name, "?force=1")).await
+    }
+
+    /// Creates an empty volume with one label.
+    pub async fn create_volume(
+        &self,
+        name: &str,
+        (label, value): (&str, &str),
+    ) -> Result<(), EngineError> {
+        let settings = json!({ "Name": name, "Driver": "local", "Labels": { label: value } });
+        self.post("/volumes/create", Content::Json(settings))
+            .await
+            .map(drop)
+    }
+
+    /// Removes a volume if it exists. Fails if a container has it.
+    pub async fn remove_volume(&self, name: &str) -> Result<(), EngineError> {
+        self.delete(&format!("/volumes/{}", percent_encoded(name)))
+            .await
+    }
+
+    async fn change_state(&self, id: &str, action: &str) -> Result<(), EngineError> {
+        match self.post(&container_path(id, action), Content::None).await {
+            Err(EngineError::Status { status, .. }) if status == StatusCode::NOT_MODIFIED => Ok(()),
+            outcome => outcome.map(drop),
+        }
+    }
+
+    async fn post(&self, path: &str, content: Content) -> Result<Bytes, EngineError> {
+        let response = self.send(Method::POST, path, content).await?;
+        response.whole(ANSWER_BYTES_MAX).await
+    }
+
+    async fn delete(&self, path: &str) -> Result<(), EngineError> {
+        match self.send(Method::DELETE, path, Content::None).await {
+            Err(EngineError::NotFound { .. }) => Ok(()),
+            response => response?.whole(ANSWER_BYTES_MAX).await.map(drop),
+        }
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        content: Content,
+    ) -> Result<Response, EngineError> {
+        let path = format!("{}{path}", self.version_prefix);
+        self.transport
+            .send(method, &path, content, Duration::MAX)
+            .await
+    }
+}

@@ -1,0 +1,159 @@
+//! Connections through `docker system dial-stdio`, which finds the engine as the user's own commands do.
+//!
+//! Each connection is a process, so one is kept for the next request. A request beside another one gets its own, and never waits
+//! for a slow `stop`. A request that is cancelled ends its connection, so no later one reads its answer.
+
+use std::{
+    io,
+    process::Output,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use host::program_output::{output_within, piped};
+use http_body_util::Full;
+use hyper::{Request, header::HOST, http::response::Parts};
+use net::http_connection::{Body, HttpConnection};
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
+
+use crate::error::EngineError;
+
+/// Value of the `Host` header, which the engine ignores.
+pub(crate) const AUTHORITY: &str = "docker";
+/// Time for a kept connection to answer a ping, and for `docker` to say why it has failed.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of the answer to a ping.
+const PING_BYTES_MAX: usize = 64 << 10;
+
+/// The program `docker`, and the connection that it keeps open.
+#[derive(Debug)]
+pub(crate) struct CommandLine {
+    program: Vec<&'static str>,
+    idle: Mutex<Option<Connection>>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    http: HttpConnection,
+    /// Killed when it is dropped. If this process is killed, it ends with its input.
+    process: Child,
+}
+
+/// A connection on which an answer arrives.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    connection: Box<Connection>,
+    owner: Arc<CommandLine>,
+}
+
+impl Default for CommandLine {
+    fn default() -> Self {
+        Self::new(vec!["docker"])
+    }
+}
+
+impl CommandLine {
+    pub(crate) fn new(program: Vec<&'static str>) -> Self {
+        Self {
+            program,
+            idle: Mutex::default(),
+        }
+    }
+
+    /// Sends a request, and waits for the head of its answer.
+    pub(crate) async fn send(
+        self: &Arc<Self>,
+        request: Request<Full<Bytes>>,
+    ) -> Result<((Parts, Body), Lease), EngineError> {
+        let mut connection = match timeout(CHECK_TIMEOUT, self.reuse()).await {
+            Ok(Some(connection)) => connection,
+            Ok(None) | Err(_) => self.dial().await?,
+        };
+        match connection.http.send(request).await {
+            Ok(answer) => Ok((
+                answer,
+                Lease {
+                    connection: Box::new(connection),
+                    owner: self.clone(),
+                },
+            )),
+            Err(error) => {
+                let reason = self.reason_for_end(connection.process).await;
+                Err(reason.map_or_else(|| error.into(), EngineError::CommandLine))
+            }
+        }
+    }
+
+    /// Returns the kept connection if it answers a ping. Podman and filters close idle ones, and a request that changes
+    /// something cannot be repeated once it has failed.
+    async fn reuse(&self) -> Option<Connection> {
+        let mut connection = self.idle().take()?;
+        if !connection.http.is_open().await {
+            return None;
+        }
+        let ping = Request::get("/_ping").header(HOST, AUTHORITY);
+        let ping = ping.body(Full::default()).ok()?;
+        let (_, body) = connection.http.send(ping).await.ok()?;
+        body.whole(PING_BYTES_MAX, None).await.ok()?;
+        connection.http.is_open().await.then_some(connection)
+    }
+
+    async fn dial(&self) -> Result<Connection, EngineError> {
+        let cannot_run =
+            |error: io::Error| EngineError::CommandLine(format!("cannot run docker: {error}"));
+        let mut command = self.command(&["system", "dial-stdio"]);
+        // Ctrl-C in a terminal must not reach it: the caller may have a step to finish, and to undo.
+        command.process_group(0);
+        let mut process = command.spawn().map_err(cannot_run)?;
+        let (Some(output), Some(input)) = (process.stdout.take(), process.stdin.take()) else {
+            return Err(cannot_run(io::ErrorKind::BrokenPipe.into()));
+        };
+        let http = HttpConnection::open(tokio::io::join(output, input)).await?;
+        Ok(Connection { http, process })
+    }
+
+    /// Returns `None` unless the process has failed.
+    async fn reason_for_end(&self, process: Child) -> Option<String> {
+        let ended = timeout(CHECK_TIMEOUT, process.wait_with_output()).await;
+        let reason = complaint(&ended.ok()?.ok()?)?;
+        // `dial-stdio` speaks of a "raw stream". An ordinary command has the words that users know, and a remedy.
+        match output_within(&mut self.command(&["ps", "--quiet"]), &[], CHECK_TIMEOUT).await {
+            Ok(Ok(output)) => complaint(&output).or(Some(reason)),
+            _ => Some(reason),
+        }
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = piped(&self.program);
+        command.args(arguments);
+        command
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Option<Connection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Lease {
+    /// Keeps the connection for the next request. The whole answer must have been read.
+    pub(crate) fn release(self) {
+        *self.owner.idle() = Some(*self.connection);
+    }
+}
+
+/// The messages of a call that has failed, in one line.
+fn complaint(output: &Output) -> Option<String> {
+    if output.status.success() {
+        return None;
+    }
+    let messages = String::from_utf8_lossy(&output.stderr);
+    let errors: Vec<_> = messages
+        .lines()
+        .filter(|line| !line.contains("level=warning"))
+        .collect();
+    Some(format!("{} (docker, {})", errors.join(" "), output.status))
+}

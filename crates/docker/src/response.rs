@@ -1,0 +1,128 @@
+//! An answer of the engine: its headers, its status and its body.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::{StatusCode, header::SERVER, http::response::Parts};
+use net::http_connection::{Body, BodyError};
+use serde_json::Value;
+
+use crate::{command_line::Lease, error::EngineError};
+
+/// Maximum length of an engine's name and version, in characters.
+const SOFTWARE_CHARS_MAX: usize = 64;
+/// Maximum size of an error's body that is read.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// An answer with a body that is still to be read. Dropping it closes the connection.
+#[derive(Debug)]
+pub(crate) struct Response {
+    pub(crate) head: Parts,
+    pub(crate) body: Body,
+    /// Timeout for each next piece of a whole body.
+    pub(crate) timeout: Duration,
+    /// The connection, if it can serve another request.
+    pub(crate) lease: Option<Lease>,
+}
+
+impl Response {
+    /// API version that the engine reports, if it is valid.
+    pub(crate) fn version(&self) -> Option<String> {
+        let named = self.head.headers.get("api-version")?;
+        let named = named.to_str().ok()?.trim();
+        is_version(named).then(|| named.to_owned())
+    }
+
+    /// Name and version of the engine, such as `Docker 20.10.24`, if it reports them.
+    pub(crate) fn software(&self) -> Option<String> {
+        let named = self.head.headers.get(SERVER)?.to_str().ok()?;
+        let named = named.split_whitespace().next()?;
+        let named: String = named.chars().take(SOFTWARE_CHARS_MAX).collect();
+        Some(named.replacen('/', " ", 1))
+    }
+
+    /// Fails with the engine's message unless the request for `path` has succeeded.
+    pub(crate) async fn successful(self, path: &str) -> Result<Self, EngineError> {
+        let status = self.head.status;
+        if status.is_success() {
+            return Ok(self);
+        }
+        let message = message(&self.whole(MESSAGE_BYTES_MAX).await.unwrap_or_default());
+        let path = path.split('?').next().unwrap_or(path).to_owned();
+        Err(match status {
+            StatusCode::NOT_FOUND => EngineError::NotFound { path, message },
+            _ => EngineError::Status {
+                path,
+                status,
+                message,
+            },
+        })
+    }
+
+    /// The next piece of the body, whenever it comes; `None` at the end. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
+        Ok(self.body.next().await?)
+    }
+
+    pub(crate) async fn whole(self, bytes_max: usize) -> Result<Bytes, EngineError> {
+        let whole = self.body.whole(bytes_max, Some(self.timeout)).await;
+        let whole = whole.map_err(|error| match error {
+            BodyError::Http(error) => error.into(),
+            BodyError::TooLong(bytes_max) => EngineError::TooLong(bytes_max),
+            BodyError::Silent(limit) => EngineError::Timeout(limit),
+        })?;
+        if let Some(lease) = self.lease {
+            lease.release();
+        }
+        Ok(whole)
+    }
+}
+
+/// Whether a text is digits, a dot and digits, and so may become part of a path.
+fn is_version(text: &str) -> bool {
+    let number =
+        |part: &str| (1..=4).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_digit());
+    text.split_once('.')
+        .is_some_and(|(major, minor)| number(major) && number(minor))
+}
+
+/// The `message` of an error body, or the body itself.
+fn message(body: &[u8]) -> String {
+    let value: Option<Value> = serde_json::from_slice(body).ok();
+    let message = value
+        .as_ref()
+        .and_then(|json| json.get("message")?.as_str());
+    let whole = String::from_utf8_lossy(body);
+    message.unwrap_or(&whole).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valid_versions_are_used_in_paths() {
+        for version in ["1.24", "1.41", "1.5", "2.0"] {
+            assert!(is_version(version), "{version}");
+        }
+        for version in [
+            "",
+            "1",
+            "1.",
+            ".1",
+            "1.41/../x",
+            "1.41 x",
+            "99999.1",
+            "1.2.3",
+        ] {
+            assert!(!is_version(version), "{version}");
+        }
+    }
+
+    #[test]
+    fn error_body_need_not_be_json() {
+        assert_eq!(message(br#"{"message":"too old"}"#), "too old");
+        assert_eq!(message(b"<html>"), "<html>");
+        assert_eq!(message(b""), "");
+    }
+}

@@ -1,0 +1,166 @@
+//! The two ways of a request to the engine, both with HTTP/1.1.
+
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http_body_util::Full;
+use hyper::{
+    Method, Request,
+    header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT},
+};
+use net::{http_connection::HttpConnection, interfaces::source_towards, resolver::Resolver};
+use serde_json::Value;
+use tokio::net::{TcpStream, UnixStream};
+
+use crate::{
+    command_line::{self, CommandLine},
+    endpoint::{Encryption, EngineEndpoint},
+    error::{EngineError, within},
+    old_mount::is_old_mount,
+    response::Response,
+    tls,
+};
+
+/// Idle time after which the kernel sends keepalive probes to a TCP engine.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone)]
+pub(crate) enum Transport {
+    /// A new connection for each request.
+    Socket {
+        endpoint: EngineEndpoint,
+        resolver: Resolver,
+    },
+    CommandLine(Arc<CommandLine>),
+}
+
+/// The body of a request.
+pub(crate) enum Content {
+    None,
+    Json(Value),
+    Tar(Vec<u8>),
+}
+
+impl Transport {
+    /// Sends one request, and returns the head of a successful answer. Boxed, to keep the futures of its many callers small.
+    pub(crate) fn send<'a>(
+        &'a self,
+        method: Method,
+        path: &'a str,
+        content: Content,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Response, EngineError>> {
+        let exchange = async move {
+            let request = self.request(method, path, content)?;
+            let ((head, body), lease) = match self {
+                Self::Socket { endpoint, resolver } => {
+                    let mut connection = connect(endpoint, resolver).await?;
+                    (connection.send(request).await?, None)
+                }
+                Self::CommandLine(command_line) => {
+                    let (answer, lease) = command_line.send(request).await?;
+                    (answer, Some(lease))
+                }
+            };
+            Ok(Response {
+                head,
+                body,
+                timeout,
+                lease,
+            })
+        };
+        Box::pin(async move { within(timeout, exchange).await?.successful(path).await })
+    }
+
+    /// Whether the engine is known to be at an address of this host.
+    pub(crate) async fn has_own_address(&self) -> Result<bool, EngineError> {
+        let Self::Socket { endpoint, resolver } = self else {
+            return Ok(false);
+        };
+        let EngineEndpoint::Tcp { host, port, .. } = endpoint else {
+            return Ok(true);
+        };
+        let is_own =
+            |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || source_towards(ip) == Some(ip);
+        let addresses = resolver.endpoints(host, *port).await?;
+        Ok(addresses.iter().all(|address| is_own(address.ip())))
+    }
+
+    fn request(
+        &self,
+        method: Method,
+        path: &str,
+        content: Content,
+    ) -> Result<Request<Full<Bytes>>, EngineError> {
+        let authority = match self {
+            Self::Socket { endpoint, .. } => endpoint.authority(),
+            Self::CommandLine(_) => command_line::AUTHORITY.to_owned(),
+        };
+        let head = Request::builder()
+            .method(&method)
+            .uri(path)
+            .header(HOST, authority)
+            .header(USER_AGENT, concat!("sidecar/", env!("CARGO_PKG_VERSION")));
+        let (head, body) = match content {
+            Content::None if method == Method::POST => {
+                (head.header(CONTENT_LENGTH, "0"), Vec::new())
+            }
+            Content::None => (head, Vec::new()),
+            Content::Json(document) => (
+                head.header(CONTENT_TYPE, "application/json"),
+                document.to_string().into_bytes(),
+            ),
+            Content::Tar(archive) => (head.header(CONTENT_TYPE, "application/x-tar"), archive),
+        };
+        head.body(body.into()).map_err(|error| {
+            EngineError::Connect(io::Error::new(io::ErrorKind::InvalidInput, error))
+        })
+    }
+}
+
+async fn connect(
+    endpoint: &EngineEndpoint,
+    resolver: &Resolver,
+) -> Result<HttpConnection, EngineError> {
+    Ok(match endpoint {
+        EngineEndpoint::Unix(socket) => match UnixStream::connect(socket).await {
+            Ok(stream) => HttpConnection::open(stream).await?,
+            Err(_) if is_old_mount(socket) => return Err(EngineError::OldMount),
+            Err(error) => return Err(EngineError::Connect(error)),
+        },
+        EngineEndpoint::Tcp {
+            host,
+            port,
+            encryption,
+        } => {
+            let stream = connect_tcp(resolver, host, *port).await?;
+            match encryption {
+                Encryption::None => HttpConnection::open(stream).await?,
+                Encryption::Tls { certificates } => {
+                    let encrypted = tls::encrypt(stream, host, certificates.as_deref()).await;
+                    HttpConnection::open(encrypted.map_err(EngineError::Tls)?).await?
+                }
+            }
+        }
+    })
+}
+
+async fn connect_tcp(resolver: &Resolver, host: &str, port: u16) -> Result<TcpStream, EngineError> {
+    let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for address in resolver.lookup(host).await? {
+        match TcpStream::connect((address, port)).await {
+            Ok(stream) => {
+                // Without keepalive, an engine on a vanished host would look like one without events.
+                let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE);
+                let socket = socket2::SockRef::from(&stream);
+                socket
+                    .set_tcp_keepalive(&keepalive)
+                    .map_err(EngineError::Connect)?;
+                return Ok(stream);
+            }
+            Err(error) => failure = error,
+        }
+    }
+    Err(EngineError::Connect(failure))
+}

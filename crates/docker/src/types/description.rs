@@ -1,0 +1,172 @@
+//! Description of one container (`GET /containers/ID/json`).
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
+
+use super::{
+    container::{Labels, NetworkSettings},
+    mount::ContainerMount,
+    state::{ContainerState, HealthState},
+};
+
+/// A container, running or not. Times are in RFC 3339, with the year 1 for "never".
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Description {
+    name: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub id: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub created: String,
+    /// Number of restarts by the engine.
+    #[serde(default, deserialize_with = "or_default")]
+    pub restart_count: u64,
+    #[serde(default, deserialize_with = "or_default")]
+    pub state: State,
+    #[serde(default, deserialize_with = "or_default")]
+    pub config: Config,
+    #[serde(default, deserialize_with = "or_default")]
+    pub network_settings: NetworkSettings,
+    #[serde(default, deserialize_with = "or_default")]
+    pub(super) host_config: HostConfig,
+    pub(super) resolv_conf_path: Option<String>,
+    #[serde(default)]
+    mounts: Value,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct State {
+    #[serde(default, deserialize_with = "or_default")]
+    pub status: ContainerState,
+    /// Also true while it is paused, or waits for a restart.
+    #[serde(default, deserialize_with = "or_default")]
+    pub running: bool,
+    #[serde(default, deserialize_with = "or_default")]
+    pub exit_code: i64,
+    #[serde(default, deserialize_with = "or_default")]
+    pub started_at: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub finished_at: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub health: Health,
+    pub(super) pid: Option<u32>,
+    #[serde(rename = "OOMKilled")]
+    pub(super) is_out_of_memory: Option<bool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Health {
+    #[serde(default, deserialize_with = "or_default")]
+    pub status: HealthState,
+    log: Option<Vec<HealthResult>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HealthResult {
+    output: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Config {
+    /// The reference with which the container was created.
+    pub image: Option<String>,
+    /// The variables, as `NAME=value`. They may be secrets.
+    #[serde(default, deserialize_with = "texts")]
+    pub env: Vec<String>,
+    #[serde(default, deserialize_with = "texts")]
+    pub entrypoint: Vec<String>,
+    labels: Option<Labels>,
+    /// A number or a name.
+    pub(super) stop_signal: Option<Value>,
+    pub(super) stop_timeout: Option<i64>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub(super) exposed_ports: Map<String, Value>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HostConfig {
+    #[serde(default, deserialize_with = "or_default")]
+    port_bindings: BTreeMap<String, Option<Vec<HostPort>>>,
+    pub(super) publish_all_ports: Option<bool>,
+    pub(super) network_mode: Option<String>,
+    pub(super) auto_remove: Option<bool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HostPort {
+    pub(super) host_ip: Option<String>,
+    pub(super) host_port: Option<String>,
+}
+
+impl Description {
+    /// Its name, without the slash.
+    pub fn name(&self) -> &str {
+        self.name
+            .as_deref()
+            .unwrap_or_default()
+            .trim_start_matches('/')
+    }
+
+    pub fn mounts(&self) -> Vec<ContainerMount> {
+        ContainerMount::list(&self.mounts)
+    }
+
+    pub fn exposes_ports(&self) -> bool {
+        !self.config.exposed_ports.is_empty()
+    }
+
+    /// Whether its settings name a port to publish.
+    pub fn publishes_ports(&self) -> bool {
+        !self.host_config.port_bindings.is_empty()
+    }
+}
+
+impl Health {
+    /// Output of the last run of the check.
+    pub fn output(&self) -> &str {
+        let last = self.log.as_ref().and_then(|log| log.last());
+        last.and_then(|result| result.output.as_deref())
+            .unwrap_or_default()
+    }
+}
+
+impl Config {
+    pub fn label(&self, name: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(name)?.as_deref()
+    }
+}
+
+impl HostConfig {
+    /// The ports of the host, each with that of the container, such as `80/tcp`.
+    pub(super) fn bindings(&self) -> impl Iterator<Item = (&str, &HostPort)> {
+        self.port_bindings.iter().flat_map(|(private, bindings)| {
+            let bindings = bindings.iter().flatten();
+            bindings.map(|binding| (private.as_str(), binding))
+        })
+    }
+}
+
+/// Reads `null` like an absent key.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+/// Reads the texts of a list. Another form is no error, since that would quote a secret.
+fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    let list = Value::deserialize(deserializer)?;
+    let entries = list.as_array().into_iter().flatten();
+    Ok(entries
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect())
+}

@@ -1,0 +1,24 @@
+//! Description of an image (`GET /images/json`, `GET /images/NAME/json`).
+
+use serde::Deserialize;
+
+use super::description::Config;
+
+/// An image, listed or inspected.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Image {
+    repo_tags: Option<Vec<String>>,
+    config: Option<Config>,
+}
+
+impl Image {
+    /// A label of an inspected image.
+    pub fn label(&self, name: &str) -> Option<&str> {
+        self.config.as_ref()?.label(name)
+    }
+
+    pub(crate) fn into_names(self) -> Vec<String> {
+        self.repo_tags.unwrap_or_default()
+    }
+}

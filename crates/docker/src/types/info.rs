@@ -1,0 +1,38 @@
+//! The engine's description of itself (`GET /info`).
+
+use serde::Deserialize;
+
+/// The identity and the settings of an engine.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Info {
+    name: Option<String>,
+    docker_root_dir: Option<String>,
+    #[serde(rename = "ID")]
+    id: Option<String>,
+    live_restore_enabled: Option<bool>,
+    security_options: Option<Vec<String>>,
+    /// From the head of the answer.
+    #[serde(skip)]
+    pub(crate) is_docker: bool,
+}
+
+impl Info {
+    /// The values that tell an engine from others: `Name`, `DockerRootDir` and `ID`. Copies of a machine share the ID.
+    pub fn identity(self) -> Vec<String> {
+        // Podman makes up an ID for each answer.
+        let id = self.id.filter(|_| self.is_docker);
+        let values = [self.name, self.docker_root_dir, id];
+        values.into_iter().map_while(|value| value).collect()
+    }
+
+    /// Podman, which keeps its containers, describes itself as an engine without `live-restore`.
+    pub(crate) fn renews_ports(&self) -> bool {
+        self.is_docker && self.live_restore_enabled == Some(false)
+    }
+
+    pub(crate) fn is_rootless(&self) -> bool {
+        let mut options = self.security_options.iter().flatten();
+        options.any(|option| option == "name=rootless")
+    }
+}

@@ -1,0 +1,24 @@
+//! The log of a container (`GET /containers/ID/logs`).
+//!
+//! Each frame has the number of its stream, three zeros and its length. The log of a container with a terminal has no frames, and
+//! engines before 23 do not say which form they send.
+
+const STDOUT: u8 = 1;
+
+/// Returns the standard output, followed by the other streams.
+pub(crate) fn log_text(mut log: &[u8]) -> String {
+    let (mut output, mut messages) = (Vec::new(), Vec::new());
+    while let [stream @ 0..=3, 0, 0, 0, rest @ ..] = log
+        && let Some((length, rest)) = rest.split_first_chunk()
+    {
+        let length = rest.len().min(u32::from_be_bytes(*length) as usize);
+        let text = if *stream == STDOUT {
+            &mut output
+        } else {
+            &mut messages
+        };
+        text.extend_from_slice(&rest[..length]);
+        log = &rest[length..];
+    }
+    String::from_utf8_lossy(&[&output, log, &messages].concat()).into_owned()
+}
