@@ -12,9 +12,8 @@ use std::{
 use docker::Pool;
 use ipnet::IpNet;
 use problem::Problem;
-use serde_json::{Value, json};
 
-use crate::{Failure, plan::Plan};
+use crate::{Failure, override_entry::Entry, plan::Plan};
 
 /// The fixed addresses of the stand-ins.
 #[derive(Debug, Default)]
@@ -54,14 +53,9 @@ impl Addresses {
     }
 
     /// Adds the addresses of a stand-in to its settings.
-    pub(crate) fn apply(&self, name: &str, mut settings: Value) -> Value {
+    pub(crate) fn apply(&self, name: &str, mut settings: Entry) -> Entry {
         for (network, address) in self.given.get(name).into_iter().flatten() {
-            let key = if address.is_ipv4() {
-                "ipv4_address"
-            } else {
-                "ipv6_address"
-            };
-            settings["networks"][network][key] = json!(address);
+            settings.set_address(network, *address);
         }
         settings
     }

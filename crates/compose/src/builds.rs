@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::{
+    override_entry::Entry,
     plan::Plan,
     sections::{Build, Copied},
 };
@@ -22,7 +23,7 @@ pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
 }
 
 /// Services without containers, each of which builds the image of another host's service for a context `service:NAME`.
-pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
+pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Entry> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
     let mut open: Vec<_> = here
@@ -32,14 +33,13 @@ pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Value> {
         for (_, name) in remote_contexts(plan, build) {
             let base = &services[name];
             let build = base.build.as_ref();
-            let settings = json!({
-                "build": build.map(|build| with_builders(plan, build, build.whole.clone())),
-                "image": base.image,
-                "platform": base.platform,
-                "profiles": base.profiles,
-                "network_mode": "none",
-                "deploy": { "replicas": 0 },
-            });
+            let settings = Entry {
+                build: build.map(|build| with_builders(plan, build, build.whole.clone())),
+                image: base.image.clone(),
+                platform: base.platform.clone(),
+                profiles: base.profiles.clone(),
+                ..Entry::default().absent()
+            };
             if builders.insert(builder_of(plan, name), settings).is_none() {
                 open.extend(build);
             }

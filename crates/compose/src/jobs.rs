@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use discovery::docker::project::JOB;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::{image, plan::Plan, project::Project, stand_in::LOCK_COMMAND};
+use crate::{image, override_entry::Entry, plan::Plan, project::Project, stand_in::LOCK_COMMAND};
 
 impl Plan<'_> {
     /// Whether a service is a job that runs here, and takes its lock first.
@@ -28,37 +28,36 @@ impl Plan<'_> {
 pub(crate) fn add_lock(
     plan: &Plan<'_>,
     name: &str,
-    job: &mut Value,
-    mut container: Value,
+    job: &mut Entry,
+    mut container: Entry,
     cluster_name: fn(&Project, &str) -> String,
-) -> Value {
+) -> Entry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let dependencies = dependencies(project, name).into_iter();
     let dependencies = Vec::from_iter(dependencies.map(|name| cluster_name(project, name)));
-    let mut entrypoint = vec![
+    container.entrypoint = vec![
         image::PROGRAM.to_owned(),
         LOCK_COMMAND.to_owned(),
         cluster_name(project, name),
     ];
-    entrypoint.extend_from_slice(&dependencies);
-    container["entrypoint"] = json!(entrypoint);
-    container["network_mode"] = json!("none");
-    container["restart"] = json!("no");
+    container.entrypoint.extend_from_slice(&dependencies);
+    container.network_mode = Some("none");
+    container.restart = Some("no");
     // It waits for all that the job waits for, so that the job starts as soon as this host has the lock.
-    let mut depends_on = serde_json::Map::new();
     for (other, dependency) in &service.depends_on {
-        depends_on.insert(other.clone(), dependency.whole.clone());
+        container
+            .depends_on
+            .insert(other.clone(), dependency.whole.clone());
     }
-    depends_on.extend(job["depends_on"].as_object().cloned().unwrap_or_default());
-    container["depends_on"] = depends_on.into();
+    container.depends_on.extend(job.depends_on.clone());
     if !plan.is_wanted(name) {
-        container["profiles"] = json!(service.profiles);
+        container.profiles.clone_from(&service.profiles);
     }
 
-    job["labels"][JOB] = json!(dependencies.join(","));
+    job.set_label(JOB, &dependencies.join(","));
     // Without `restart`, `docker compose restart` would not wait.
-    job["depends_on"][plan.lock_of(name)] =
-        json!({ "condition": "service_completed_successfully", "restart": true });
+    let completed = json!({ "condition": "service_completed_successfully", "restart": true });
+    job.depends_on.insert(plan.lock_of(name), completed);
     container
 }
 

@@ -26,6 +26,7 @@ mod jobs;
 mod links;
 mod mount;
 pub mod objection;
+mod override_entry;
 pub mod override_file;
 pub mod plan;
 mod process;

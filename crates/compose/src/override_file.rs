@@ -5,13 +5,14 @@
 
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::{PARTNER, PARTNERS_MAX, port_text};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     addresses::Addresses,
     builds,
     choice::StandInChoice,
     image, jobs,
+    override_entry::Entry,
     plan::Plan,
     project::Project,
     stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
@@ -31,9 +32,9 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             let mut settings = local(plan, name);
             if plan.takes_lock(name) {
                 let lock = jobs::add_lock(plan, name, &mut settings, base(name), cluster_name);
-                text += &entry(&plan.lock_of(name), "", &lock);
+                text += &lock.text(&plan.lock_of(name), "");
             }
-            text += &entry(name, "", &settings);
+            text += &settings.text(name, "");
             if plan.is_wanted(name) && !service.profiles.is_empty() {
                 text += "    profiles: !reset []\n";
             }
@@ -41,36 +42,24 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             let settings = match plan.choice.stand_ins.get(name) {
                 Some(choice) => addresses.apply(name, replacement(base(name), plan, name, choice)),
                 None if plan.is_skipped_job(name) => completed(base(name), name),
-                None => absent(refusal(base(name), plan, name)),
+                None => refusal(base(name), plan, name).absent(),
             };
-            text += &entry(name, " !override", &settings);
+            text += &settings.text(name, " !override");
             if plan.cluster.has_locks && plan.project.is_job(name) {
-                text += &entry(&plan.lock_of(name), "", &absent(base(name)));
+                text += &base(name).absent().text(&plan.lock_of(name), "");
             }
         }
         if plan.choice.doubled.contains(name) {
             let added = plan.double_of(name);
             let settings = match plan.doubles.contains(name.as_str()) {
                 true => addresses.apply(&added, double(base(name), plan, name)),
-                false => absent(base(name)),
+                false => base(name).absent(),
             };
-            text += &entry(&added, "", &settings);
+            text += &settings.text(&added, "");
         }
     }
     for (name, settings) in builds::builders(plan) {
-        text += &entry(&name, "", &settings);
-    }
-    text
-}
-
-/// Writes the settings of a service, without empty ones. JSON is valid YAML.
-fn entry(name: &str, tag: &str, settings: &Value) -> String {
-    let mut text = format!("  {}:{tag}\n", json!(name));
-    for (key, value) in settings.as_object().into_iter().flatten() {
-        let value = value.to_string();
-        if !["null", "[]", "{}"].contains(&value.as_str()) {
-            text += &format!("    {key}: {value}\n");
-        }
+        text += &settings.text(&name, "");
     }
     text
 }
@@ -85,37 +74,38 @@ fn cluster_name(project: &Project, name: &str) -> String {
 }
 
 /// Additions to a service that runs here.
-fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Value {
+fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let guesses = &plan.choice.guesses[name];
     let announced = match plan.lasting(name) {
         Some(container) => container.announced.clone(),
         None => plan.choice.announced.iter().cloned().collect(),
     };
-    let mut labels = json!({ NAME: cluster_name(project, name), SERVICES: announced.join(",") });
+    let mut settings = Entry {
+        external_links: plan.links(name),
+        expose: guesses.ports.clone(),
+        build: Some(builds::additions(plan, name)),
+        ..Entry::default()
+    };
+    settings.set_label(NAME, &cluster_name(project, name));
+    settings.set_label(SERVICES, &announced.join(","));
     if plan.choice.copies.contains(name) {
-        labels[DATA] = json!(ACCEPTED_COPY);
+        settings.set_label(DATA, ACCEPTED_COPY);
     } else if service.label(DATA).is_none() && service.data_mount().is_some() {
-        labels[DATA] = json!("true");
+        settings.set_label(DATA, "true");
     }
     if plan.choice.http.contains(name) && service.label("ProxyMode").is_none() {
-        labels["ProxyMode"] = json!("http");
+        settings.set_label("ProxyMode", "http");
     }
     if project.is_job(name) || plan.cluster.is_guest {
-        labels["SidecarDiscover"] = json!("false");
+        settings.set_label("SidecarDiscover", "false");
     } else if guesses.is_worker {
-        labels["HealthCheck"] = json!("AlwaysSuccessful");
+        settings.set_label("HealthCheck", "AlwaysSuccessful");
     }
-    let mut settings = json!({
-        "labels": labels,
-        "external_links": plan.links(name),
-        "expose": guesses.ports,
-        "build": builds::additions(plan, name),
-    });
     if plan.tools.contains(name) {
         // It has no stand-in, but the others link its name.
         for network in service.networks.keys() {
-            settings["networks"][network] = json!({ "aliases": plan.link_aliases(name, network) });
+            settings.set_aliases(network, plan.link_aliases(name, network));
         }
     }
     // The names resolve from its first moment, also if it is started alone.
@@ -125,10 +115,10 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Value {
         .filter(|callee| plan.is_active(callee))
     {
         if plan.doubles.contains(callee) {
-            start_after(&mut settings, &plan.double_of(callee));
+            settings.start_after(&plan.double_of(callee));
         }
         if plan.choice.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee) {
-            start_after(&mut settings, callee);
+            settings.start_after(callee);
         }
     }
     // Compose restarts a container with each one in its `links`. That is due only for a new version, as on one host: its
@@ -138,25 +128,22 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Value {
             && plan.doubles.contains(callee)
             && (!plan.is_here(callee) || plan.is_recreated_by_plan(callee))
         {
-            settings["depends_on"][callee] = dependency.whole.clone();
-            settings["depends_on"][callee]["restart"] = json!(false);
+            let mut copy = dependency.whole.clone();
+            copy["restart"] = json!(false);
+            settings.depends_on.insert(callee.to_owned(), copy);
         }
     }
     // Compose then removes the container that has its name first.
     for other in project.namesakes(name) {
         if !plan.is_here(other) && (plan.is_active(other) || plan.successor(other).is_some()) {
-            start_after(&mut settings, other);
+            settings.start_after(other);
         }
     }
     settings
 }
 
-fn start_after(settings: &mut Value, service: &str) {
-    settings["depends_on"][service] = json!({ "condition": "service_started" });
-}
-
 /// Settings that all stand-ins have.
-fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Value {
+fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
     let project = plan.project;
     let service = cluster_name(project, name);
     let mut entrypoint = vec![
@@ -165,151 +152,141 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Value {
         service.clone(),
     ];
     entrypoint.extend(project.ports(name).into_iter().map(port_text));
-    json!({
-        "image": image::NAME,
-        "pull_policy": "never",
-        "entrypoint": entrypoint,
-        "restart": "unless-stopped",
-        "labels": { STAND_IN: service, "SidecarDiscover": "false" },
-        "cap_drop": ["ALL"],
-        "sysctls": { "net.ipv4.ip_unprivileged_port_start": "0" },
+    let mut settings = Entry {
+        image: Some(image::NAME.to_owned()),
+        pull_policy: Some("never"),
+        entrypoint,
+        restart: Some("unless-stopped"),
+        cap_drop: &["ALL"],
+        sysctls: json!({ "net.ipv4.ip_unprivileged_port_start": "0" }),
         // SELinux would keep it from the proxy's socket, and the proxy trusts no remapped user.
-        "security_opt": ["label=disable"],
-        "userns_mode": "host",
-        "volumes": [{
+        security_opt: &["label=disable"],
+        userns_mode: Some("host"),
+        volumes: json!([{
             "type": "bind",
             "source": directory.replace('$', "$$"),
             "target": format!("/{PROXY_DIRECTORY}"),
             "read_only": true,
             "bind": { "create_host_path": true },
-        }],
-    })
+        }]),
+        ..Entry::default()
+    };
+    settings.set_label(STAND_IN, &service);
+    settings.set_label("SidecarDiscover", "false");
+    settings
 }
 
 /// A stand-in in the place of its service, for all containers and reverse proxies of this host.
-fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Value {
+fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Entry {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    settings["image"] = json!(plan.image_of(name));
-    if let Some(words) = settings["entrypoint"].as_array_mut() {
-        match plan.lasting(name) {
-            Some(container) => {
-                let kept = container.entrypoint.iter();
-                words.extend(
-                    kept.filter(|word| word.starts_with(PARTNER))
-                        .map(|word| json!(word)),
-                );
-            }
-            None => words.extend(partners(project, name)),
+    settings.image = Some(plan.image_of(name).to_owned());
+    let words = &mut settings.entrypoint;
+    match plan.lasting(name) {
+        Some(container) => {
+            let kept = container.entrypoint.iter();
+            words.extend(kept.filter(|word| word.starts_with(PARTNER)).cloned());
         }
+        None => words.extend(partners(project, name)),
     }
     for (label, value) in &service.labels {
-        if settings["labels"][label].is_null() {
-            settings["labels"][label] = value.clone();
-        }
+        settings
+            .labels
+            .entry(label)
+            .or_insert_with(|| value.clone());
     }
-    settings["environment"] = service.virtual_variables().into();
+    settings.environment = service.virtual_variables();
     // Only one container can have a name, but several an alias.
     let shared_name = project
         .namesakes(name)
         .next()
         .and(service.container_name.as_deref());
     if shared_name.is_none() {
-        settings["container_name"] = json!(service.container_name);
+        settings.container_name.clone_from(&service.container_name);
     }
-    settings["hostname"] = json!(service.hostname);
+    settings.hostname.clone_from(&service.hostname);
     let ports = project.ports(name).into_iter().map(port_text);
-    settings["expose"] = ports.chain(choice.image_ports.iter().cloned()).collect();
+    settings.expose = ports.chain(choice.image_ports.iter().cloned()).collect();
     for (network, attachment) in &service.networks {
-        let own = &mut settings["networks"][network];
         // In any other network, a fixed address may be in use by the service itself.
         if project.is_own_network(network) {
-            *own = attachment.whole.clone();
+            settings
+                .networks
+                .insert(network.clone(), attachment.whole.clone());
         }
         let mut names = Vec::from_iter(attachment.aliases().chain(shared_name).map(str::to_owned));
         if plan.is_linked_in_place(name) {
             names.extend(plan.link_aliases(name, network));
         }
-        own["aliases"] = names.into();
+        settings.set_aliases(network, names);
     }
     if plan.doubles.contains(name) {
-        start_after(&mut settings, &plan.double_of(name));
+        settings.start_after(&plan.double_of(name));
     }
     if service.networks.is_empty() {
-        settings["network_mode"] = json!("none");
+        settings.network_mode = Some("none");
     }
     if !choice.is_active {
-        settings["profiles"] = json!(service.profiles);
+        settings.profiles.clone_from(&service.profiles);
     }
     if choice.has_check {
         // A check lasts until the state changes: see `stand_in::health`.
-        settings["healthcheck"] = json!({ "test": ["CMD", image::PROGRAM, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": 1 });
+        settings.healthcheck = json!({ "test": ["CMD", image::PROGRAM, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": 1 });
     }
     settings
 }
 
 /// A stand-in beside its service, for the linked callers alone.
-fn double(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
+fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let service = &plan.project.services[name];
     for network in service.networks.keys() {
-        settings["networks"][network] = json!({ "aliases": plan.link_aliases(name, network) });
+        settings.set_aliases(network, plan.link_aliases(name, network));
     }
-    settings["image"] = json!(plan.image_of(&plan.double_of(name)));
-    if let Some(words) = settings["entrypoint"].as_array_mut() {
-        let lasting = plan.lasting(&plan.double_of(name));
-        match lasting.filter(|container| !container.entrypoint.is_empty()) {
-            // It opens further ports when the proxy asks for them, and a new partner names it.
-            Some(kept) => {
-                words.truncate(WORDS_BEFORE_PORTS);
-                words.extend(
-                    kept.entrypoint
-                        .iter()
-                        .skip(WORDS_BEFORE_PORTS)
-                        .map(|word| json!(word)),
-                );
-            }
-            None => words.extend(partners(plan.project, name)),
+    settings.image = Some(plan.image_of(&plan.double_of(name)).to_owned());
+    let words = &mut settings.entrypoint;
+    let lasting = plan.lasting(&plan.double_of(name));
+    match lasting.filter(|container| !container.entrypoint.is_empty()) {
+        // It opens further ports when the proxy asks for them, and a new partner names it.
+        Some(kept) => {
+            words.truncate(WORDS_BEFORE_PORTS);
+            words.extend(kept.entrypoint.iter().skip(WORDS_BEFORE_PORTS).cloned());
         }
+        None => words.extend(partners(plan.project, name)),
     }
     if !plan.is_active(name) {
-        settings["profiles"] = json!(service.profiles);
+        settings.profiles.clone_from(&service.profiles);
     }
     // Traefik publishes every container by default.
-    settings["labels"]["traefik.enable"] = json!("false");
+    settings.set_label("traefik.enable", "false");
     settings
 }
 
 /// The arguments of a stand-in that name the services with one of its host names.
-fn partners(project: &Project, name: &str) -> Vec<Value> {
+fn partners(project: &Project, name: &str) -> Vec<String> {
     let names = project.host_names(name);
     let partners = project
         .callees(name)
         .filter(|other| !project.host_names(other).is_disjoint(&names));
     partners
         .take(PARTNERS_MAX)
-        .map(|other| json!(format!("{PARTNER}{}", cluster_name(project, other))))
+        .map(|other| format!("{PARTNER}{}", cluster_name(project, other)))
         .collect()
 }
 
 /// A container that succeeds at once, in the place of a job.
-fn completed(mut settings: Value, job: &str) -> Value {
-    settings["network_mode"] = json!("none");
-    settings["entrypoint"] = json!([image::PROGRAM, JOB_COMMAND, job]);
-    settings["restart"] = json!("no");
+fn completed(mut settings: Entry, job: &str) -> Entry {
+    settings.network_mode = Some("none");
+    settings.entrypoint = [image::PROGRAM, JOB_COMMAND, job].map(str::to_owned).into();
+    settings.restart = Some("no");
     settings
 }
 
 /// A container that fails at once and names the right host, for `docker compose run`. The program does so for an argument that
 /// is no port, also in an image of 0.4.0.
-fn refusal(mut settings: Value, plan: &Plan<'_>, name: &str) -> Value {
+fn refusal(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let place = plan.place_of(name).replace('$', "$$");
-    settings["entrypoint"] = json!([image::PROGRAM, COMMAND, place, "run"]);
-    settings["restart"] = json!("no");
-    settings
-}
-
-/// A service without a container here. Unlike a missing entry, it makes Compose remove an earlier one.
-fn absent(mut settings: Value) -> Value {
-    settings["network_mode"] = json!("none");
-    settings["deploy"] = json!({ "replicas": 0 });
+    settings.entrypoint = [image::PROGRAM, COMMAND, &place, "run"]
+        .map(str::to_owned)
+        .into();
+    settings.restart = Some("no");
     settings
 }

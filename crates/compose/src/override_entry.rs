@@ -1,0 +1,83 @@
+//! The settings of one service in the override file. Pure.
+
+use std::net::IpAddr;
+
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+/// The fields have the names of Compose's keys. Empty ones are not written.
+#[derive(Default, Serialize)]
+pub(crate) struct Entry {
+    pub(crate) build: Option<Value>,
+    pub(crate) cap_drop: &'static [&'static str],
+    pub(crate) container_name: Option<String>,
+    pub(crate) depends_on: Map<String, Value>,
+    pub(crate) deploy: Value,
+    pub(crate) entrypoint: Vec<String>,
+    pub(crate) environment: Map<String, Value>,
+    pub(crate) expose: Vec<String>,
+    pub(crate) external_links: Vec<String>,
+    pub(crate) healthcheck: Value,
+    pub(crate) hostname: Option<String>,
+    pub(crate) image: Option<String>,
+    pub(crate) labels: Map<String, Value>,
+    pub(crate) network_mode: Option<&'static str>,
+    pub(crate) networks: Map<String, Value>,
+    pub(crate) platform: Value,
+    pub(crate) profiles: Vec<String>,
+    pub(crate) pull_policy: Option<&'static str>,
+    pub(crate) restart: Option<&'static str>,
+    pub(crate) security_opt: &'static [&'static str],
+    pub(crate) sysctls: Value,
+    pub(crate) userns_mode: Option<&'static str>,
+    pub(crate) volumes: Value,
+}
+
+impl Entry {
+    pub(crate) fn set_label(&mut self, name: &str, value: &str) {
+        self.labels.insert(name.to_owned(), value.into());
+    }
+
+    pub(crate) fn start_after(&mut self, service: &str) {
+        let started = json!({ "condition": "service_started" });
+        self.depends_on.insert(service.to_owned(), started);
+    }
+
+    pub(crate) fn set_aliases(&mut self, network: &str, aliases: Vec<String>) {
+        self.attachment(network)["aliases"] = aliases.into();
+    }
+
+    pub(crate) fn set_address(&mut self, network: &str, address: IpAddr) {
+        let key = match address {
+            IpAddr::V4(_) => "ipv4_address",
+            IpAddr::V6(_) => "ipv6_address",
+        };
+        self.attachment(network)[key] = json!(address);
+    }
+
+    /// The settings for a network, which may be a copy of the user's.
+    fn attachment(&mut self, network: &str) -> &mut Value {
+        self.networks.entry(network).or_insert(Value::Null)
+    }
+
+    /// The same service without a container here. Unlike a missing entry, it makes Compose remove an earlier one.
+    pub(crate) fn absent(self) -> Self {
+        Self {
+            network_mode: Some("none"),
+            deploy: json!({ "replicas": 0 }),
+            ..self
+        }
+    }
+
+    /// Its lines in the file. JSON is valid YAML.
+    pub(crate) fn text(&self, name: &str, tag: &str) -> String {
+        let mut text = format!("  {}:{tag}\n", json!(name));
+        for (key, value) in json!(self).as_object().into_iter().flatten() {
+            let value = value.to_string();
+            if !["null", "[]", "{}"].contains(&value.as_str()) {
+                text += &format!("    {key}: {value}\n");
+            }
+        }
+        text
+    }
+}
