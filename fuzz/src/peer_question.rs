@@ -1,11 +1,11 @@
 //! The questions of other agents, with the answerers that need no network.
 
 use bytes::Bytes;
-use catalog::{Homes, Snapshot, Timestamp};
+use catalog::{Snapshot, Timestamp};
 use cluster::{
-    data_homes::machine_copy::Namesake,
+    data_homes::{PeerAnswer, PeerQuestion, machine_copy::Namesake},
     locks::Grantor,
-    peer_query::{QueryResponder, Topic},
+    peer_query::QueryResponder,
     sync::anti_entropy::{Message, MessageHeader},
 };
 use history::History;
@@ -35,39 +35,30 @@ pub fn run(input: &[u8]) {
 fn responder() -> QueryResponder {
     let responder = QueryResponder::default();
     let grantor = Grantor::load(StateDirectory::default());
-    responder.start(
-        Topic::Locks,
-        Box::new(move |question| grantor.answer(question)),
-    );
-    responder.start(
-        Topic::History,
-        Box::new(|question| {
-            history::collect::answer(
-                &History::default(),
-                &watch::Sender::default().subscribe(),
-                question,
-            )
-        }),
-    );
+    responder.start(move |question| grantor.answer(&question));
+    responder.start(|question| {
+        let checks_rx = watch::Sender::default().subscribe();
+        Some(history::collect::answer(
+            &History::default(),
+            &checks_rx,
+            question,
+        ))
+    });
     let own = Namesake {
         name: "us".to_owned(),
         address: [192, 0, 2, 1].into(),
         is_copy: false,
     };
-    responder.start(
-        Topic::Namesake,
-        Box::new(move |question| own.answer(question, &watch::Sender::default())),
-    );
-    responder.start(Topic::Homes, Box::new(merge_homes));
+    responder.start(move |other| Some(own.answer(other, &watch::Sender::default())));
+    responder.start(merge_homes);
     responder
 }
 
 /// Does with the table of a peer what the keeper does. A second merge must change nothing, or hosts would never agree.
-fn merge_homes(question: &Bytes) -> Option<Bytes> {
-    let question: Value = serde_json::from_slice(question).ok()?;
-    let theirs: Homes = serde_json::from_value(question.get("homes")?.clone()).ok()?;
+fn merge_homes(question: PeerQuestion) -> Option<PeerAnswer> {
+    let theirs = question.homes?;
     let mut ours = theirs.clone();
     ours.merge(&theirs);
     assert_eq!(ours, theirs);
-    Some(host::json::encode(&ours).into())
+    Some(PeerAnswer { homes: Some(ours) })
 }

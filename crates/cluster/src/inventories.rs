@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use discovery::docker::{
     EngineEndpoint,
     inventory::{self, Inventory},
@@ -21,8 +20,9 @@ use crate::{
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Question to another agent.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct PeerQuestion {
+pub struct PeerQuestion {
     /// Name of the project.
     inventory: String,
 }
@@ -59,9 +59,8 @@ pub struct InventoryReader {
 
 impl InventoryReader {
     /// Returns the answer to a question of another agent.
-    pub async fn answer(&self, question: &Bytes) -> Option<Bytes> {
-        let question: PeerQuestion = serde_json::from_slice(question).ok()?;
-        Some(host::json::encode(&self.own(&question.inventory).await).into())
+    pub async fn answer(&self, question: PeerQuestion) -> Option<Inventory> {
+        self.own(&question.inventory).await
     }
 
     /// Asks all agents, this one included.

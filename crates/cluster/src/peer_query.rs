@@ -55,7 +55,7 @@ pub enum Topic {
 
 /// The way in which a question travels.
 enum Transport {
-    /// As a [`Message::Reach`].
+    /// As a [`Message::Reach`]. On arrival, a space and the name of the asking host are added to its content.
     Reach,
     /// As a [`Message::Query`], whose JSON object begins with one of these keys.
     Query(&'static [&'static str]),
@@ -101,17 +101,22 @@ impl Topic {
 }
 
 /// A question to other agents.
-pub trait Question: Serialize {
+pub trait Question: Serialize + DeserializeOwned {
     /// Its subject.
     const TOPIC: Topic;
     /// The time that each member has to answer.
     const TIMEOUT: Duration;
     /// The answer of one member.
-    type Answer: DeserializeOwned;
+    type Answer: Serialize + DeserializeOwned;
 
     /// Returns its content on the wire.
     fn encode(&self) -> Bytes {
         host::json::encode(self).into()
+    }
+
+    /// Reads the content that has arrived.
+    fn decode(content: &[u8]) -> Option<Self> {
+        serde_json::from_slice(content).ok()
     }
 }
 
@@ -223,9 +228,8 @@ pub(crate) fn timed_out() -> JoinError {
     JoinError::new(JoinErrorKind::Timeout, "no answer in time")
 }
 
-/// Returns the answer to the content of a question; `None` if there is none. Called on blocking threads. For
-/// [`Topic::Reach`], the content is the address of the asking host, which may be empty, a space, and its name.
-pub type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
+/// Turns the content of a question into that of its answer.
+type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Passes the questions of other agents to the answerer of their topic.
 #[derive(Default)]
@@ -238,8 +242,19 @@ impl fmt::Debug for QueryResponder {
 }
 
 impl QueryResponder {
-    /// Begins to answer the questions of a topic.
-    pub fn start(&self, topic: Topic, answerer: Answerer) {
+    /// Begins to answer the questions of a type. `answer` is called on blocking threads, and returns `None` to give no answer.
+    pub fn start<Q: Question>(
+        &self,
+        answer: impl Fn(Q) -> Option<Q::Answer> + Send + Sync + 'static,
+    ) {
+        let answerer = move |content: &Bytes| {
+            let answer = answer(Q::decode(content)?)?;
+            Some(host::json::encode(&answer).into())
+        };
+        self.register(Q::TOPIC, Box::new(answerer));
+    }
+
+    fn register(&self, topic: Topic, answerer: Answerer) {
         lock(&self.0).push((topic, Arc::new(answerer)));
     }
 
@@ -286,7 +301,7 @@ mod tests {
             Topic::Traffic,
             Topic::Departures,
         ] {
-            responder.start(topic, Box::new(move |_| Some(format!("{topic:?}").into())));
+            responder.register(topic, Box::new(move |_| Some(format!("{topic:?}").into())));
         }
         let snapshot = Snapshot::empty("us", "lab");
         let answer = |question: String| {

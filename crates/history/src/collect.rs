@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use catalog::{Service, Snapshot, Timestamp};
 use cluster::peer_query::{self, Topic};
 use health::Checks;
@@ -39,7 +38,7 @@ impl Question {
 /// Question to another agent. Its answer has the same key.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum PeerQuestion {
+pub enum PeerQuestion {
     /// Events.
     History(Question),
     /// The evidence of the last failed check of an instance of the asked host.
@@ -52,26 +51,26 @@ impl peer_query::Question for PeerQuestion {
     type Answer = PeerAnswer;
 }
 
+/// Answer of another agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum PeerAnswer {
+pub enum PeerAnswer {
     History(Vec<Arc<Event>>),
     Failure(Option<String>),
 }
 
-/// Returns the answer to a question of another agent; `None` if it is not one of this module.
+/// Returns the answer to a question of another agent.
 pub fn answer(
     history: &History,
     checks_rx: &watch::Receiver<Checks>,
-    question: &Bytes,
-) -> Option<Bytes> {
-    let answer = match serde_json::from_slice(question).ok()? {
+    question: PeerQuestion,
+) -> PeerAnswer {
+    match question {
         PeerQuestion::History(question) => PeerAnswer::History(question.answer(history)),
         PeerQuestion::Failure { host, id } => {
             PeerAnswer::Failure(last_failure(history, checks_rx, &host, &id))
         }
-    };
-    Some(host::json::encode(&answer).into())
+    }
 }
 
 /// Returns the evidence of the last failed check of an instance of this host. The history has that of the first
@@ -207,19 +206,30 @@ mod tests {
     fn agents_answer_with_the_latest_failed_check() {
         let failed = event("b", "1", 5, Status::Unhealthy);
         let history = History::of([with_reason(failed, "connection refused")], at(9));
-        let question = Bytes::from(r#"{"failure":{"host":"b","id":"1"}}"#);
+        let question = r#"{"failure":{"host":"b","id":"1"}}"#;
         for (healthy, evidence) in [
             (false, "status 503: wrong password for orders-db"),
             (true, "connection refused"),
         ] {
             let checks_rx = watch::channel(checks(healthy)).1;
-            let answer = answer(&history, &checks_rx, &question).unwrap();
-            assert_eq!(answer, format!(r#"{{"failure":"{evidence}"}}"#));
+            let answer = answer(
+                &history,
+                &checks_rx,
+                serde_json::from_str(question).unwrap(),
+            );
+            assert_eq!(
+                host::json::encode_text(&answer),
+                format!(r#"{{"failure":"{evidence}"}}"#)
+            );
         }
-        let question = Bytes::from(r#"{"history":{"service":null,"since":9}}"#);
+        let question = r#"{"history":{"service":null,"since":9}}"#;
         let checks_rx = watch::channel(Checks::default()).1;
-        let answer = answer(&history, &checks_rx, &question).unwrap();
-        assert_eq!(answer, r#"{"history":[]}"#);
+        let answer = answer(
+            &history,
+            &checks_rx,
+            serde_json::from_str(question).unwrap(),
+        );
+        assert_eq!(host::json::encode_text(&answer), r#"{"history":[]}"#);
     }
 
     #[test]

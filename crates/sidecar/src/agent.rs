@@ -44,9 +44,8 @@ pub(crate) use data_plane::bind_ip;
 pub(crate) use services::health_config;
 
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
-use bytes::Bytes;
 use catalog::LocalHost;
-use cluster::{peer_query::Answerer, status::ClusterStatus, writer::WriterCommand};
+use cluster::{status::ClusterStatus, writer::WriterCommand};
 use discovery::{Sources, docker::jobs::Jobs};
 use health::Checks;
 use host::journal::{Cursor, Journal, SharedJournal};
@@ -318,15 +317,13 @@ impl Agent {
     }
 
     /// Makes an answerer of a function that has to wait.
-    fn answerer(
+    fn answerer<Q, A, F: AsyncFn(Q) -> Option<A>>(
         &self,
-        answer: impl AsyncFn(&Bytes) -> Option<Bytes> + Send + Sync + 'static,
-    ) -> Answerer {
+        answer: F,
+    ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {
         let (runtime, shutdown) = (tokio::runtime::Handle::current(), self.shutdown.clone());
         // No timer may outlive the runtime.
-        Box::new(move |question| {
-            runtime.block_on(shutdown.run_until_cancelled(answer(question)))?
-        })
+        move |question| runtime.block_on(shutdown.run_until_cancelled(answer(question)))?
     }
 
     /// Reports a problem that lasts as long as the agent.

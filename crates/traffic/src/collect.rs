@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
 use cluster::{
     member_meta::{self, Kind},
@@ -11,7 +10,7 @@ use cluster::{
 use host::task::blocking;
 use memberlist::{Handle, JoinError, JoinErrorKind, Member};
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
 
@@ -29,7 +28,7 @@ pub(crate) type Peers = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
 
 /// The key selects the [`Topic`].
 #[derive(Debug, Serialize, Deserialize)]
-struct PeerQuestion {
+pub struct PeerQuestion {
     traffic: Question,
 }
 
@@ -49,12 +48,11 @@ pub struct ClusterTraffic {
 }
 
 impl HostTraffic {
-    /// Returns the answer to a question of another agent; `None` if it is not one of this module.
-    pub async fn answer(&self, question: &Bytes) -> Option<Bytes> {
-        let question: PeerQuestion = serde_json::from_slice(question).ok()?;
+    /// Returns the answer to a question of another agent.
+    pub async fn answer(&self, question: PeerQuestion) -> Option<Box<RawValue>> {
         let mut report = self.hour().await.report(&question.traffic);
         report.guests = self.guests();
-        Some(host::json::encode(&report).into())
+        to_raw_value(&report).ok()
     }
 }
 
@@ -198,13 +196,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn answers_only_its_own_questions() {
+    async fn question_with_any_window_and_unknown_keys_is_answered() {
         let traffic = HostTraffic::default();
         let question = r#"{"traffic":{"window_seconds":18446744073709551615,"later":1}}"#;
-        let answer = traffic.answer(&question.into()).await.unwrap();
-        assert_eq!(answer, r#"{"seconds":0.0,"trouble":null,"services":[]}"#);
-        let history = r#"{"history":{"service":null,"since":9}}"#;
-        assert_eq!(traffic.answer(&history.into()).await, None);
+        let question = serde_json::from_str(question).unwrap();
+        let answer = traffic.answer(question).await.unwrap();
+        assert_eq!(
+            answer.get(),
+            r#"{"seconds":0.0,"trouble":null,"services":[]}"#
+        );
     }
 
     #[test]

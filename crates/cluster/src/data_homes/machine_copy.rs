@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use memberlist::Handle;
 use problem::{Problem, Reporter};
 use routes::DATA_PART;
@@ -53,18 +52,13 @@ impl peer_query::Question for Namesake {
 
 impl Namesake {
     /// Returns this host's answer to another. A copy goes to `copies_tx`, for [`report`].
-    pub fn answer(
-        &self,
-        question: &Bytes,
-        copies_tx: &watch::Sender<Option<Self>>,
-    ) -> Option<Bytes> {
-        let other: Self = serde_json::from_slice(question).ok()?;
+    pub fn answer(&self, other: Self, copies_tx: &watch::Sender<Option<Self>>) -> bool {
         // The former address of a host with several ones still leads to itself.
         let is_original = !self.is_copy && other.name == self.name && other.address != self.address;
         if other.is_copy && !self.is_copy {
             copies_tx.send_replace(Some(other));
         }
-        Some(host::json::encode(&is_original).into())
+        is_original
     }
 
     /// Whether another agent with this name answers at an address.
@@ -131,17 +125,14 @@ mod tests {
             address: [10, 0, 0, last].into(),
             is_copy,
         };
-        let question = host::json::encode(&host("db", 2, false)).into();
         for (answering, expected) in [
-            (host("db", 1, false), "true"),
-            (host("heir-of-the-address", 1, false), "false"),
-            (host("db", 2, false), "false"),
-            (host("db", 1, true), "false"),
+            (host("db", 1, false), true),
+            (host("heir-of-the-address", 1, false), false),
+            (host("db", 2, false), false),
+            (host("db", 1, true), false),
         ] {
             assert_eq!(
-                answering
-                    .answer(&question, &watch::Sender::default())
-                    .unwrap(),
+                answering.answer(host("db", 2, false), &watch::Sender::default()),
                 expected,
                 "{answering:?}"
             );

@@ -16,7 +16,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use catalog::{HomeError, HomeReason, Homes, LocalHost, Occasion, Service};
 use host::{lock, state_file::StateDirectory};
 use memberlist::{Handle, Lost, Member};
@@ -50,10 +49,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The first key selects the [`Topic`].
 #[derive(Debug, Serialize, Deserialize)]
-struct PeerQuestion {
+pub struct PeerQuestion {
     homes_digest: u64,
     /// The table, if the peer lacks a part of it.
-    homes: Option<Homes>,
+    pub homes: Option<Homes>,
 }
 
 impl peer_query::Question for PeerQuestion {
@@ -63,9 +62,9 @@ impl peer_query::Question for PeerQuestion {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct PeerAnswer {
+pub struct PeerAnswer {
     /// The table, if it has another digest.
-    homes: Option<Homes>,
+    pub homes: Option<Homes>,
 }
 
 /// Access to the homes of this agent and its peers.
@@ -111,15 +110,14 @@ impl HomeKeeper {
         self.host_tx.borrow().homes.clone()
     }
 
-    /// Returns the answer to a question of another agent; `None` if the question is not one of this module.
-    pub fn answer(&self, question: &Bytes) -> Option<Bytes> {
-        let question: PeerQuestion = serde_json::from_slice(question).ok()?;
+    /// Returns the answer to a question of another agent.
+    pub fn answer(&self, question: &PeerQuestion) -> PeerAnswer {
         if let Some(theirs) = &question.homes {
             self.receive(theirs);
         }
         let own = self.offered();
         let homes = (own.digest() != question.homes_digest).then(|| Homes::clone(&own));
-        Some(host::json::encode(&PeerAnswer { homes }).into())
+        PeerAnswer { homes }
     }
 
     /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not confirmed it, which is this

@@ -62,8 +62,8 @@ pub(crate) fn of_lost(member: &Lost, now: Timestamp) -> DepartedHost {
     }
 }
 
-/// Encodes a list of hosts. If their instances are too large, the oldest deaths are without theirs.
-pub(crate) fn encode(mut hosts: Vec<DepartedHost>) -> Vec<u8> {
+/// Orders a list of hosts. If their instances are too large, the oldest deaths are without theirs.
+pub(crate) fn bounded(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
     hosts.sort_unstable_by_key(|host| Reverse(host.since));
     let mut room = INSTANCES_BYTES_MAX;
     for host in &mut hosts {
@@ -74,7 +74,12 @@ pub(crate) fn encode(mut hosts: Vec<DepartedHost>) -> Vec<u8> {
             None => host.instances.clear(),
         }
     }
-    host::json::encode(&hosts)
+    hosts
+}
+
+/// Returns the content of the file.
+pub(crate) fn encode(hosts: Vec<DepartedHost>) -> Vec<u8> {
+    host::json::encode(&bounded(hosts))
 }
 
 #[cfg(test)]

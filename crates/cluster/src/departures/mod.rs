@@ -10,7 +10,6 @@ pub mod silent_host_evidence;
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
 use host::{state_file::StateDirectory, task::blocking};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
@@ -43,7 +42,7 @@ const NEIGHBOUR_ASKERS: f64 = 32.0;
 
 /// The list of the asking agent, without instances.
 #[derive(Debug, Serialize, Deserialize)]
-struct PeerQuestion {
+pub struct PeerQuestion {
     departed: Vec<DepartedHost>,
 }
 
@@ -76,10 +75,8 @@ impl Departures {
         }
     }
 
-    /// Returns the answer to a question of another agent, which is the entries that it lacks; `None` if the question is
-    /// not one of this module.
-    pub fn answer(&self, question: &Bytes) -> Option<Bytes> {
-        let PeerQuestion { mut departed } = serde_json::from_slice(question).ok()?;
+    /// Returns the answer to a question of another agent, which is the entries that it lacks.
+    pub fn answer(&self, PeerQuestion { mut departed }: PeerQuestion) -> Option<Vec<DepartedHost>> {
         let snapshot = self.snapshot();
         let news = news_for(&departed, &snapshot);
         // Deaths are learned from answers, which have the instances.
@@ -94,7 +91,7 @@ impl Departures {
                 .try_send(WriterCommand::MergeDeparted(departed))
                 .ok()?;
         }
-        Some(departures_file::encode(news).into())
+        Some(departures_file::bounded(news))
     }
 
     /// Sends a list to these members, and merges their answers. Returns the names of those without an answer.
@@ -347,6 +344,7 @@ fn partner(
 mod tests {
     use super::*;
     use crate::test_cluster::member;
+    use bytes::Bytes;
 
     fn agent(name: &str, started: u64) -> Member {
         let mut meta = MemberMeta::new("lab");

@@ -17,5 +17,5 @@ mod tests;
 pub use self::{
     decision::{Action, Decision, Purpose},
     observation::{Observation, Peer, ProbeCounts},
-    reach_prober::{REPORT_TIMEOUT, ReachProber},
+    reach_prober::ReachProber,
 };

@@ -3,10 +3,9 @@
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use routes::View;
 use tokio::{sync::watch, time::sleep_until};
@@ -18,35 +17,16 @@ use super::{
 };
 use crate::{
     attachment_state::Attachment,
-    member_meta,
-    peer_query::{self, Topic},
+    member_meta, peer_query,
     reachability::{
-        ReachReport, Reports, evaluate_reports, has_instances, problems::detached,
+        ReachQuestion, ReachReport, Reports, evaluate_reports, has_instances, problems::detached,
         unreachable_instances,
     },
     status::ClusterStatus,
 };
 
-/// Timeout for a report, including the connection of the request and the 2.5 s of a failing test.
-pub const REPORT_TIMEOUT: Duration = Duration::from_secs(6);
-
-/// Requests that wait for their reports: those of one round, and of the searches within [`REPORT_TIMEOUT`].
+/// Requests that wait for their reports: those of one round, and of the searches within the timeout of a report.
 type Requests<'a> = FuturesUnordered<BoxFuture<'a, (Peer, Purpose, Option<ReachReport>)>>;
-
-/// Request to test this address.
-#[derive(serde::Serialize)]
-struct ReachQuestion(SocketAddr);
-
-impl peer_query::Question for ReachQuestion {
-    const TOPIC: Topic = Topic::Reach;
-    const TIMEOUT: Duration = REPORT_TIMEOUT;
-    type Answer = ReachReport;
-
-    /// The address travels as plain text.
-    fn encode(&self) -> Bytes {
-        self.0.to_string().into()
-    }
-}
 
 /// Requests reachability tests from peers, and applies the results.
 #[derive(Debug)]
@@ -118,7 +98,10 @@ impl ReachProber {
 
     async fn ask(&self, peer: Peer, purpose: Purpose) -> (Peer, Purpose, Option<ReachReport>) {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        let question = ReachQuestion(self.own_address());
+        let question = ReachQuestion {
+            address: Some(self.own_address()),
+            name: us.to_string(),
+        };
         let report = peer_query::ask_at(&self.gossip, &us, peer.address, &question).await;
         if let Err(error) = &report {
             debug!(peer = peer.name, %error, "no report of a test");

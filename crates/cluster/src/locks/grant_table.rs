@@ -18,7 +18,7 @@ const NAME_BYTES_MAX: usize = 512;
 /// Question of a host to a grantor. Its key distinguishes it from other questions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum LockQuestion {
+pub enum LockQuestion {
     /// Takes or renews the lock, for the host with this gossip address.
     Lock {
         job: String,
@@ -31,9 +31,9 @@ pub(super) enum LockQuestion {
 
 /// Answer to either question.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LockAnswer {
+pub struct LockAnswer {
     /// The host that has the lock now.
-    pub(super) holder: Option<String>,
+    pub holder: Option<String>,
 }
 
 /// Its serialised form is stored.

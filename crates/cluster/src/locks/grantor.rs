@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use catalog::Snapshot;
 use futures_util::future::join_all;
 use host::{
@@ -55,14 +54,8 @@ impl Grantor {
         }
     }
 
-    /// Returns the answer to a question of another agent; `None` if the question is not one of this module. Blocks.
-    pub fn answer(&self, question: &Bytes) -> Option<Bytes> {
-        let answer = self.decide(&serde_json::from_slice(question).ok()?)?;
-        Some(host::json::encode(&answer).into())
-    }
-
-    /// Blocks.
-    pub(super) fn decide(&self, question: &LockQuestion) -> Option<LockAnswer> {
+    /// Returns the answer to a question of any agent; `None` if it is beyond the limits. Blocks.
+    pub fn answer(&self, question: &LockQuestion) -> Option<LockAnswer> {
         self.change(|table| table.answer(question))
     }
 

@@ -292,7 +292,7 @@ impl Holder {
         let own = self.view().catalog.hostname.clone();
         let answer: LockAnswer = if grantor == &*own {
             let (own, question) = (self.own.clone(), question.clone());
-            let answer = blocking(move || own.decide(&question)).await;
+            let answer = blocking(move || own.answer(&question)).await;
             answer.ok_or("has no room for it")?
         } else {
             let member = self.gossip.member(grantor);

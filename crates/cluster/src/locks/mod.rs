@@ -24,6 +24,7 @@ mod holder;
 mod problems;
 
 pub use self::{
+    grant_table::{LockAnswer, LockQuestion},
     grantor::Grantor,
     holder::{Holder, Outcome, Request},
 };

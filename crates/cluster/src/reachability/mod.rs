@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use catalog::{Protocol, Service, Snapshot};
 use memberlist::Member;
 use problem::Problem;
@@ -32,10 +33,15 @@ use tokio::{
 
 use self::problems::{broken_paths_from, unreachable_address};
 use crate::status::{Reachability, ReachabilityState, UnreachableInstance};
-use crate::{member_meta, peer_query::Answerer};
+use crate::{
+    member_meta,
+    peer_query::{Question, Topic},
+};
 use net::half_open;
 use routes::{View, is_loopback};
 
+/// Timeout for a report, including the connection of the request and the 2.5 s of a failing test.
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum endpoints that a peer tests for one request, chosen at random.
 const ENDPOINTS_MAX: usize = 16;
 /// Maximum concurrent requests that a host handles; others get no answer.
@@ -175,18 +181,46 @@ pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) 
     }
 }
 
+/// Request to test the asking host.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReachQuestion {
+    /// Its gossip address; `None` for the one in the list of members.
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) name: String,
+}
+
+impl Question for ReachQuestion {
+    const TOPIC: Topic = Topic::Reach;
+    const TIMEOUT: Duration = REPORT_TIMEOUT;
+    type Answer = ReachReport;
+
+    /// The address travels as plain text, and the name in the header of the message.
+    fn encode(&self) -> Bytes {
+        self.address
+            .map_or_else(Bytes::new, |address| address.to_string().into())
+    }
+
+    fn decode(content: &[u8]) -> Option<Self> {
+        let (address, name) = str::from_utf8(content).ok()?.split_once(' ')?;
+        Some(Self {
+            address: address.parse().ok(),
+            name: name.to_owned(),
+        })
+    }
+}
+
 /// Returns the answerer for test requests of other hosts. It blocks until the connections are tested. `unreached_tx` gets the
 /// names of the hosts with instances that fail a test, for [`crate::reachability::broken_paths`].
 pub fn answerer(
     gossip: memberlist::Handle,
     unreached_tx: mpsc::Sender<String>,
     view_rx: watch::Receiver<Arc<View>>,
-) -> Answerer {
+) -> impl Fn(ReachQuestion) -> Option<ReachReport> {
     let tests = Semaphore::new(TESTS_MAX);
-    Box::new(move |request| {
-        let (address, name) = str::from_utf8(request).ok()?.split_once(' ')?;
+    move |question| {
+        let name = question.name.as_str();
         let listed = gossip.member(name).map(|member| member.addr);
-        let address = address.parse().ok().or(listed)?;
+        let address = question.address.or(listed)?;
         let _permit = tests.try_acquire().ok()?;
         let view = view_rx.borrow().clone();
         let all = direct_endpoints(&view, name);
@@ -199,8 +233,8 @@ pub fn answerer(
         }
         let members = gossip.members_changed().borrow().clone();
         report.tester = Some(Tester::of(&view.catalog, &members));
-        Some(host::json::encode(&report).into())
-    })
+        Some(report)
+    }
 }
 
 async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachReport {

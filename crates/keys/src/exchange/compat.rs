@@ -6,12 +6,11 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use cluster::{
     member_meta::{self, Feature, MemberMeta},
-    peer_query::{self, Topic},
+    peer_query::{self, QueryResponder, Topic},
 };
-use memberlist::{KeysInUse, Member};
+use memberlist::{Handle, KeysInUse, Member};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -32,6 +31,14 @@ impl peer_query::Question for KeyQuestion {
     const TOPIC: Topic = Topic::Keys;
     const TIMEOUT: Duration = ANSWER_TIMEOUT;
     type Answer = KeyAnswer;
+
+    fn decode(content: &[u8]) -> Option<Self> {
+        // Other messages are binary.
+        if !content.starts_with(b"{") {
+            return None;
+        }
+        serde_json::from_slice(content).ok()
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -99,46 +106,44 @@ fn unsupported() -> ExchangeError {
     ExchangeError::Compat(peer_query::unsupported())
 }
 
-/// Returns the answer to a question of another agent; `None` if it is not about keys, or gets no answer. Blocks.
-pub fn answer(store: &KeyStore, question: &Bytes) -> Option<Bytes> {
-    let theirs = parse_question(question)?;
+/// Begins to answer the questions of other agents.
+pub fn serve(responder: &QueryResponder, store: Arc<KeyStore>) {
+    responder.start(move |question| answer(&store, &question));
+}
+
+/// The same for an agent whose operator manages its keys.
+pub fn serve_own_keys(responder: &QueryResponder, gossip: Handle) {
+    responder.start(move |question| answer_with_own_keys(&gossip.keys(), &question));
+}
+
+/// Blocks.
+fn answer(store: &KeyStore, question: &KeyQuestion) -> Option<KeyAnswer> {
+    let theirs = KeyDocument::decode(&question.gossip_keys)?;
     if !store.gossip()?.members().iter().any(lacks_host_key) {
         return None;
     }
     // Adopt first: the driver of a change takes the answer as confirmation that this host has its document.
     store.update(|trust| adopt(trust, theirs));
-    let answer = KeyAnswer {
+    Some(KeyAnswer {
         survives_restart: store.survives_restart(),
         absent: tokio::runtime::Handle::current().block_on(store.absent()),
         gossip_keys: Some(shareable(&store.trust())?),
         own_keys: None,
-    };
-    Some(host::json::encode(&answer).into())
+    })
 }
 
-/// Returns the answer of an agent whose operator manages its keys; `None` if the question is not about keys.
-pub fn answer_with_own_keys(keys: &KeysInUse, question: &Bytes) -> Option<Bytes> {
-    let theirs = parse_question(question)?;
+fn answer_with_own_keys(keys: &KeysInUse, question: &KeyQuestion) -> Option<KeyAnswer> {
+    let theirs = KeyDocument::decode(&question.gossip_keys)?;
     let own_keys = OwnKeys::new(
         &theirs,
         &|key| keys.contains(key),
         keys.first() == Some(theirs.primary()),
         Verification::of(keys),
     );
-    let answer = KeyAnswer {
+    Some(KeyAnswer {
         gossip_keys: None,
         own_keys: Some(own_keys),
         survives_restart: true,
         absent: BTreeSet::new(),
-    };
-    Some(host::json::encode(&answer).into())
-}
-
-fn parse_question(question: &Bytes) -> Option<KeyDocument> {
-    // Other messages are binary.
-    if !question.starts_with(b"{") {
-        return None;
-    }
-    let question: KeyQuestion = serde_json::from_slice(question).ok()?;
-    KeyDocument::decode(&question.gossip_keys)
+    })
 }

@@ -103,9 +103,7 @@ impl Agent {
         let (gossip, responder, connections_rx) =
             member(name, store.document().keyring(), host_key).await;
         store.attach(gossip.clone());
-        let answering = store.clone();
-        let answer = move |question: &Bytes| compat::answer(&answering, question);
-        responder.0.start(Topic::Keys, Box::new(answer));
+        compat::serve(&responder.0, store.clone());
         tokio::spawn(KeyServer::Store(store.clone(), mpsc::channel(1).0).serve(connections_rx));
         Self {
             name,
@@ -246,9 +244,7 @@ async fn start_with_own_keys(a: &Agent, has_host_key: bool) -> Handle {
     let host_key = has_host_key.then_some(host.fingerprint);
     let (own, responder, connections_rx) =
         member("own", Keyring::new(token(1).key), host_key).await;
-    let answering = own.clone();
-    let answer = move |question: &Bytes| compat::answer_with_own_keys(&answering.keys(), question);
-    responder.0.start(Topic::Keys, Box::new(answer));
+    compat::serve_own_keys(&responder.0, own.clone());
     tokio::spawn(KeyServer::OwnKeys(host, own.clone()).serve(connections_rx));
     join(&own, &[a]).await;
     own

@@ -10,7 +10,7 @@ use cluster::{
     gossip_delegate::CatalogDelegate,
     join::{Joiner, KeyRenewal, known_members::KnownMembers},
     member_meta::{self, MemberMeta, Tunnels},
-    peer_query::{QueryResponder, Topic},
+    peer_query::QueryResponder,
     reachability::{self, broken_paths, problems},
     readiness::JOIN_WITHIN,
     writer::{WriterCommand, suspend::SuspendDetector},
@@ -94,7 +94,7 @@ impl Agent {
         self.start_address_monitor(selector, handle.clone(), advertised);
         let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::PEERS_MAX);
         let tester = reachability::answerer(handle.clone(), unreached_tx, views_rx.clone());
-        responder.start(Topic::Reach, tester);
+        responder.start(tester);
         feed.start(handle.clone());
         self.spawn(broken_paths::watch(
             handle.clone(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use catalog::Change;
-use cluster::{peer_query::Topic, state_machine::MemberChange};
+use cluster::state_machine::MemberChange;
 use history::{
     Recorder,
     collect::{self, ClusterHistory},
@@ -37,8 +37,8 @@ impl Agent {
         let shutdown = self.shutdown.clone();
         host::task::spawn_tracked(&self.tasks, recorder.run(own.clone(), directory, shutdown));
         let (answering, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
-        let answer = move |question: &_| collect::answer(&answering, &checks_rx, question);
-        gossip.responder.start(Topic::History, Box::new(answer));
+        let answer = move |question| Some(collect::answer(&answering, &checks_rx, question));
+        gossip.responder.start(answer);
         ClusterHistory {
             own,
             gossip: Some(gossip.handle.clone()),

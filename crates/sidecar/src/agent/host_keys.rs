@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use catalog::{LocalHost, TunnelKey};
-use cluster::peer_query::{QueryResponder, Topic};
+use cluster::peer_query::QueryResponder;
 use host::{state_file::StateDirectory, task::blocking};
 use keys::{
     background_sync,
@@ -105,9 +105,7 @@ impl Agent {
         ));
         if let Some((store, line)) = keys.store.as_ref().zip(self.config.line_source()) {
             store.attach(gossip.clone());
-            let answering = store.clone();
-            let answer = move |question: &_| compat::answer(&answering, question);
-            responder.start(Topic::Keys, Box::new(answer));
+            compat::serve(responder, store.clone());
             self.spawn(KeyServer::Store(store.clone(), guests_tx).serve(connections_rx));
             self.spawn(problems::report(store.clone(), line));
             self.spawn(background_sync::run(store.clone(), gossip.clone()));
@@ -115,9 +113,7 @@ impl Agent {
         }
         self.spawn(KeyServer::OwnKeys(keys.own.clone(), gossip.clone()).serve(connections_rx));
         self.spawn(problems::report_own_keys(gossip.clone()));
-        let answering = gossip.clone();
-        let answer = move |question: &_| compat::answer_with_own_keys(&answering.keys(), question);
-        responder.start(Topic::Keys, Box::new(answer));
+        compat::serve_own_keys(responder, gossip.clone());
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
             let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
             host::task::spawn_tracked(&self.tasks, follow);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::{inventories::InventoryReader, peer_query::Topic};
+use cluster::inventories::InventoryReader;
 use routes::View;
 use tokio::sync::watch;
 
@@ -22,8 +22,8 @@ impl Agent {
             resolver: self.resolver.clone(),
         };
         let answering = reader.clone();
-        let answer = self.answerer(async move |question| answering.answer(question).await);
-        gossip.responder.start(Topic::Inventory, answer);
+        let answer = self.answerer(async move |question| Some(answering.answer(question).await));
+        gossip.responder.start(answer);
         reader
     }
 }

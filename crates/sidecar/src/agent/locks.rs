@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::{
-    locks::{Grantor, Holder, Request},
-    peer_query::Topic,
-};
+use cluster::locks::{Grantor, Holder, Request};
 use host::{state_file::StateDirectory, task::blocking};
 use routes::View;
 use tokio::sync::{mpsc, watch};
@@ -29,8 +26,8 @@ impl Agent {
         let stored = directory.clone();
         let own = blocking(move || Grantor::load(stored)).await;
         let answering = own.clone();
-        let answer = move |question: &_| answering.answer(question);
-        gossip.responder.start(Topic::Locks, Box::new(answer));
+        let answer = move |question| answering.answer(&question);
+        gossip.responder.start(answer);
         self.spawn(own.clone().expire(gossip.handle.clone(), views_rx.clone()));
         let holder = Holder {
             gossip: gossip.handle.clone(),

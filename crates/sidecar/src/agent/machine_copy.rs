@@ -7,7 +7,7 @@ use cluster::{
         HomeKeeper,
         machine_copy::{self, Namesake},
     },
-    peer_query::{QueryResponder, Topic},
+    peer_query::QueryResponder,
 };
 use memberlist::Handle;
 use tokio::sync::watch;
@@ -33,10 +33,7 @@ impl Agent {
         let (copies_tx, copies_rx) = watch::channel(None);
         self.spawn(machine_copy::report(copies_rx));
         let answering = own.clone();
-        responder.start(
-            Topic::Namesake,
-            Box::new(move |question| answering.answer(question, &copies_tx)),
-        );
+        responder.start(move |other| Some(answering.answer(other, &copies_tx)));
         own
     }
 

@@ -1,6 +1,6 @@
 //! Start-up of the traffic figures: the recorder, and the answers to other agents.
 
-use cluster::peer_query::{QueryResponder, Topic};
+use cluster::peer_query::QueryResponder;
 use proxy::plane::Planes;
 use traffic::{ClusterTraffic, HostTraffic, Recorder};
 
@@ -23,7 +23,7 @@ impl Agent {
         self.spawn(recorder.run(own.clone()));
         let answering = own.clone();
         let answer = self.answerer(async move |question| answering.answer(question).await);
-        responder.start(Topic::Traffic, answer);
+        responder.start(answer);
         let gossip = Some(gossip.clone());
         ClusterTraffic { own, gossip }
     }

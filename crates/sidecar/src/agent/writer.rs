@@ -7,7 +7,6 @@ use cluster::{
     data_homes::HomeKeeper,
     departures::Departures,
     drains::drains_file::{self, Kept, Written},
-    peer_query::Topic,
     replica::Replica,
     route_ack::RoutedState,
     state_machine::{Core, Counters, MemberChange},
@@ -142,8 +141,8 @@ impl Agent {
             stored.homes.clone(),
         );
         let answering = keeper.clone();
-        let answer = move |question: &_| answering.answer(question);
-        gossip.responder.start(Topic::Homes, Box::new(answer));
+        let answer = move |question| Some(answering.answer(&question));
+        gossip.responder.start(answer);
         host::task::spawn_tracked(
             &self.tasks,
             keeper.clone().keep(rand::random(), self.shutdown.clone()),
@@ -159,8 +158,8 @@ impl Agent {
 
     fn start_departures(&self, departures: &Departures, gossip: &Gossip, stored: &StoredState) {
         let answering = departures.clone();
-        let answer = move |question: &_| answering.answer(question);
-        gossip.responder.start(Topic::Departures, Box::new(answer));
+        let answer = move |question| answering.answer(question);
+        gossip.responder.start(answer);
         let trust_rx = gossip.keys.as_ref().map(|keys| keys.subscribe());
         let is_expelled = move |name: &str| {
             trust_rx

@@ -10,10 +10,10 @@ use std::{
 use cluster::{
     attachment_state::Attachment,
     detached::{
-        Action, Decision, Observation, Peer, ProbeCounts, Purpose, REPORT_TIMEOUT, change_feed,
+        Action, Decision, Observation, Peer, ProbeCounts, Purpose, change_feed,
         source_choice::{Candidate, Candidates, SourceChoice},
     },
-    reachability::{ReachReport, Tester},
+    reachability::{REPORT_TIMEOUT, ReachReport, Tester},
     sync::anti_entropy::{MessageHeader, Position},
 };
 use memberlist::{node::StreamRequest, sim::HostId};
