@@ -38,7 +38,7 @@ pub struct LockAnswer {
 
 /// Its serialised form is stored.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Table {
+pub struct Table {
     /// By job.
     locks: BTreeMap<String, Lock>,
 }

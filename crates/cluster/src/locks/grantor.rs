@@ -1,29 +1,29 @@
-//! The granting side: answers questions from the table, stores it, and ends the locks of hosts that have gone.
+//! The effects of [`Granting`]: the file of the table, the clock, and probes of machines.
 
 use std::{
-    collections::BTreeSet,
     io::ErrorKind,
     net::SocketAddr,
     sync::{Arc, Mutex},
-    time::Duration,
+    time::Instant,
 };
 
-use catalog::Snapshot;
 use futures_util::future::join_all;
 use host::{
     lock,
     state_file::{Kind, StateDirectory, StateFile},
     task::blocking,
 };
-use memberlist::{Handle, NodeState};
+use memberlist::Handle;
 use routes::View;
 use tokio::{
     sync::{Notify, watch},
-    time::{sleep, timeout},
+    time::{sleep_until, timeout},
 };
-use tracing::warn;
 
-use super::grant_table::{LockAnswer, LockQuestion, Table};
+use super::{
+    grant_table::{LockAnswer, LockQuestion},
+    granting::{Action, Granting, SECOND},
+};
 
 pub(super) const FILE: StateFile = StateFile {
     name: "locks.json",
@@ -32,13 +32,12 @@ pub(super) const FILE: StateFile = StateFile {
     kind: Kind::Current,
     loss: "this host knows the locks of running jobs only once their hosts renew them",
 };
-/// Step of [`Table::tick`], and the time for a probe.
-const SECOND: Duration = Duration::from_secs(1);
 
 /// The locks that this host grants. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Grantor {
-    table: Arc<Mutex<Table>>,
+    /// Locked during a write, so only blocking threads use it.
+    granting: Arc<Mutex<Granting>>,
     directory: StateDirectory,
     changed: Arc<Notify>,
 }
@@ -46,9 +45,9 @@ pub struct Grantor {
 impl Grantor {
     /// Loads the locks that the previous agent has granted. Blocks.
     pub fn load(directory: StateDirectory) -> Self {
-        let table = directory.load_json(FILE);
+        let table = directory.load_json(FILE).unwrap_or_default();
         Self {
-            table: Arc::new(Mutex::new(table.unwrap_or_default())),
+            granting: Arc::new(Mutex::new(Granting::new(table, Instant::now()))),
             directory,
             changed: Arc::default(),
         }
@@ -56,63 +55,56 @@ impl Grantor {
 
     /// Returns the answer to a question of any agent; `None` if it is beyond the limits. Blocks.
     pub fn answer(&self, question: &LockQuestion) -> Option<LockAnswer> {
-        self.change(|table| table.answer(question))
-    }
-
-    /// Stores the change before it returns. After a failure, which the directory reports, renewals restore the table. Blocks.
-    fn change<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
-        let mut table = lock(&self.table);
-        let earlier = table.len();
-        let result = change(&mut table);
-        if table.len() != earlier {
-            self.directory.save(FILE, FILE.encode(&*table));
-            self.changed.notify_one();
-        }
-        result
+        let mut granting = lock(&self.granting);
+        let answer = granting.handle_question(question, Instant::now());
+        self.execute(&mut granting);
+        answer
     }
 
     /// Ends the locks that their holders no longer renew, without end.
     pub async fn expire(self, gossip: Handle, views_rx: watch::Receiver<Arc<View>>) {
-        let mut without_agent = BTreeSet::new();
+        let mut results = Vec::new();
         loop {
             let grantor = self.clone();
-            let tick = move |table: &mut Table| {
-                for (job, holder) in table.tick(&without_agent) {
-                    warn!(
-                        job,
-                        holder, "a lock has ended: its host no longer renews it"
-                    );
+            let members = gossip.members_changed().borrow().clone();
+            let catalog = views_rx.borrow().catalog.clone();
+            let step = move || {
+                let mut granting = lock(&grantor.granting);
+                for (host, is_up) in results {
+                    granting.handle_probe(host, is_up);
                 }
-                (table.len(), table.silent_holders())
+                granting.handle_timeout(&members, &catalog, Instant::now());
+                let probes = grantor.execute(&mut granting);
+                (probes, granting.poll_timeout())
             };
-            let (count, silent) = blocking(move || grantor.change(tick)).await;
-            if count == 0 {
+            let (probes, due) = blocking(step).await;
+            let probes = probes
+                .into_iter()
+                .map(async |(host, address)| (host, is_machine_up(&gossip, address).await));
+            results = join_all(probes).await;
+            if let Some(due) = due {
+                sleep_until(due.into()).await;
+            } else if results.is_empty() {
                 self.changed.notified().await;
             }
-            let snapshot = views_rx.borrow().catalog.clone();
-            let probes = silent.into_iter().map(async |(host, address)| {
-                let is_up = has_lost_agent(&host, address, &gossip, &snapshot)
-                    && is_machine_up(&gossip, address).await;
-                is_up.then_some(host)
-            });
-            let (answering, ()) = tokio::join!(join_all(probes), sleep(SECOND));
-            without_agent = answering.into_iter().flatten().collect();
         }
     }
-}
 
-/// Whether the agent of a host is away, and its address has not passed to another member. A live agent renews the locks that it
-/// needs. A host that has left counts as gone, since `members --forget` has the same effect.
-fn has_lost_agent(host: &str, address: SocketAddr, gossip: &Handle, snapshot: &Snapshot) -> bool {
-    if let Some(member) = gossip.member(host) {
-        return member.state == NodeState::Suspect;
+    /// Stores a change, and returns the probes, for which only a timeout asks. Blocks.
+    fn execute(&self, granting: &mut Granting) -> Vec<(String, SocketAddr)> {
+        let mut probes = Vec::new();
+        while let Some(action) = granting.poll() {
+            match action {
+                Action::Store => {
+                    // After a failure, which the directory reports, renewals restore the table.
+                    self.directory.save(FILE, FILE.encode(granting.table()));
+                    self.changed.notify_one();
+                }
+                Action::Probe(host, address) => probes.push((host, address)),
+            }
+        }
+        probes
     }
-    let has_left = snapshot
-        .departed
-        .get(host)
-        .is_some_and(|host| !host.is_dead());
-    let is_reused = gossip.members().iter().any(|member| member.addr == address);
-    !has_left && !is_reused
 }
 
 /// Gossip cannot tell a dead host from one whose job and proxy go on without the agent. That one accepts or refuses connections.
@@ -132,7 +124,7 @@ mod tests {
     fn files_and_messages_of_released_versions_are_read_and_written() {
         use host::released::{assert_messages_survive, assert_state_survives, gossip};
         assert_state_survives(FILE, |directory| {
-            FILE.encode(&*lock(&Grantor::load(directory.clone()).table))
+            FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
         });
         assert_messages_survive::<LockQuestion>(gossip("lock-question"));
         assert_messages_survive::<LockAnswer>(gossip("lock-answer"));

@@ -1,0 +1,135 @@
+//! The state machine of the granting side: answers from the table, and ends the locks of hosts that have gone. Pure.
+//!
+//! | from | event | to |
+//! |---|---|---|
+//! | idle | a lock is granted | counting |
+//! | counting | a second has passed, and no lock is left | idle |
+//! | counting | a second has passed, and a silent holder has lost its agent | probing |
+//! | probing | each probe has a result | counting; the second does not count for the machines that are up |
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use catalog::Snapshot;
+use memberlist::{Member, NodeState};
+use tracing::warn;
+
+use super::grant_table::{LockAnswer, LockQuestion, Table};
+
+/// Step of [`Table::tick`], and the time for a probe.
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+
+/// An effect that the granting side asks for.
+#[derive(Debug)]
+pub enum Action {
+    /// Write [`Granting::table`] to the disk, before any answer leaves.
+    Store,
+    /// Test whether the machine of this holder is up, and pass the result to [`Granting::handle_probe`].
+    Probe(String, SocketAddr),
+}
+
+/// The locks that this host grants, and their expiry.
+#[derive(Debug)]
+pub struct Granting {
+    table: Table,
+    /// End of the current second; `None` while idle.
+    tick_at: Option<Instant>,
+    outstanding_probes: usize,
+    /// The holders whose machines have answered a probe in this second.
+    without_agent: BTreeSet<String>,
+    actions: VecDeque<Action>,
+}
+
+impl Granting {
+    /// Starts with the table of the previous agent.
+    pub fn new(table: Table, now: Instant) -> Self {
+        Self {
+            table,
+            tick_at: Some(now),
+            outstanding_probes: 0,
+            without_agent: BTreeSet::new(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// The granted locks.
+    pub fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// Returns the next effect. Poll until `None` after every input.
+    pub fn poll(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    /// Time of the next call to [`Granting::handle_timeout`].
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.tick_at.filter(|_| self.outstanding_probes == 0)
+    }
+
+    /// Returns the answer; `None` for a question beyond the limits.
+    pub fn handle_question(&mut self, question: &LockQuestion, now: Instant) -> Option<LockAnswer> {
+        let earlier = self.table.len();
+        let answer = self.table.answer(question);
+        if self.table.len() != earlier {
+            self.actions.push_back(Action::Store);
+            self.tick_at.get_or_insert(now + SECOND);
+        }
+        answer
+    }
+
+    /// Counts one second if it is due, however late the call is. `members` are those that are alive or suspect.
+    pub fn handle_timeout(&mut self, members: &[Member], catalog: &Snapshot, now: Instant) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
+            return;
+        }
+        let ended = self.table.tick(&mem::take(&mut self.without_agent));
+        if !ended.is_empty() {
+            self.actions.push_back(Action::Store);
+        }
+        for (job, holder) in ended {
+            warn!(
+                job,
+                holder, "a lock has ended: its host no longer renews it"
+            );
+        }
+        self.tick_at = (self.table.len() > 0).then(|| now + SECOND);
+        for (host, address) in self.table.silent_holders() {
+            if has_lost_agent(&host, address, members, catalog) {
+                self.outstanding_probes += 1;
+                self.actions.push_back(Action::Probe(host, address));
+            }
+        }
+    }
+
+    /// Takes the result of an [`Action::Probe`].
+    pub fn handle_probe(&mut self, host: String, is_up: bool) {
+        self.outstanding_probes -= 1;
+        if is_up {
+            self.without_agent.insert(host);
+        }
+    }
+}
+
+/// Whether the agent of a host is away, and its address has not passed to another member. A live agent renews the locks that it
+/// needs. A host that has left counts as gone, since `members --forget` has the same effect.
+fn has_lost_agent(
+    host: &str,
+    address: SocketAddr,
+    members: &[Member],
+    snapshot: &Snapshot,
+) -> bool {
+    if let Some(member) = members.iter().find(|member| member.name == host) {
+        return member.state == NodeState::Suspect;
+    }
+    let has_left = snapshot
+        .departed
+        .get(host)
+        .is_some_and(|host| !host.is_dead());
+    let is_reused = members.iter().any(|member| member.addr == address);
+    !has_left && !is_reused
+}

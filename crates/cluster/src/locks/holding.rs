@@ -1,0 +1,495 @@
+//! The state machine of the holding side: takes, renews and releases the locks of this host's jobs. Pure.
+//!
+//! Each lock goes through rounds of its own, so a silent grantor delays only the locks that it grants. A round begins after a
+//! request, a change of the jobs, or a rest of [`RENEW_INTERVAL`], but never during another round of its lock: the questions
+//! about one lock keep their order.
+//!
+//! | from | event | to |
+//! |---|---|---|
+//! | resting | a round begins with an attempt | taking, at the first grantor |
+//! | resting | a round begins without one | settling |
+//! | taking | the grantor grants the lock, or is optional and silent | taking, at the next one |
+//! | taking | it was the last one, names another holder, or is required and silent | settling; the attempts get their outcome |
+//! | settling | all grantors have answered or timed out | resting; the lock is forgotten if nothing needs it |
+//!
+//! To settle is to renew the lock while there is a [`Demand`] for it, and otherwise to release it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    mem,
+    time::{Duration, Instant},
+};
+
+use problem::Problem;
+use tokio::sync::oneshot;
+use tracing::{info, warn};
+
+use super::{
+    grant_table::{LockAnswer, LockQuestion},
+    grantor_choice::{Grantors, Role},
+    hold_duration::{Demand, Phase, START_WITHIN},
+    observation::Observation,
+    problems::{cannot_get, is_turn, runs_twice, turn_of, waits_for},
+};
+
+/// Interval of renewals.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after its last attempt for which a lock container counts as waiting. It makes one each second.
+const WAITING_TTL: Duration = Duration::from_secs(5);
+/// Interval at which jobs that do not run are compared with the cluster.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after its start in which an agent leaves the locks of the previous one alone: their jobs may be about to start.
+const INHERITED_FOR: Duration = Duration::from_secs(4);
+/// Maximum number of requests that wait for a round.
+const REQUESTS_MAX: usize = 256;
+
+/// A request to the holder.
+#[derive(Debug)]
+pub enum Request {
+    /// One attempt of a lock container.
+    Job {
+        /// A name such as `shop/migrate`.
+        job: String,
+        /// The services that it depends on.
+        dependencies: Vec<String>,
+        /// Receives the outcome.
+        outcome_tx: oneshot::Sender<Outcome>,
+    },
+    /// Takes or renews this host's turn to replace the containers of a service.
+    Turn {
+        /// A name such as `shop/worker`.
+        service: String,
+        /// Receives the outcome.
+        outcome_tx: oneshot::Sender<Outcome>,
+    },
+    /// Ends the turn for this service.
+    EndTurn(String),
+}
+
+/// Result of an attempt.
+#[derive(Debug, Clone)]
+pub enum Outcome {
+    /// The job may start, perhaps with a warning.
+    Granted(Option<Problem>),
+    /// Another host has the lock.
+    Held(Problem),
+    /// It is unknown whether another host has the lock.
+    Failed(Problem),
+}
+
+/// An effect that the holding side asks for.
+#[derive(Debug)]
+pub enum Action {
+    /// Ask this grantor, which may be this host, and pass the result to [`Holding::handle_answer`], also after a timeout.
+    Ask(String, LockQuestion),
+    /// Show these problems of this lock in place of the previous ones.
+    Report(String, Vec<Problem>),
+    /// The same for the warnings about jobs that no lock protects.
+    ReportOverlaps(Vec<Problem>),
+}
+
+/// The locks that this host has or wants.
+#[derive(Debug)]
+pub struct Holding {
+    locks: BTreeMap<String, JobLock>,
+    /// `None` once the locks of the previous agent are taken over.
+    inherit_at: Option<Instant>,
+    /// Time of the last look at all jobs, and whether there was any.
+    surveyed_at: Instant,
+    has_jobs: bool,
+    actions: VecDeque<Action>,
+}
+
+impl Holding {
+    /// Starts without locks.
+    pub fn new(seen: &Observation) -> Self {
+        Self {
+            locks: BTreeMap::new(),
+            inherit_at: Some(seen.now + INHERITED_FOR),
+            surveyed_at: seen.now,
+            has_jobs: !seen.jobs.existing.is_empty(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// Returns the next effect. Poll until `None` after every input.
+    pub fn poll(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    /// Time of the next call to [`Holding::handle_timeout`].
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let rounds = self.locks.values().filter_map(JobLock::rests_until);
+        rounds.chain(self.next_survey()).min()
+    }
+
+    /// Whether it takes another request.
+    pub fn has_room(&self) -> bool {
+        let queued = self.locks.values().map(|lock| lock.requests.len());
+        queued.sum::<usize>() < REQUESTS_MAX
+    }
+
+    /// Takes a request for the next round of its lock.
+    pub fn handle_request(&mut self, request: Request, seen: &Observation) {
+        let name = match &request {
+            Request::Job { job, .. } => job.clone(),
+            Request::Turn { service, .. } | Request::EndTurn(service) => turn_of(service),
+        };
+        let lock = self.lock(&name, seen.now);
+        lock.requests.push(request);
+        lock.is_due = true;
+        self.survey(seen);
+        self.begin_due_rounds(seen);
+    }
+
+    /// Takes a change of [`Observation::jobs`].
+    pub fn handle_jobs(&mut self, seen: &Observation) {
+        for lock in self.locks.values_mut() {
+            lock.is_due = true;
+        }
+        self.survey(seen);
+        self.begin_due_rounds(seen);
+    }
+
+    /// Begins the rounds that are due.
+    pub fn handle_timeout(&mut self, seen: &Observation) {
+        if self.next_survey().is_some_and(|due| due <= seen.now) {
+            self.survey(seen);
+        }
+        self.begin_due_rounds(seen);
+    }
+
+    /// Takes the result of an [`Action::Ask`]. An error is the end of a sentence about the grantor.
+    pub fn handle_answer(
+        &mut self,
+        grantor: &str,
+        question: &LockQuestion,
+        answer: Result<LockAnswer, String>,
+        seen: &Observation,
+    ) {
+        let (job, rival) = match question {
+            LockQuestion::Lock { job, host, .. } => (
+                job,
+                answer.map(|answer| answer.holder.filter(|holder| holder != host)),
+            ),
+            // At a grantor that misses this, the lock ends for lack of renewals.
+            LockQuestion::Unlock { job, .. } => (job, Ok(None)),
+        };
+        if let Some(lock) = self.locks.get_mut(job) {
+            lock.handle_answer(grantor, rival, seen, &mut self.actions);
+        }
+        self.begin_due_rounds(seen);
+    }
+
+    fn lock(&mut self, name: &str, now: Instant) -> &mut JobLock {
+        let entry = self.locks.entry(name.to_owned());
+        entry.or_insert_with(|| JobLock::new(name, now))
+    }
+
+    fn next_survey(&self) -> Option<Instant> {
+        if self.locks.is_empty() {
+            self.has_jobs.then(|| self.surveyed_at + IDLE_INTERVAL)
+        } else {
+            Some(self.surveyed_at + RENEW_INTERVAL)
+        }
+    }
+
+    /// Finds the jobs that need a round without a request, and those that may overlap.
+    fn survey(&mut self, seen: &Observation) {
+        self.surveyed_at = seen.now;
+        self.has_jobs = !seen.jobs.existing.is_empty();
+        for (name, job) in &seen.jobs.by_name {
+            if job.is_running {
+                self.lock(name, seen.now)
+                    .dependencies
+                    .clone_from(&job.dependencies);
+            }
+        }
+        if seen.obstacle().is_none() && self.inherit_at.is_some_and(|due| due <= seen.now) {
+            self.inherit(seen);
+        }
+        let overlaps = seen
+            .jobs
+            .existing
+            .iter()
+            .filter_map(|job| seen.may_overlap(job));
+        self.actions
+            .push_back(Action::ReportOverlaps(overlaps.collect()));
+    }
+
+    /// Assumes that the previous agent has left a lock for each job, so that those of ended jobs are released.
+    fn inherit(&mut self, seen: &Observation) {
+        self.inherit_at = None;
+        for (name, job) in &seen.jobs.by_name {
+            let lock = self.lock(name, seen.now);
+            lock.recorded_at
+                .extend(seen.grantors(&job.dependencies).into_keys());
+            lock.is_due = true;
+        }
+    }
+
+    fn begin_due_rounds(&mut self, seen: &Observation) {
+        for lock in self.locks.values_mut() {
+            if lock
+                .rests_until()
+                .is_some_and(|end| lock.is_due || end <= seen.now)
+            {
+                lock.begin_round(seen, &mut self.actions);
+            }
+        }
+        self.locks.retain(|_, lock| lock.is_needed());
+    }
+}
+
+/// The place of a lock in its round.
+#[derive(Debug)]
+enum Stage {
+    Resting {
+        until: Instant,
+    },
+    /// Asks one of these after the other.
+    Taking(Grantors),
+    /// Has asked all at once.
+    Settling {
+        outstanding: usize,
+        /// Other holders, by the grantors that name them.
+        rivals: BTreeMap<String, String>,
+    },
+}
+
+/// One lock.
+#[derive(Debug)]
+struct JobLock {
+    name: String,
+    stage: Stage,
+    /// Whether the next round begins without a rest.
+    is_due: bool,
+    /// Requests for the next round.
+    requests: Vec<Request>,
+    /// Attempts of this round that have no outcome yet.
+    attempts: Vec<oneshot::Sender<Outcome>>,
+    dependencies: Vec<String>,
+    demand: Demand,
+    /// Grantors that may have recorded this host as the holder.
+    recorded_at: BTreeSet<String>,
+    /// Reason for the last unsuccessful attempt, and its time.
+    waiting: Option<(Problem, Instant)>,
+}
+
+impl JobLock {
+    fn new(name: &str, now: Instant) -> Self {
+        Self {
+            name: name.to_owned(),
+            stage: Stage::Resting { until: now },
+            is_due: true,
+            requests: Vec::new(),
+            attempts: Vec::new(),
+            dependencies: Vec::new(),
+            demand: Demand::default(),
+            recorded_at: BTreeSet::new(),
+            waiting: None,
+        }
+    }
+
+    fn rests_until(&self) -> Option<Instant> {
+        match self.stage {
+            Stage::Resting { until } => Some(until),
+            Stage::Taking(_) | Stage::Settling { .. } => None,
+        }
+    }
+
+    fn is_needed(&self) -> bool {
+        self.rests_until().is_none() || !self.recorded_at.is_empty() || self.waiting.is_some()
+    }
+
+    fn begin_round(&mut self, seen: &Observation, actions: &mut VecDeque<Action>) {
+        self.is_due = false;
+        self.apply_requests();
+        self.waiting
+            .take_if(|(_, since)| seen.now > *since + WAITING_TTL);
+        let grantors = seen.grantors(&self.dependencies);
+        if self.attempts.is_empty() {
+            return self.settle(grantors, seen, actions);
+        }
+        if let Some(cause) = seen.obstacle() {
+            self.end_attempts(&self.failure(cause.to_owned()), seen);
+            return self.settle(grantors, seen, actions);
+        }
+        self.take_after(None, grantors, seen, actions);
+    }
+
+    fn apply_requests(&mut self) {
+        for request in self.requests.drain(..) {
+            match request {
+                Request::Job {
+                    dependencies,
+                    outcome_tx,
+                    ..
+                } => {
+                    self.dependencies = dependencies;
+                    self.attempts.push(outcome_tx);
+                }
+                Request::Turn { outcome_tx, .. } => self.attempts.push(outcome_tx),
+                Request::EndTurn(_) => {
+                    self.attempts.clear();
+                    self.demand.end_turn();
+                }
+            }
+        }
+        self.attempts.retain(|outcome_tx| !outcome_tx.is_closed());
+    }
+
+    /// Asks the grantor that follows `previous`. After the last one, this host has the lock.
+    fn take_after(
+        &mut self,
+        previous: Option<&str>,
+        grantors: Grantors,
+        seen: &Observation,
+        actions: &mut VecDeque<Action>,
+    ) {
+        let Some(next) = grantors.keys().find(|host| Some(host.as_str()) > previous) else {
+            self.end_attempts(&Outcome::Granted(seen.may_overlap(&self.name)), seen);
+            return self.settle(grantors, seen, actions);
+        };
+        self.recorded_at.insert(next.clone());
+        actions.push_back(Action::Ask(next.clone(), seen.lock_question(&self.name)));
+        self.stage = Stage::Taking(grantors);
+    }
+
+    /// `rival` is the holder that the grantor names, if that is another host.
+    fn handle_answer(
+        &mut self,
+        grantor: &str,
+        rival: Result<Option<String>, String>,
+        seen: &Observation,
+        actions: &mut VecDeque<Action>,
+    ) {
+        match &mut self.stage {
+            Stage::Resting { .. } => {}
+            Stage::Taking(grantors) => {
+                let grantors = mem::take(grantors);
+                if let Some(refusal) = self.refusal(grantor, &grantors[grantor], rival, seen) {
+                    self.end_attempts(&refusal, seen);
+                    self.settle(grantors, seen, actions);
+                } else {
+                    self.take_after(Some(grantor), grantors, seen, actions);
+                }
+            }
+            Stage::Settling {
+                outstanding,
+                rivals,
+            } => {
+                *outstanding -= 1;
+                if let Ok(Some(rival)) = rival {
+                    rivals.insert(grantor.to_owned(), rival);
+                }
+                self.end_round_if_complete(seen.now, actions);
+            }
+        }
+    }
+
+    /// Returns the outcome of the attempts, if this answer ends them.
+    fn refusal(
+        &self,
+        grantor: &str,
+        role: &Role,
+        rival: Result<Option<String>, String>,
+        seen: &Observation,
+    ) -> Option<Outcome> {
+        Some(match (rival, role) {
+            (Ok(None), _) | (Err(_), Role::Optional) => return None,
+            (Ok(Some(rival)), _) => {
+                let (catalog, members) = (&seen.view.catalog, seen.lock_support());
+                Outcome::Held(waits_for(&self.name, &rival, grantor, catalog, &members))
+            }
+            (Err(reason), Role::Required) => {
+                self.failure(format!("{grantor}, which grants it, {reason}"))
+            }
+            (Err(reason), Role::Home(service)) => self.failure(format!(
+                "{grantor}, which has the data of {service}, {reason}"
+            )),
+        })
+    }
+
+    fn failure(&self, cause: String) -> Outcome {
+        Outcome::Failed(cannot_get(&self.name, cause))
+    }
+
+    fn end_attempts(&mut self, outcome: &Outcome, seen: &Observation) {
+        let job = self.name.as_str();
+        self.waiting = match outcome {
+            Outcome::Granted(_) => None,
+            Outcome::Held(problem) | Outcome::Failed(problem) => Some((problem.clone(), seen.now)),
+        };
+        for outcome_tx in self.attempts.drain(..) {
+            let is_received = outcome_tx.send(outcome.clone()).is_ok();
+            if !is_received || self.waiting.is_some() {
+                continue;
+            }
+            if is_turn(job) {
+                self.demand.grant_turn(seen.now);
+            } else {
+                info!(job, "this host has the lock of a job");
+                // The observation is older than the outcome, so it cannot include the start that this grant allows.
+                self.demand.grant(&seen.job(job), seen.now);
+            }
+        }
+    }
+
+    /// Renews or releases the lock. A renewal also takes it at new grantors, and for a job that has started without it.
+    fn settle(&mut self, grantors: Grantors, seen: &Observation, actions: &mut VecDeque<Action>) {
+        let job = self.name.as_str();
+        let phase = self.demand.phase(&seen.job(job), seen.now);
+        if phase == Phase::Abandoned {
+            warn!(
+                job,
+                "releasing the lock of a job that has not started within {START_WITHIN:?}"
+            );
+        }
+        let (hosts, question): (Vec<String>, _) = match phase {
+            Phase::Starting | Phase::Running => {
+                self.recorded_at.extend(grantors.keys().cloned());
+                (grantors.into_keys().collect(), seen.lock_question(job))
+            }
+            Phase::Abandoned | Phase::Idle => {
+                self.demand = Demand::default();
+                let hosts = mem::take(&mut self.recorded_at).into_iter().collect();
+                let (job, host) = (job.to_owned(), seen.hostname().to_owned());
+                (hosts, LockQuestion::Unlock { job, host })
+            }
+        };
+        self.stage = Stage::Settling {
+            outstanding: hosts.len(),
+            rivals: BTreeMap::new(),
+        };
+        for host in hosts {
+            actions.push_back(Action::Ask(host, question.clone()));
+        }
+        self.end_round_if_complete(seen.now, actions);
+    }
+
+    fn end_round_if_complete(&mut self, now: Instant, actions: &mut VecDeque<Action>) {
+        let Stage::Settling {
+            outstanding: 0,
+            rivals,
+        } = &self.stage
+        else {
+            return;
+        };
+        let waiting = self.waiting.iter().map(|(problem, _)| problem.clone());
+        let overlap = rivals
+            .values()
+            .next()
+            .map(|rival| runs_twice(&self.name, rival));
+        actions.push_back(Action::Report(
+            self.name.clone(),
+            waiting.chain(overlap).collect(),
+        ));
+        self.stage = Stage::Resting {
+            until: now + RENEW_INTERVAL,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests;
