@@ -1,12 +1,14 @@
-//! The schedule on which an agent compares its homes with those of others.
+//! The schedule on which an agent compares its homes with those of others. Pure.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use host::backoff::Backoff;
 use memberlist::Member;
 use rand::{RngExt as _, seq::SliceRandom as _};
 use rand_pcg::Pcg64Mcg;
-use tokio::time::Instant;
 
 /// Pauses between comparisons, from the last change on.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
@@ -27,8 +29,6 @@ pub(super) struct Rounds {
     known: BTreeSet<String>,
     /// Those of them that have appeared since the last round.
     new: BTreeSet<String>,
-    /// Whether a member has answered since the start.
-    pub(super) has_answer: bool,
 }
 
 impl Rounds {
@@ -39,32 +39,31 @@ impl Rounds {
             is_urgent: true,
             known: BTreeSet::new(),
             new: BTreeSet::new(),
-            has_answer: false,
         }
     }
 
-    pub(super) fn hurry(&mut self) {
-        self.due = Some(Instant::now());
+    pub(super) fn hurry(&mut self, now: Instant) {
+        self.due = Some(now);
         self.pauses.reset();
         self.is_urgent = true;
     }
 
-    pub(super) fn pause(&mut self, is_detached: bool) {
+    pub(super) fn pause(&mut self, is_detached: bool, now: Instant) {
         let pause = match is_detached {
             true => self.pauses.next_pause_up_to(DETACHED_PAUSE_MAX),
             false => self.pauses.next_pause(),
         };
-        self.due = Some(Instant::now() + pause);
+        self.due = Some(now + pause);
     }
 
     /// Notes the current members. A new one may come from a partition. In a large cluster only a few agents ask it, but the
     /// host that returns sees all as new.
-    pub(super) fn meet(&mut self, partners: Vec<Member>, rng: &mut Pcg64Mcg) {
+    pub(super) fn meet(&mut self, partners: Vec<Member>, rng: &mut Pcg64Mcg, now: Instant) {
         let current = BTreeSet::from_iter(partners.into_iter().map(|member| member.name));
         let new = BTreeSet::from_iter(current.difference(&self.known).cloned());
         if !new.is_empty() && rng.random_range(0..current.len()) < new.len() * URGENT_PARTNERS {
             self.new.extend(new);
-            self.hurry();
+            self.hurry(now);
         }
         self.new.retain(|name| current.contains(name));
         self.known = current;

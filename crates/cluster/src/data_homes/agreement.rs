@@ -1,0 +1,160 @@
+//! The state machine of the rounds that keep a host's table in agreement with those of the members. Pure.
+//!
+//! | from | event | to |
+//! |---|---|---|
+//! | pausing | the pause ends | comparing, in an [`Exchange`] with a few members |
+//! | pausing, idle | the table changes, or a member, a service without a home or an unrecorded move appears | comparing |
+//! | comparing | the exchange ends, and the table has changed | comparing |
+//! | comparing | it ends, the host is informed, and there is no home | idle |
+//! | comparing | it ends otherwise | pausing, for longer each time |
+//!
+//! A host is *informed* if a member has answered, or there is none to ask. Only then it makes the decisions that need no
+//! operator: a member that is silent may know better.
+
+use std::{sync::Arc, time::Instant};
+
+use catalog::Homes;
+use memberlist::Lost;
+use problem::Problem;
+use rand::SeedableRng as _;
+use rand_pcg::Pcg64Mcg;
+
+use super::{
+    exchange::Exchange,
+    observation::Observation,
+    problems::{full_table_problem, older_agents_problem, unconfirmed_problem},
+    sync_schedule::Rounds,
+    table::{Table, homeless_services},
+};
+
+/// The rounds of one agent.
+#[derive(Debug)]
+pub struct Agreement {
+    rounds: Rounds,
+    rng: Pcg64Mcg,
+    /// Number of partners of the round in progress.
+    comparing_with: Option<usize>,
+    /// The table at the last beginning or end of a round.
+    compared: Arc<Homes>,
+    /// Whether a member has answered since the start.
+    has_answer: bool,
+    /// The services that waited for a decision at the last change, each with its host.
+    homeless: Vec<(String, String)>,
+    moves: Vec<(String, String)>,
+}
+
+impl Agreement {
+    /// The first round is due at once.
+    pub fn new(seed: u64, now: Instant) -> Self {
+        Self {
+            rounds: Rounds::new(now),
+            rng: Pcg64Mcg::seed_from_u64(seed),
+            comparing_with: None,
+            compared: Arc::default(),
+            has_answer: false,
+            homeless: Vec::new(),
+            moves: Vec::new(),
+        }
+    }
+
+    /// Time of the next call to [`Agreement::handle_timeout`].
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.rounds.due.filter(|_| self.comparing_with.is_none())
+    }
+
+    /// Returns the exchange of a round, if one is due. Pass its result to [`Agreement::handle_exchanged`].
+    pub fn handle_timeout(&mut self, table: &Table, seen: &Observation) -> Option<Exchange> {
+        if seen.now.monotonic < self.poll_timeout()? {
+            return None;
+        }
+        let partners = self.rounds.choose(seen.partners(), &mut self.rng);
+        self.comparing_with = Some(partners.len());
+        self.compared = table.homes().clone();
+        Some(Exchange::with(partners, table, seen))
+    }
+
+    /// Ends a round. Call [`Agreement::handle_change`] next, for what has happened during it.
+    pub fn handle_exchanged(
+        &mut self,
+        unconfirmed: &[String],
+        table: &mut Table,
+        seen: &Observation,
+    ) {
+        let Some(partners) = self.comparing_with.take() else {
+            return;
+        };
+        let has_answer = unconfirmed.len() < partners;
+        self.has_answer |= has_answer;
+        let is_informed = has_answer || partners == 0;
+        if is_informed {
+            table.decide_unattended(seen);
+        }
+        if *table.homes() != self.compared {
+            self.rounds.hurry(seen.now.monotonic);
+        } else if table.homes().is_empty() && is_informed {
+            // A member with a home will ask this host.
+            self.rounds.due = None;
+        } else {
+            self.rounds.pause(seen.is_detached, seen.now.monotonic);
+        }
+        self.compared = table.homes().clone();
+    }
+
+    /// Takes a change of the table, the members or the view.
+    pub fn handle_change(&mut self, table: &Table, seen: &Observation) {
+        if self.comparing_with.is_some() {
+            return;
+        }
+        let now = seen.now.monotonic;
+        self.rounds.meet(seen.partners(), &mut self.rng, now);
+        let homeless = homeless_services(&seen.view, table.homes());
+        let moves = table.unrecorded_moves(seen);
+        if *table.homes() != self.compared
+            || moves != self.moves
+            || homeless.iter().any(|one| !self.homeless.contains(one))
+        {
+            self.rounds.hurry(now);
+        }
+        self.homeless = homeless;
+        self.moves = moves;
+    }
+
+    /// The `lost` members matter only to a host with homes and without partners.
+    pub(super) fn problems(
+        &self,
+        homes: &Homes,
+        lost: &[Lost],
+        seen: &Observation,
+    ) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let older = seen.older_agents();
+        let has_data = homes.hosts().next().is_some() || !self.homeless.is_empty();
+        if has_data && !older.is_empty() {
+            problems.push(older_agents_problem(&older));
+        }
+        let own = homes.hosts().filter(|(_, host)| *host == seen.hostname());
+        let own: Vec<_> = own.map(|(service, _)| service).collect();
+        if !own.is_empty() && self.is_unconfirmed(lost, seen) {
+            problems.push(unconfirmed_problem(&own));
+        }
+        if !self.homeless.is_empty() && homes.hosts().count() >= catalog::HOMES_MAX {
+            problems.push(full_table_problem(&self.homeless));
+        }
+        problems
+    }
+
+    /// Whether other hosts could have moved a home without the knowledge of this one.
+    fn is_unconfirmed(&self, lost: &[Lost], seen: &Observation) -> bool {
+        if !seen.partners().is_empty() {
+            return !self.has_answer;
+        }
+        let departed = &seen.view.catalog.departed;
+        // The members of the previous agent are listed as dead only after a while.
+        let is_missing = |lost: &Lost| {
+            lost.failed.is_none()
+                && !departed.contains_key(&*lost.name)
+                && seen.member(&lost.name).is_none()
+        };
+        departed.values().any(|host| host.is_dead()) || lost.iter().any(is_missing)
+    }
+}

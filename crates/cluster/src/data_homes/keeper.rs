@@ -1,0 +1,244 @@
+//! The effects of the state machines of homes: observations, questions to peers, the file, and the table for the routes.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex},
+};
+
+use catalog::{HomeError, HomeReason, Homes, LocalHost};
+use host::{lock, state_file::StateDirectory, task::until};
+use memberlist::Handle;
+use problem::{Problem, Reporter};
+use routes::View;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    agreement::Agreement,
+    exchange::{Action, Exchange},
+    homes_file::{FILE, StoredHomes},
+    observation::Observation,
+    table::{Decision, PeerAnswer, PeerQuestion, Table},
+};
+use crate::{peer_query, readiness, writer::now};
+
+/// Access to the homes of this agent and its peers.
+#[derive(Debug, Clone)]
+pub struct HomeKeeper {
+    gossip: Handle,
+    views_rx: watch::Receiver<Arc<View>>,
+    host_tx: watch::Sender<LocalHost>,
+    directory: StateDirectory,
+    table: Arc<Mutex<Table>>,
+    /// The content of the file. Locked during a write, so that no older table follows a newer one.
+    stored: Arc<tokio::sync::Mutex<StoredHomes>>,
+}
+
+impl HomeKeeper {
+    /// Puts the stored homes into use. Routing then waits for [`Self::keep`].
+    pub fn new(
+        gossip: Handle,
+        views_rx: watch::Receiver<Arc<View>>,
+        host_tx: watch::Sender<LocalHost>,
+        directory: StateDirectory,
+        stored: StoredHomes,
+    ) -> Self {
+        let table = Table::new(stored.clone());
+        host_tx.send_modify(|host| {
+            host.homes = table.homes().clone();
+            host.awaits_homes = true;
+        });
+        Self {
+            gossip,
+            views_rx,
+            host_tx,
+            directory,
+            table: Arc::new(Mutex::new(table)),
+            stored: Arc::new(tokio::sync::Mutex::new(stored)),
+        }
+    }
+
+    /// The current table. A view may not have it yet.
+    pub fn homes(&self) -> Arc<Homes> {
+        self.host_tx.borrow().homes.clone()
+    }
+
+    /// Returns the answer to a question of another agent.
+    pub fn answer(&self, question: &PeerQuestion) -> PeerAnswer {
+        self.step(|table, seen| table.handle_question(question, seen))
+    }
+
+    /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not confirmed it, which is this
+    /// one if it could not store the decision. `client` is the machine that has asked for it, unless that is this one.
+    ///
+    /// # Errors
+    /// If the table cannot hold the decision.
+    pub async fn decide(
+        &self,
+        service: &str,
+        host: Option<&str>,
+        reason: HomeReason,
+        client: Option<IpAddr>,
+    ) -> Result<Vec<String>, HomeError> {
+        let decision = Decision {
+            service: service.to_owned(),
+            host: host.map(str::to_owned),
+            reason,
+            client,
+        };
+        let exchange = self.step(|table, seen| Exchange::deciding(decision, table, seen));
+        self.run(exchange).await
+    }
+
+    /// Compares the table with the homes themselves. Returns those that are members and do not answer, as in the seconds
+    /// before a death is noticed.
+    pub async fn silent_homes(&self) -> Vec<String> {
+        let (homes, mut members) = (self.homes(), self.observe().partners());
+        members.retain(|member| homes.hosts().any(|(_, host)| host == member.name));
+        let exchange = self.step(|table, seen| Exchange::with(members, table, seen));
+        self.run(exchange).await.unwrap_or_default()
+    }
+
+    /// Names of the members that run an earlier version of this program, which does not know homes.
+    pub fn older_agents(&self) -> Vec<String> {
+        self.observe().older_agents()
+    }
+
+    /// Keeps the table in agreement with peers, and stores it after each change and at `shutdown`.
+    pub async fn keep(self, seed: u64, shutdown: CancellationToken) {
+        let compare = self.compare_when_due(seed);
+        let store = async {
+            let mut host_rx = self.host_tx.subscribe();
+            while host_rx.changed().await.is_ok() {
+                self.store().await;
+            }
+        };
+        let both = async { tokio::join!(compare, store) };
+        shutdown.run_until_cancelled(both).await;
+        lock(&self.table).origin.stopped = Some(now().wall);
+        self.store().await;
+    }
+
+    /// Stores whether this host has turned out to be a [copy](super::machine_copy).
+    pub async fn end_probation(&self, is_copy: bool) {
+        {
+            let origin = &mut lock(&self.table).origin;
+            origin.is_copy = is_copy;
+            origin.former_address = None;
+        }
+        self.store().await;
+    }
+
+    fn observe(&self) -> Observation {
+        let view = self.views_rx.borrow().clone();
+        let members = self.gossip.members_changed().borrow().clone();
+        let address = self.host_tx.borrow().address;
+        Observation {
+            view,
+            members,
+            address,
+            is_detached: self.gossip.is_detached(),
+            now: now(),
+        }
+    }
+
+    /// Runs one step of a state machine. Publishes its change under the lock, so that no older table follows a newer one.
+    fn step<T>(&self, step: impl FnOnce(&mut Table, &Observation) -> T) -> T {
+        let mut table = lock(&self.table);
+        let result = step(&mut table, &self.observe());
+        self.publish(table.homes());
+        result
+    }
+
+    fn publish(&self, homes: &Arc<Homes>) {
+        if !Arc::ptr_eq(homes, &self.homes()) {
+            self.host_tx.send_modify(|host| host.homes = homes.clone());
+        }
+    }
+
+    /// Returns whether the table is on disk, or the agent has no state directory.
+    async fn store(&self) -> bool {
+        if self.directory.path().is_none() {
+            return true;
+        }
+        let mut stored = self.stored.lock().await;
+        let address = self.host_tx.borrow().address;
+        let Some(current) = lock(&self.table).unstored(&stored, address) else {
+            return true;
+        };
+        let is_written = self.directory.save_json(FILE, &current).await;
+        if is_written {
+            *stored = current;
+        }
+        is_written
+    }
+
+    /// Returns the result of [`Action::Finish`]. Only an exchange with a decision can fail.
+    async fn run(&self, mut exchange: Exchange) -> Result<Vec<String>, HomeError> {
+        let from = self.views_rx.borrow().catalog.hostname.clone();
+        loop {
+            match exchange.poll() {
+                Action::Ask(members, question) => {
+                    let results = peer_query::ask(&self.gossip, &from, members, &question).await;
+                    let results = results
+                        .into_iter()
+                        .map(|(member, answer)| (member, answer.ok()));
+                    self.step(|table, seen| {
+                        exchange.handle_answers(results.collect(), table, seen);
+                    });
+                }
+                Action::Store => {
+                    let is_stored = self.store().await;
+                    self.step(|table, seen| exchange.handle_stored(is_stored, table, seen));
+                }
+                Action::Finish(result) => return result,
+            }
+        }
+    }
+
+    async fn compare_when_due(&self, seed: u64) {
+        let mut views_rx = self.views_rx.clone();
+        let mut members_rx = self.gossip.members_changed();
+        // Before that, the members may be only some that have started together with this one.
+        if !readiness::join_ends(&mut views_rx).await {
+            return;
+        }
+        let mut agreement = Agreement::new(seed, now().monotonic);
+        let mut reporter = Reporter::default();
+        loop {
+            if let Some(exchange) = self.step(|table, seen| agreement.handle_timeout(table, seen)) {
+                let unconfirmed = self.run(exchange).await.unwrap_or_default();
+                self.step(|table, seen| agreement.handle_exchanged(&unconfirmed, table, seen));
+                self.host_tx
+                    .send_if_modified(|host| std::mem::take(&mut host.awaits_homes));
+            }
+            members_rx.mark_unchanged();
+            let view = views_rx.borrow().clone();
+            reporter.set(self.problems(&agreement).await);
+            self.step(|table, seen| agreement.handle_change(table, seen));
+            let is_changed = |next: &Arc<View>| {
+                !Arc::ptr_eq(&next.host.homes, &view.host.homes)
+                    || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
+                    || !next.catalog.departed.ptr_eq(&view.catalog.departed)
+            };
+            let due = agreement.poll_timeout().map(Into::into);
+            tokio::select! {
+                () = until(due), if due.is_some() => {}
+                Ok(()) = members_rx.changed() => {}
+                true = async { views_rx.wait_for(is_changed).await.is_ok() } => {}
+                else => return,
+            }
+        }
+    }
+
+    async fn problems(&self, agreement: &Agreement) -> Vec<Problem> {
+        let (homes, seen) = (self.homes(), self.observe());
+        let needs_lost = !homes.is_empty() && seen.partners().is_empty();
+        let lost = if needs_lost {
+            self.gossip.lost().await
+        } else {
+            Vec::new()
+        };
+        agreement.problems(&homes, &lost, &seen)
+    }
+}

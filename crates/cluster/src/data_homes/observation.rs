@@ -1,0 +1,56 @@
+//! What the keeper of homes knows about its host and its cluster at one time. Pure.
+
+use std::{net::IpAddr, sync::Arc};
+
+use catalog::Now;
+use memberlist::Member;
+use routes::View;
+
+use crate::member_meta::{self, Feature, Kind, MemberMeta};
+
+/// The facts that come with each input of the state machines of homes.
+#[derive(Debug)]
+pub struct Observation {
+    /// The catalog and the routes, which may follow an older table.
+    pub view: Arc<View>,
+    /// The members that are alive or suspect.
+    pub members: Arc<Vec<Member>>,
+    /// The advertised address of this host.
+    pub address: Option<IpAddr>,
+    /// Whether this host is detached.
+    pub is_detached: bool,
+    /// The time.
+    pub now: Now,
+}
+
+impl Observation {
+    pub(super) fn hostname(&self) -> &str {
+        &self.view.catalog.hostname
+    }
+
+    pub(super) fn member(&self, name: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.name == name)
+    }
+
+    /// The other members that keep homes.
+    pub(super) fn partners(&self) -> Vec<Member> {
+        let is_partner = |member: &&Member| member.name != self.hostname() && keeps_homes(member);
+        self.members.iter().filter(is_partner).cloned().collect()
+    }
+
+    pub(super) fn older_agents(&self) -> Vec<String> {
+        let older = self.members.iter().filter(|member| {
+            let meta = MemberMeta::parse(&member.meta);
+            meta.kind == Kind::Ours && !meta.supports(Feature::Homes)
+        });
+        older.map(|member| member.name.clone()).collect()
+    }
+
+    pub(super) fn cluster(&self) -> Option<String> {
+        member_meta::cluster_of(self.hostname(), &self.members).map(|cluster| cluster.to_string())
+    }
+}
+
+pub(super) fn keeps_homes(member: &Member) -> bool {
+    MemberMeta::parse(&member.meta).supports(Feature::Homes)
+}

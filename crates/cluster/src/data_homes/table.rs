@@ -1,0 +1,262 @@
+//! This host's copy of the homes: what it offers to peers, takes from them, and decides. Pure.
+
+use std::{mem, net::IpAddr, sync::Arc, time::Duration};
+
+use catalog::{HomeError, HomeReason, Homes, Occasion, Service};
+use routes::View;
+use serde::{Deserialize, Serialize};
+use tracing::info;
+
+use super::{
+    downgrade,
+    homes_file::{Origin, StoredHomes},
+    observation::{Observation, keeps_homes},
+};
+use crate::peer_query::{self, Topic};
+
+/// Shorter than the wait of a starting agent, so that one silent member does not hide the answers of the others.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The first key selects the [`Topic`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PeerQuestion {
+    pub(super) homes_digest: u64,
+    /// The table, if the peer lacks a part of it.
+    pub homes: Option<Homes>,
+}
+
+impl peer_query::Question for PeerQuestion {
+    const TOPIC: Topic = Topic::Homes;
+    const TIMEOUT: Duration = ANSWER_TIMEOUT;
+    type Answer = PeerAnswer;
+}
+
+/// Answer of a peer.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PeerAnswer {
+    /// The table, if it has another digest.
+    pub homes: Option<Homes>,
+}
+
+/// A decision on the home of a service.
+#[derive(Debug)]
+pub struct Decision {
+    /// A name such as `shop/db`.
+    pub service: String,
+    /// The new home; `None` to forget the home.
+    pub host: Option<String>,
+    /// Its occasion.
+    pub reason: HomeReason,
+    /// The machine that has asked for it, unless that is this one.
+    pub client: Option<IpAddr>,
+}
+
+/// The homes, with the host and the cluster for which they are valid.
+#[derive(Debug)]
+pub struct Table {
+    homes: Arc<Homes>,
+    pub(super) origin: Origin,
+}
+
+impl Table {
+    /// Starts with the table of the previous agent.
+    pub fn new(StoredHomes { homes, origin }: StoredHomes) -> Self {
+        Self {
+            homes: Arc::new(homes),
+            origin: Origin {
+                stopped: None,
+                ..origin
+            },
+        }
+    }
+
+    /// The homes. The pointer changes when they do; they have to be published and stored then.
+    pub fn homes(&self) -> &Arc<Homes> {
+        &self.homes
+    }
+
+    /// Returns the next content of the file on the host at `address`, unless `stored` will do.
+    pub fn unstored(&self, stored: &StoredHomes, address: Option<IpAddr>) -> Option<StoredHomes> {
+        let origin = Origin {
+            address: self.origin.former_address.or(address),
+            ..self.origin.clone()
+        };
+        let is_stored = *self.homes == stored.homes && origin == stored.origin;
+        if self.homes.is_empty() || is_stored {
+            return None;
+        }
+        let homes = Homes::clone(&self.homes);
+        Some(StoredHomes { homes, origin })
+    }
+
+    /// Returns the answer to a question of another agent.
+    pub fn handle_question(&mut self, question: &PeerQuestion, seen: &Observation) -> PeerAnswer {
+        if let Some(theirs) = &question.homes {
+            self.receive(theirs, seen);
+        }
+        let own = self.offered(seen);
+        let homes = (own.digest() != question.homes_digest).then(|| Homes::clone(&own));
+        PeerAnswer { homes }
+    }
+
+    /// The table for peers. That of a host which comes from another cluster is held back until it has seen theirs.
+    pub(super) fn offered(&self, seen: &Observation) -> Arc<Homes> {
+        if self.origin.cluster == seen.cluster() {
+            self.homes.clone()
+        } else {
+            Arc::default()
+        }
+    }
+
+    /// Takes the table of a peer.
+    pub(super) fn receive(&mut self, theirs: &Homes, seen: &Observation) {
+        let (mut homes, cluster) = (Homes::clone(&self.homes), seen.cluster());
+        if self.origin.cluster == cluster {
+            homes.merge(theirs);
+        } else {
+            homes.adopt(theirs);
+        }
+        self.origin.cluster = cluster;
+        self.replace(homes);
+    }
+
+    pub(super) fn record(
+        &mut self,
+        decision: &Decision,
+        seen: &Observation,
+    ) -> Result<(), HomeError> {
+        if self.homes.is_empty() {
+            self.origin.cluster = seen.cluster();
+        }
+        let by = match decision.client {
+            Some(client) => format!("{client} through {}", seen.hostname()),
+            None => seen.hostname().to_owned(),
+        };
+        let occasion = Occasion {
+            by: &by,
+            reason: decision.reason,
+            now: seen.now.wall,
+            members: seen.members.len(),
+        };
+        let mut homes = Homes::clone(&self.homes);
+        homes.decide(&decision.service, decision.host.as_deref(), occasion)?;
+        self.replace(homes);
+        Ok(())
+    }
+
+    fn replace(&mut self, homes: Homes) {
+        if homes != *self.homes {
+            log_changes(&self.homes, &homes);
+            self.homes = Arc::new(homes);
+        }
+    }
+
+    /// Makes the decisions that need no operator.
+    pub(super) fn decide_unattended(&mut self, seen: &Observation) {
+        self.follow_rename(seen);
+        for (service, host) in self.unrecorded_moves(seen) {
+            self.record_if_room(service, host, HomeReason::Move, seen);
+        }
+        self.record_first_homes(seen);
+    }
+
+    /// There is room for each service that the table knows. For the others, a full table is one of the problems.
+    fn record_if_room(
+        &mut self,
+        service: String,
+        host: String,
+        reason: HomeReason,
+        seen: &Observation,
+    ) {
+        let decision = Decision {
+            service,
+            host: Some(host),
+            reason,
+            client: None,
+        };
+        let _ = self.record(&decision, seen);
+    }
+
+    /// The volumes of a host stay when its name changes.
+    fn follow_rename(&mut self, seen: &Observation) {
+        let own = seen.hostname();
+        let former = mem::replace(&mut self.origin.host, own.to_owned());
+        let namesake = seen.member(&former);
+        if former == own || namesake.is_some_and(|other| Some(other.addr.ip()) != seen.address) {
+            return;
+        }
+        let homes = self.homes.clone();
+        for (service, _) in homes.hosts().filter(|(_, host)| *host == former) {
+            self.record_if_room(service.to_owned(), own.to_owned(), HomeReason::Rename, seen);
+        }
+    }
+
+    /// Returns the services that were moved during a [`downgrade`], each with its new host.
+    pub(super) fn unrecorded_moves(&self, seen: &Observation) -> Vec<(String, String)> {
+        let (homes, view, older) = (&self.homes, &seen.view, seen.older_agents());
+        let downgrade = self
+            .origin
+            .downgrade
+            .clone()
+            .filter(|time| !time.is_empty());
+        if homes.is_empty() || (older.is_empty() && downgrade.is_none()) {
+            return Vec::new();
+        }
+        let all = || view.catalog.services().map(AsRef::as_ref);
+        let copies = all().filter(|record| !record.is_tombstone() && homes.excludes(record));
+        let moves = copies.filter_map(|copy: &Service| {
+            let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
+            let successor = downgrade::successor(homes.get(&copy.name)?, &records)?;
+            // With a present agent there, the command would have recorded a move. So this is a mistaken `up`.
+            let had_older_agent = if *successor.hostname == *view.catalog.hostname {
+                let time = downgrade.as_ref()?;
+                (time.start.minus(downgrade::ROUNDING)..time.end).contains(&successor.created)
+            } else {
+                older.contains(&successor.hostname)
+            };
+            had_older_agent.then(|| (copy.name.clone(), successor.hostname.clone()))
+        });
+        moves.collect()
+    }
+
+    fn record_first_homes(&mut self, seen: &Observation) {
+        for (service, host) in homeless_services(&seen.view, &self.homes) {
+            // The `sidecar compose` of an older agent would move the data without a decision.
+            if !seen.member(&host).is_some_and(keeps_homes) {
+                continue;
+            }
+            let mut copies = seen.view.catalog.services();
+            let has_other_copy = copies
+                .any(|copy| copy.name == service && copy.hostname != host && !copy.is_tombstone());
+            let reason = if has_other_copy {
+                HomeReason::Oldest
+            } else {
+                HomeReason::FirstStart
+            };
+            self.record_if_room(service, host, reason, seen);
+        }
+    }
+}
+
+/// Returns the services with data that have no recorded home, each with the host to which the routes lead.
+pub(super) fn homeless_services(view: &View, homes: &Homes) -> Vec<(String, String)> {
+    let named = view.routes.named.iter();
+    // The view may be older than a command to forget the home.
+    let is_homeless =
+        |name: &str| homes.host_of(name).is_none() && view.host.homes.host_of(name).is_none();
+    named
+        .filter(|(name, _)| is_homeless(name))
+        .filter_map(|(name, service)| Some((name.clone(), service.home.clone()?)))
+        .collect()
+}
+
+fn log_changes(before: &Homes, after: &Homes) {
+    for (service, home) in after.iter() {
+        let (previous, because) = (before.host_of(service), home.decision().reason);
+        match home.host() {
+            current if current == previous => {}
+            Some(host) => info!("the home of {service} is {host}: {}", because.explanation()),
+            None => info!("the home of {service} is forgotten"),
+        }
+    }
+}
