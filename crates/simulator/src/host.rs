@@ -44,7 +44,7 @@ pub(super) struct WallClock {
 }
 
 impl WallClock {
-    fn now(&self, monotonic: Instant) -> Now {
+    pub(super) fn now(&self, monotonic: Instant) -> Now {
         let since = monotonic.saturating_duration_since(self.start);
         let right = self.epoch.plus(since).as_unix_nanos();
         Now {

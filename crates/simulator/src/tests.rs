@@ -3,6 +3,7 @@
 //! number of runs, `STORY_FIRST` (default 1) the first seed.
 
 mod detachment;
+mod locks_and_homes;
 mod machines;
 mod one_way_paths;
 mod two_clusters;

@@ -1,0 +1,186 @@
+//! The effects of the state machines of homes, and the operators who move a home.
+
+use catalog::{HomeReason, Homes};
+use cluster::{
+    data_homes::{
+        Action, Agreement, Decision, Exchange, Observation, PeerQuestion, Table,
+        homes_file::{self, StoredHomes},
+    },
+    peer_query::Question as _,
+};
+use host::state_file::StateDirectory;
+use memberlist::{Member, sim::HostId};
+use rand::RngExt as _;
+
+use super::{DATABASE, FILES, STEP, World};
+use crate::formation::name;
+
+pub(super) struct HostHomes {
+    file: StoredHomes,
+    pub(super) table: Table,
+    /// `None` until the agent has joined.
+    agreement: Option<Agreement>,
+    /// Whether its first round has ended, for which routing waits.
+    pub(super) has_compared: bool,
+    /// The table with the last decision that it has reported as stored.
+    promised: Homes,
+}
+
+impl HostHomes {
+    pub(super) fn new(id: HostId) -> Self {
+        let file = homes_file::load(&StateDirectory::default(), &name(id), [0; 4].into());
+        Self {
+            table: Table::new(file.clone()),
+            file,
+            agreement: None,
+            has_compared: false,
+            promised: Homes::default(),
+        }
+    }
+
+    fn store(&mut self) {
+        if let Some(current) = self.table.unstored(&self.file, None) {
+            self.file = current;
+        }
+    }
+}
+
+/// The reason of an exchange.
+enum Purpose {
+    Round,
+    /// A decision that is not stored yet.
+    Decision,
+    /// A decision that has led to this table.
+    Stored(Homes),
+}
+
+/// Whether a table has each decision of another, or has dropped it for later ones.
+fn includes(table: &Homes, part: &Homes) -> bool {
+    let mut merged = table.clone();
+    merged.merge(part);
+    merged.digest() == table.digest()
+}
+
+impl World {
+    pub(super) fn start_homes(&mut self, id: HostId) {
+        let own = &mut self.homes[id];
+        own.table = Table::new(own.file.clone());
+        own.agreement = None;
+        own.has_compared = false;
+    }
+
+    fn observe_homes(&self, id: HostId) -> Observation {
+        Observation {
+            view: self.agent(id).view.clone(),
+            members: self.agent(id).members.clone(),
+            address: Some(self.machines.network.addr(id).ip()),
+            is_detached: false,
+            now: self.machines.clock.now(self.now()),
+        }
+    }
+
+    pub(super) fn step_homes(&mut self, id: HostId, has_changed: bool) {
+        if has_changed {
+            self.agent_after(id, STEP, move |world| world.homes[id].store());
+        }
+        if !self.machines.network.application(id).unwrap().has_joined() {
+            return;
+        }
+        let (seen, own) = (self.observe_homes(id), &mut self.homes[id]);
+        let first = || Agreement::new(self.rng.random(), seen.now.monotonic);
+        let agreement = own.agreement.get_or_insert_with(first);
+        if let Some(exchange) = agreement.handle_timeout(&own.table, &seen) {
+            self.count("rounds");
+            self.exchange(id, exchange, Purpose::Round);
+        } else if has_changed {
+            agreement.handle_change(&own.table, &seen);
+        }
+    }
+
+    pub(super) fn decide_home(&mut self, id: HostId) {
+        let host = name(self.rng.random_range(self.hosts()));
+        let decision = Decision {
+            service: FILES.to_owned(),
+            host: self.rng.random_bool(0.9).then_some(host),
+            reason: HomeReason::Command,
+            client: None,
+        };
+        let exchange = Exchange::deciding(decision, &self.homes[id].table, &self.observe_homes(id));
+        self.exchange(id, exchange, Purpose::Decision);
+    }
+
+    fn exchange(&mut self, id: HostId, mut exchange: Exchange, purpose: Purpose) {
+        let latency = self.latency();
+        match exchange.poll() {
+            Action::Ask(members, question) => self.agent_after(id, latency, move |world| {
+                world.ask_members(id, members, &question, exchange, purpose);
+            }),
+            Action::Store => self.agent_after(id, latency, move |world| {
+                let (seen, own) = (world.observe_homes(id), &mut world.homes[id]);
+                own.store();
+                exchange.handle_stored(true, &own.table, &seen);
+                let stored = Purpose::Stored(Homes::clone(own.table.homes()));
+                world.exchange(id, exchange, stored);
+            }),
+            Action::Finish(result) => self.finish(id, &result.unwrap(), purpose),
+        }
+    }
+
+    fn ask_members(
+        &mut self,
+        id: HostId,
+        members: Vec<Member>,
+        question: &PeerQuestion,
+        mut exchange: Exchange,
+        purpose: Purpose,
+    ) {
+        let (mut results, mut delay) = (Vec::new(), self.latency());
+        for member in members {
+            let peer = self.machines.network.host_at(member.addr).unwrap();
+            let answer = self.arrives(id, peer).then(|| {
+                let seen = self.observe_homes(peer);
+                self.homes[peer].table.handle_question(question, &seen)
+            });
+            let answer = answer.filter(|_| self.arrives(peer, id));
+            if answer.is_none() {
+                delay = PeerQuestion::TIMEOUT;
+            }
+            results.push((member, answer));
+        }
+        self.agent_after(id, delay, move |world| {
+            let seen = world.observe_homes(id);
+            exchange.handle_answers(results, &mut world.homes[id].table, &seen);
+            world.exchange(id, exchange, purpose);
+        });
+    }
+
+    fn finish(&mut self, id: HostId, unconfirmed: &[String], purpose: Purpose) {
+        let (seen, own) = (self.observe_homes(id), &mut self.homes[id]);
+        match purpose {
+            Purpose::Round => {
+                let agreement = own.agreement.as_mut().unwrap();
+                agreement.handle_exchanged(unconfirmed, &mut own.table, &seen);
+                agreement.handle_change(&own.table, &seen);
+                own.has_compared = true;
+            }
+            Purpose::Decision => self.fail("a decision was reported before it was stored"),
+            Purpose::Stored(homes) => {
+                own.promised.merge(&homes);
+                self.record("decisions", (id, homes.host_of(FILES), unconfirmed));
+            }
+        }
+    }
+
+    /// Whether all hosts use and store one table, which has both homes and has lost no decision.
+    pub(super) fn homes_agree(&self) -> bool {
+        let first = self.homes[0].table.homes();
+        let agrees = |own: &HostHomes| {
+            own.table.homes().digest() == first.digest()
+                && own.file.homes == **own.table.homes()
+                && includes(first, &own.promised)
+        };
+        first.host_of(DATABASE) == Some(&name(self.database_host))
+            && first.host_of(FILES).is_some()
+            && self.homes.iter().all(agrees)
+    }
+}
