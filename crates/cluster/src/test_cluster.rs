@@ -58,7 +58,7 @@ pub(super) struct Host {
     pub(super) applied: Vec<(u64, Applied)>,
     /// The drains to store, as last requested.
     pub(super) kept: Option<Vec<Drain>>,
-    /// Its file of local states, as of its last restart.
+    /// Its file of claims, as of its last restart.
     local_claims: StoredClaims,
     /// Whether its routes follow its catalog.
     pub(super) routes: bool,

@@ -1,4 +1,4 @@
-//! Peer connections: TLS connections between agents at their gossip ports, in which both sides prove their host keys. A message is its
+//! TLS connections between agents at their gossip ports, in which both sides prove their host keys. A message is its
 //! length in four bytes, and JSON. Each side begins with a [`Greeting`].
 
 use std::{fmt, io, net::SocketAddr, sync::Arc};

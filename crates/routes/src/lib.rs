@@ -19,11 +19,11 @@
 //! every host has for itself: a loopback address, that of Docker's bridge, or that of the services. Services can prefer
 //! near instances ([`locality`], [`loopback_instances`]), and all prefer hosts that this one reaches.
 //! Private ports of other hosts, and all their ports if one of the two hosts is private, are reached through [`tunnels`].
-//! And each host decides the [`port_placement`] of a port. The real port may differ between instances, and an instance may offer one
+//! And each host decides the [placement](port_placement) of a port. The real port may differ between instances, and an instance may offer one
 //! ServicePort at several addresses.
 //!
-//! The services of projects have [`project_routes`] routes. Of those with data, only the instances on their [home](catalog::Homes) count.
-//! Labels can change the [`balancing_labels`] of a route.
+//! The services of projects have [named routes](project_routes). Of those with data, only the instances on their [home](catalog::Homes) count.
+//! Labels can change the [balancing](balancing_labels) of a route.
 
 mod balancing_labels;
 mod cow_port_map;

@@ -1,4 +1,4 @@
-//! Local states of this host's claims of ServicePorts on disk, for the next agent.
+//! States of this host's claims of ServicePorts on disk, for the next agent.
 //!
 //! The records in the cluster show which claims wait, but they are lost when all agents restart together, and they do not show
 //! whether an instance was ever healthy.

@@ -297,9 +297,9 @@ impl Composer {
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
         let service_settings = self.service_settings.of(service);
-        let fallback = route.filter(|route| self.needs_builtin(route));
-        let own_route = route.filter(|_| fallback.is_none());
-        let endpoints = match fallback {
+        let builtin_route = route.filter(|route| self.needs_builtin(route));
+        let own_route = route.filter(|_| builtin_route.is_none());
+        let endpoints = match builtin_route {
             Some(route) => self.relay_endpoints(*port, route),
             None => self.endpoints(*port, route, self.draining.of(key)),
         };

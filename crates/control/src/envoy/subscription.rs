@@ -307,7 +307,7 @@ impl Subscription {
                     }
                     match self.gate_for_new(kind, name, resources) {
                         SendDecision::Open => due.push((name.clone(), Some(resource.clone()))),
-                        SendDecision::Later if state.has_waited(name, now) => {
+                        SendDecision::Later if state.is_overdue(name, now) => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
                         SendDecision::Later => {
@@ -328,7 +328,7 @@ impl Subscription {
                         continue;
                     }
                     match self.gate_for_gone(kind, name) {
-                        SendDecision::Later if !state.has_waited(name, now) => {
+                        SendDecision::Later if !state.is_overdue(name, now) => {
                             later.push(name.clone());
                         }
                         _ => due.push((name.clone(), None)),

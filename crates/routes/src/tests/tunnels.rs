@@ -71,8 +71,8 @@ fn tunnel_use_follows_access_keys_and_privacy() {
         let case = format!("{access:?} {own:?} {other:?}");
         assert_eq!(destinations(&routes), routed, "{case}");
         assert_eq!(reasons(&routes), excluded);
-        let fallback = usize::from(expected == Ok(TUNNELED));
-        assert_eq!(routes.fallback().by_port.len(), fallback);
+        let builtin_ports = usize::from(expected == Ok(TUNNELED));
+        assert_eq!(routes.fallback().by_port.len(), builtin_ports);
     }
 }
 

@@ -28,7 +28,7 @@ impl Agent {
             one_machine: is_loopback(&self.chosen_address),
         };
         let status = Arc::new(SharedStatus::default());
-        let (of_server, views_rx, shutdown) =
+        let (server_status, views_rx, shutdown) =
             (status.clone(), views_rx.clone(), self.shutdown.clone());
         #[cfg(target_os = "linux")]
         if let Some(ip) = services.filter(|ip| *ip == address.ip() || address.ip().is_unspecified())
@@ -36,7 +36,7 @@ impl Agent {
             self.register_zone((ip, address.port()).into());
         }
         self.tasks
-            .spawn_blocking(move || dns::run(address, facts, views_rx, &of_server, &shutdown));
+            .spawn_blocking(move || dns::run(address, facts, views_rx, &server_status, &shutdown));
         Some(status)
     }
 

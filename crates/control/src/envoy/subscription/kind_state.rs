@@ -124,7 +124,7 @@ impl KindState {
     }
 
     /// Whether a name has waited for another resource type for the maximum time.
-    pub(super) fn has_waited(&self, name: &str, now: Instant) -> bool {
+    pub(super) fn is_overdue(&self, name: &str, now: Instant) -> bool {
         let since = self.waiting.get(name);
         since.is_some_and(|since| now.duration_since(*since) >= WAIT_MAX)
     }
