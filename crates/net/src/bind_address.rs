@@ -11,6 +11,37 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use problem::Problem;
+use tracing::info;
+
+/// Adds the bind address of services to this host if possible. Returns the address that `plane` serves, and the reason
+/// if that is another one.
+pub fn for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
+    let place = match ensure(wanted) {
+        Err(problem) => return (loopback(wanted), Some(problem)),
+        Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
+        Ok(true) => {
+            #[cfg(target_os = "linux")]
+            record_added_address(wanted);
+            format!("{wanted}, which was added to lo")
+        }
+        Ok(false) => wanted.to_string(),
+    };
+    info!("services are reachable through {plane} at {place}");
+    (wanted, None)
+}
+
+/// Records that the agent has added an address to `lo`, as a file in the runtime directory of its unit. Both last until
+/// the next boot. The removal of the package deletes these addresses, and none that an operator has added.
+#[cfg(target_os = "linux")]
+fn record_added_address(address: IpAddr) {
+    if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
+        // Without the record, the address only stays until the next boot.
+        let _ = std::fs::write(
+            std::path::Path::new(&directory).join(format!("added-{address}")),
+            "",
+        );
+    }
+}
 
 /// Makes sure that `wanted` can be bound; `0.0.0.0`, `::` and loopback addresses always can. Returns whether it was added.
 ///

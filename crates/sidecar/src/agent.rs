@@ -39,10 +39,6 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use address::{advertise_address, other_addresses};
-pub(crate) use data_plane::bind_ip;
-pub(crate) use services::health_config;
-
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster::{status::ClusterStatus, writer::WriterCommand};
@@ -59,7 +55,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
-use self::{address::AddressSelector, api::ApiInputs, join_command::JoinCommands};
+use self::{api::ApiInputs, join_command::JoinCommands};
+use crate::config::advertise::AddressSelector;
 use crate::{
     config::{AgentFlags, Config},
     signals::{Signals, Stop},

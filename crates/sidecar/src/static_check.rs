@@ -14,7 +14,7 @@ use catalog::{Author, Now, Port, Protocol, Service, State, Status, json::encode_
 
 use tokio::sync::watch;
 
-use crate::{agent, config::Config};
+use crate::config::{Config, advertise::advertise_address, checks::health_config};
 use api::http::routes_document;
 use discovery::{
     Instance,
@@ -39,7 +39,7 @@ pub struct Preview {
 /// # Errors
 /// If no network interface has an address that other hosts can reach.
 pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Preview, StaticError>> {
-    let advertise_ip = agent::advertise_address(config)?;
+    let advertise_ip = advertise_address(config)?;
     let source = StaticConfig {
         path: file,
         hostname: config.node_name.clone(),
@@ -50,7 +50,7 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
         Err(error) => return Ok(Err(error)),
     };
     let (_, advertise_rx) = watch::channel(advertise_ip);
-    let health = agent::health_config(config, advertise_rx, watch::Sender::default());
+    let health = health_config(config, advertise_rx, watch::Sender::default());
     let now = Now {
         wall: SystemTime::now().into(),
         monotonic: Instant::now(),

@@ -36,23 +36,6 @@ const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Directory of the socket for stand-ins, below the state directory. Their containers have its path, so it must not change.
 pub(super) const STAND_INS: &str = "stand-ins";
 
-/// Adds the bind address of services to this host if possible. Returns the address that `plane` serves, and the reason
-/// if that is another one.
-pub(crate) fn bind_ip(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
-    let place = match bind_address::ensure(wanted) {
-        Err(problem) => return (bind_address::loopback(wanted), Some(problem)),
-        Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
-        Ok(true) => {
-            #[cfg(target_os = "linux")]
-            super::systemd::record_added_address(wanted);
-            format!("{wanted}, which was added to lo")
-        }
-        Ok(false) => wanted.to_string(),
-    };
-    info!("services are reachable through {plane} at {place}");
-    (wanted, None)
-}
-
 impl Agent {
     /// Starts the configured data plane, and the xDS server beside it.
     pub(super) fn start_proxy(
@@ -267,7 +250,7 @@ impl Agent {
                 Some(problem.fix(remedy).run("")),
             )
         } else {
-            bind_ip(wanted, plane)
+            bind_address::for_plane(wanted, plane)
         };
         self.publish_bind(bind);
         self.spawn(async move {

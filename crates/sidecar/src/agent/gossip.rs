@@ -20,13 +20,8 @@ use net::{advertise::Advertised, port_trouble::AgentPort};
 use routes::View;
 use tokio::sync::{mpsc, watch};
 
-use super::{
-    Agent,
-    address::{self, AddressSelector},
-    host_keys::HostKeys,
-    startup_log,
-    stored_state::StoredState,
-};
+use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StoredState};
+use crate::config::advertise::AddressSelector;
 use keys::{
     guest_connection::IncomingGuest, join::seed_key_exchange::SeedKeys, key_file, store::KeyStore,
 };

@@ -39,7 +39,8 @@ use problem::Problem;
 use tokio::sync::mpsc;
 use tracing::info;
 
-use super::{Agent, advertise_address, host_keys::host_settings};
+use super::{Agent, host_keys::host_settings};
+use crate::config::advertise::advertise_address;
 use crate::{
     config::{AgentFlags, Config, Purpose, seeds_of},
     signals::Stop,

@@ -1,11 +1,11 @@
 //! Start-up of service discovery, health checks and webhooks for the services of this host.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use api::webhooks::{self, Dispatcher};
 use catalog::Change;
 use discovery::{Listeners, SourceEvent, SourceName};
-use health::{Checks, HealthConfig, LocalUpdate};
+use health::{HealthConfig, LocalUpdate};
 use host::journal::SharedJournal;
 use keys::key_file::GossipKeys;
 use net::{connector::Dialer, http_client::HttpClient};
@@ -14,11 +14,8 @@ use tokio::sync::{mpsc, watch};
 use tracing::info;
 
 use super::Agent;
-use crate::config::{Config, Discovery};
+use crate::config::{Discovery, checks::health_config};
 
-/// Interval and timeout of the checks of one instance, as in the original.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-const CHECK_TIMEOUT: Duration = Duration::from_millis(2_999);
 /// Capacity of the queues between discovery, health and the writer. Senders wait while a queue is full.
 const QUEUE_DEPTH: usize = 1024;
 
@@ -140,23 +137,5 @@ impl Agent {
         // Subscribe before the writer makes the first change.
         let dispatcher = Dispatcher::start(settings);
         self.spawn(dispatcher.run(listeners_rx));
-    }
-}
-
-/// Health check settings for the instances of this host.
-pub(crate) fn health_config(
-    config: &Config,
-    advertise_rx: watch::Receiver<IpAddr>,
-    checks_tx: watch::Sender<Checks>,
-) -> HealthConfig {
-    HealthConfig {
-        advertise_rx,
-        bind_ip: config.bind_ip,
-        default_endpoint: config.default_check_endpoint.clone(),
-        interval: CHECK_INTERVAL,
-        timeout: CHECK_TIMEOUT,
-        status_tx: checks_tx,
-        host_tx: watch::Sender::default(),
-        listeners_tx: watch::channel(Listeners::new()).0,
     }
 }

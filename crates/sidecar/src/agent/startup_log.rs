@@ -159,7 +159,7 @@ fn advice_by_settings(config: &Config, advertised: IpAddr, keys: &str, allowed: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::config;
+    use crate::config::testing::config;
 
     #[test]
     fn join_advice_has_shared_settings_but_no_secret() {

@@ -3,7 +3,7 @@
 //! The agent reports `READY` when its proxy serves the first routes, so that a rolling `systemctl restart` over all
 //! hosts takes no service away. The watchdog is notified only while the catalog's single writer responds.
 
-use std::{fs, io, net::IpAddr, path::Path};
+use std::io;
 
 use sd_notify::NotifyState;
 use tokio::{
@@ -43,15 +43,6 @@ pub(super) async fn run(
 pub(super) fn notify_stopping() {
     // On failure, systemd still notices that the process exits.
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
-}
-
-/// Records that the agent has added an address to `lo`, as a file in the runtime directory of its unit. Both last until
-/// the next boot. The removal of the package deletes these addresses, and none that an operator has added.
-pub(super) fn record_added_address(address: IpAddr) {
-    if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
-        // Without the record, the address only stays until the next boot.
-        let _ = fs::write(Path::new(&directory).join(format!("added-{address}")), "");
-    }
 }
 
 async fn notify_ready(proxy_ready: CancellationToken) -> io::Result<()> {

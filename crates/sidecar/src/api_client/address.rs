@@ -264,7 +264,7 @@ pub(crate) fn reachable(bound: SocketAddr) -> SocketAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::environment;
+    use crate::config::testing::environment;
 
     fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<Place, Failure> {
         let connection = Connection {

@@ -85,7 +85,7 @@ pub(crate) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<Str
             let _ = stream.shutdown().await;
         }
     });
-    let variables = crate::config::tests::environment(&[("SIDECAR_HTTP_BIND", &http_bind)]);
+    let variables = crate::config::testing::environment(&[("SIDECAR_HTTP_BIND", &http_bind)]);
     let place = Connection::default().place(&variables, &[]).unwrap();
     (Agent::at(place).unwrap(), heads_rx)
 }

@@ -138,7 +138,7 @@ impl Comparison {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::config::tests::config;
+    use crate::config::testing::config;
 
     /// Returns the settings document of an agent with these variables.
     pub(crate) fn document(variables: &[(&str, &str)]) -> String {

@@ -2,11 +2,14 @@
 //!
 //! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a row. Rules between settings
 //! are in `security`, `planes` and `sources`. `service` has the settings of the systemd service, for commands.
-//! `stored_line` adds the join line in the state directory.
+//! `stored_line` adds the join line in the state directory. `advertise` and `checks` derive what the agent uses and commands
+//! predict.
 //!
 //! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and the expected
 //! format, before any file or socket is opened.
 
+pub(crate) mod advertise;
+pub(crate) mod checks;
 mod environment_file;
 mod flags;
 pub(crate) mod parse;
@@ -433,4 +436,6 @@ fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;

@@ -4,28 +4,16 @@ use control::haproxy::{HaproxyMode, HaproxyPools};
 use discovery::{SourceName, docker::Encryption, kubernetes::Access};
 use expect_test::expect;
 
-use super::*;
+use super::{
+    testing::{config, environment, resolve},
+    *,
+};
 
 mod released;
 
 /// 32 bytes of 1, and 16 bytes of 3.
 const KEY_1: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
 const KEY_3: &str = "AwMDAwMDAwMDAwMDAwMDAw==";
-
-pub(crate) fn environment(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
-    let owned = |(name, value): &(&str, &str)| (name.to_string(), value.to_string());
-    variables.iter().map(owned).collect()
-}
-
-/// Resolves the variables on the host `web-01`. Of two with one name, the later one counts.
-pub(crate) fn resolve(variables: &[(&str, &str)]) -> Result<Config, Vec<ConfigError>> {
-    Config::resolve(&Flags::new(), &environment(variables), "web-01")
-}
-
-#[track_caller]
-pub(crate) fn config(variables: &[(&str, &str)]) -> Config {
-    resolve(variables).unwrap()
-}
 
 /// Returns the only error.
 #[track_caller]

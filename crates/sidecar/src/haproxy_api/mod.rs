@@ -33,7 +33,7 @@ use self::{
     settings::Settings,
     source::StateClient,
 };
-use crate::{agent::bind_ip, signals::Signals};
+use crate::signals::Signals;
 use catalog::LocalHost;
 use control::haproxy::HaproxyPlane;
 use host::process::raise_descriptor_limit;
@@ -110,7 +110,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         publish_views(api.clone(), changes_rx, views_tx),
     );
 
-    let (bind, problem) = bind_ip(settings.bind_ip, "HAProxy");
+    let (bind, problem) = net::bind_address::for_plane(settings.bind_ip, "HAProxy");
     Reporter::default().set(problem);
     let reserved = vec![settings.http_bind.port()];
     host::task::spawn_tracked(

@@ -242,7 +242,7 @@ fn authority(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::environment;
+    use crate::config::testing::environment;
     use control::haproxy::HaproxyMode;
 
     fn settings(file: &str, variables: &[(&str, &str)]) -> Result<Settings, String> {

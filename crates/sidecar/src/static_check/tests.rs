@@ -1,7 +1,7 @@
 use expect_test::expect;
 
 use super::*;
-use crate::{commands::preview_lines, config::tests::config, terminal::Output};
+use crate::{commands::preview_lines, config::testing::config, terminal::Output};
 
 /// Returns the preview of a file on a host `web-01` at 10.77.0.1; the path is replaced by `FILE`.
 async fn checked(text: &str) -> (String, serde_json::Value) {

@@ -8,7 +8,7 @@ use host::program_output::{output_within, piped};
 use net::{bind_address, port_trouble::AgentPort};
 use problem::{Finding, Problem};
 
-use crate::{agent::advertise_address, config::Config};
+use crate::config::{Config, advertise::advertise_address};
 
 pub(super) const NO_PLANE: &str = "no data plane, so no bind address is needed";
 /// Timeout for a program to print its version.

@@ -8,7 +8,7 @@ use crate::{
         scripted::{self, Script},
         settings,
     },
-    config::tests::{config, resolve},
+    config::testing::{config, resolve},
 };
 
 /// Returns a configuration that needs no resources of the machine, with these variables added.

@@ -23,10 +23,9 @@ use zeroize::Zeroizing;
 
 use super::{join::give_line, key_agent::KeyAgent};
 use crate::{
-    agent::other_addresses,
     api_client::address::Connection,
     commands::drain::duration_up_to,
-    config::{AgentFlags, parse::host_port},
+    config::{AgentFlags, advertise::other_addresses, parse::host_port},
     terminal::{
         Exit, Failure,
         output::{Output, tell},

@@ -20,9 +20,12 @@ use keys::{
 
 use super::key_agent::{KeyAgent, OTHER_DIRECTORY, seeds, state_directory, trouble};
 use crate::{
-    agent::{advertise_address, other_addresses},
     api_client::address::{Connection, reachable},
-    config::{AgentFlags, Config, Purpose, Seed, service::RESTART},
+    config::{
+        AgentFlags, Config, Purpose, Seed,
+        advertise::{advertise_address, other_addresses},
+        service::RESTART,
+    },
     packaged::{Packaged, Role},
     terminal::{
         Exit, Failure,
@@ -412,7 +415,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::config::tests::config;
+    use crate::config::testing::config;
 
     /// A host with a state directory.
     struct OwnHost(tempfile::TempDir);

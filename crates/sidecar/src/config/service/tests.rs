@@ -130,7 +130,7 @@ fn other_settings_are_named_by_their_line() {
 #[test]
 fn changes_since_the_start_include_secrets_and_removed_lines() {
     let settings = settings(b"SIDECAR_ZONE=a\nSIDECAR_API_TOKEN=new");
-    let running = crate::config::tests::environment(&[
+    let running = crate::config::testing::environment(&[
         ("SIDECAR_ZONE", "a"),
         ("SIDECAR_API_TOKEN", "old"),
         ("SIDECAR_REGION", "b"),

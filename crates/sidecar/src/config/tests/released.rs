@@ -3,7 +3,7 @@
 use clap::CommandFactory as _;
 use host::released;
 
-use super::{environment, resolve};
+use crate::config::testing::{environment, resolve};
 use crate::{
     cli::Cli,
     config::{ValueOrigin, variables::COMMAND_ADDRESS},
