@@ -44,7 +44,10 @@ use catalog::LocalHost;
 use cluster::{status::ClusterStatus, writer::WriterCommand};
 use discovery::{Sources, docker::jobs::Jobs};
 use health::Checks;
-use host::journal::{Cursor, Journal, SharedJournal};
+use host::{
+    journal::{Cursor, Journal, SharedJournal},
+    version::Version,
+};
 use net::{
     advertise::{Advertised, Rule},
     resolver::Resolver,
@@ -71,6 +74,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 /// State that all components share, and the means to stop them.
 struct Agent {
     config: Config,
+    version: Version<'static>,
     /// Advertised address, at which peers reach this host.
     advertise_tx: watch::Sender<IpAddr>,
     /// Facts about this host on which its routes depend.
@@ -116,10 +120,15 @@ struct RunningAgent {
 ///
 /// # Errors
 /// If gossip cannot start: its port is in use, or its keys or metadata are invalid.
-pub async fn run(config: Config, flags: &AgentFlags, mut signals: Signals) -> anyhow::Result<()> {
+pub async fn run(
+    config: Config,
+    version: Version<'static>,
+    flags: &AgentFlags,
+    mut signals: Signals,
+) -> anyhow::Result<()> {
     let mut next = Some(config);
     while let Some(config) = next {
-        next = run_member(config, flags, &mut signals).await?;
+        next = run_member(config, version, flags, &mut signals).await?;
     }
     Ok(())
 }
@@ -127,11 +136,12 @@ pub async fn run(config: Config, flags: &AgentFlags, mut signals: Signals) -> an
 /// Runs the agent under one name and join line. Returns the next configuration if one of them has changed.
 async fn run_member(
     config: Config,
+    version: Version<'static>,
     flags: &AgentFlags,
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Config>> {
     let renamed = host_name::renamed(config.node_name.clone(), || flags.resolve().ok());
-    startup_log::log_settings(&config);
+    startup_log::log_settings(&config, version);
     raise_descriptor_limit();
     let mut reporter = Reporter::default();
     let warnings = config.warnings.iter();
@@ -151,6 +161,7 @@ async fn run_member(
             _ => advertised.ip,
         },
         config,
+        version,
         resolver,
         statuses: Statuses::default(),
         reloads_tx: signals.reloads_tx.clone(),

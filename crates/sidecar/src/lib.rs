@@ -24,7 +24,7 @@ pub mod terminal;
 use host::version::Version;
 
 /// Version of this program. `build.rs` finds the commit.
-const VERSION: Version<'static> = Version {
+pub const VERSION: Version<'static> = Version {
     number: env!("CARGO_PKG_VERSION"),
     commit: env!("BUILD_COMMIT"),
 };

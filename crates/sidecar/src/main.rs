@@ -115,7 +115,7 @@ fn run_agent(cli: &Cli) -> anyhow::Result<()> {
     run_until_signal(|signals| {
         let config = resolve(cli)?;
         logging::start(config.log_level, config.log_format);
-        Ok(agent::run(config, &cli.agent, signals))
+        Ok(agent::run(config, sidecar::VERSION, &cli.agent, signals))
     })
 }
 

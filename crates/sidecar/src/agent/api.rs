@@ -90,7 +90,7 @@ impl Agent {
             status: status.clone(),
             ready_rx: inputs.ready_rx.clone(),
             started: SystemTime::now(),
-            version: crate::VERSION,
+            version: self.version,
         });
         if let Some(receiver) = &self.config.stats {
             let (name, resolver) = (self.config.node_name.clone(), self.resolver.clone());

@@ -147,7 +147,7 @@ impl Agent {
             tunnels: (keyring.is_some() && cfg!(target_os = "linux")).then_some(tunnels),
             host_key: keys.map(|keys| keys.own.fingerprint),
             started: Some(cluster::writer::now().wall),
-            version: Some(crate::VERSION),
+            version: Some(self.version),
             membership: Some(members.membership()),
             ..MemberMeta::new(&config.cluster_name)
         };

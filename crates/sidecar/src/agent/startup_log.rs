@@ -9,6 +9,7 @@ use std::{
 };
 
 use catalog::Snapshot;
+use host::version::Version;
 use routes::View;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -32,12 +33,12 @@ const SHARED_SETTINGS: [&str; 6] = [
 ];
 
 /// Logs the version and the changed settings, before any socket is opened.
-pub(super) fn log_settings(config: &Config) {
+pub(super) fn log_settings(config: &Config, version: Version<'_>) {
     info!(
         host = config.node_name,
         cluster = config.cluster_name,
         "sidecar {} starts",
-        crate::VERSION
+        version
     );
     let chosen = config.chosen();
     if !chosen.is_empty() {
