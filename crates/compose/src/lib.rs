@@ -5,7 +5,7 @@
 //! decisions are pure: `plan` gives each service its role, `guards` and `data` refuse what would lose data, `recreation`
 //! decides which containers keep their settings, `override_file` writes the result, and `coverage` compares it with the
 //! services that Compose starts.
-//! `deploy` applies such a file without an outage. Flags and output are in `sidecar/commands/compose/`.
+//! `deploy` applies such a file without an outage. Flags and output are in `client/commands/compose/`.
 
 #![cfg(target_os = "linux")]
 

@@ -22,6 +22,7 @@ pub mod released;
 pub mod repeated_failure;
 pub mod secret_file;
 pub mod shell_words;
+pub mod signals;
 pub mod state_file;
 pub mod suggest;
 pub mod task;

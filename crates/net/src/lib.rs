@@ -1,6 +1,7 @@
 //! Names, addresses and outgoing connections. No code here calls libc's resolver.
 
 pub mod advertise;
+pub mod api_beacon;
 pub mod api_entrance;
 pub mod bind_address;
 mod certificate;

@@ -6,13 +6,12 @@ use clap::{
     CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     error::{ContextKind, ContextValue, ErrorKind},
 };
-
-use crate::{
-    commands::{self},
-    config::{AgentFlags, row::Variable, variables},
-    haproxy_api::settings::HaproxyApiFlags,
+use client::{
+    commands,
     terminal::{EXIT_CODES_HELP, Exit},
 };
+use config::{AgentFlags, row::Variable, variables};
+use haproxy_api::settings::HaproxyApiFlags;
 use host::suggest::Vocabulary;
 use keys::token::{self, JoinToken, TokenError};
 

@@ -3,21 +3,21 @@
 use std::{env, net::SocketAddr, process::ExitCode};
 
 use clap::CommandFactory as _;
+use client::{
+    commands, keygen, static_check,
+    terminal::{Exit, Failure, Output},
+};
+use config::LogFormat;
 use control::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
 use control::worker;
+use demo::sample_service;
+use haproxy_api::settings::HaproxyApiFlags;
 use host::process;
+use host::signals::Signals;
 use sidecar::{
-    agent,
     cli::{self, Cli, Command, StaticAction},
-    commands,
-    config::{self, LogFormat},
-    demo,
-    haproxy_api::{self, settings::HaproxyApiFlags},
-    keygen, logging, man_page, sample_service,
-    signals::Signals,
-    static_check,
-    terminal::{Exit, Failure, Output},
+    man_page,
 };
 
 fn main() -> ExitCode {

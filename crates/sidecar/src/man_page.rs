@@ -2,8 +2,8 @@
 //! help uses. Pure.
 
 use clap::{Arg, Command};
-
-use crate::{config::variables::VARIABLES, terminal::EXIT_CODES_HELP};
+use client::terminal::EXIT_CODES_HELP;
+use config::variables::VARIABLES;
 
 const SIGNALS: [(&str, &str); 3] = [
     ("SIGTERM, SIGINT", "Leave the cluster and stop"),

@@ -19,6 +19,7 @@ use api::{
     api_tokens,
     http::{Tls, TlsFiles},
 };
+use config::{Config, Flags, LogFormat};
 use control::envoy::service_settings::SettingsByService;
 use data_encoding::{BASE64, HEXLOWER};
 use discovery::{
@@ -27,6 +28,7 @@ use discovery::{
     static_file::{self, StaticConfig},
 };
 use futures_util::future::join_all;
+use haproxy_api::settings::{HaproxyApiFlags, Settings};
 use host::{command::SECRETS, lock};
 use keys::{key_file, store::state_files, token::JoinToken};
 use memberlist::Key;
@@ -37,11 +39,6 @@ use proptest::{
     test_runner::TestRunner,
 };
 use serde_json::{Value, json};
-use sidecar::{
-    config::{Config, Flags, LogFormat},
-    haproxy_api::settings::{HaproxyApiFlags, Settings},
-    logging,
-};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

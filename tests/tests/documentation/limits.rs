@@ -70,7 +70,7 @@ tokens | api/src/api_tokens.rs TOKENS_MAX
 `timeout` of a drain | api/src/http/commands.rs DRAIN_TIMEOUT_MAX
 `timeout` of a wait | api/src/http/v2/wait.rs TIMEOUT_MAX
 instances that `wait` tracks | api/src/http/v2/wait.rs INSTANCES_MAX
-document that a command reads | sidecar/src/api_client/agent.rs DOCUMENT_BYTES_MAX
+document that a command reads | client/src/api_client/agent.rs DOCUMENT_BYTES_MAX
 endpoints of the built-in proxy in `/metrics` | api/src/metrics/plane.rs ENDPOINTS_MAX
 services in `/metrics` | api/src/metrics/outages.rs SERVICES_MAX
 duration of a profile | api/src/http/profile.rs SECONDS_MAX

@@ -222,9 +222,8 @@ fn links_resolve() {
 
 #[test]
 fn every_variable_is_known_to_the_program() {
-    let sources = ["config/variables.rs", "haproxy_api/settings.rs"].map(|name| {
-        fs::read_to_string(project().join("crates/sidecar/src").join(name)).expect(name)
-    });
+    let sources = ["config/src/variables.rs", "haproxy-api/src/settings.rs"]
+        .map(|name| fs::read_to_string(project().join("crates").join(name)).expect(name));
     let sources = sources.concat();
     for page in Page::all() {
         let is_part =

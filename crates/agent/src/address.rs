@@ -1,0 +1,123 @@
+//! Advertised address of a running agent: chosen at the start, and updated when interfaces, routes or seeds change.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use catalog::LocalHost;
+use cluster::status::ClusterStatus;
+use config::{
+    Config,
+    advertise::{AddressSelector, no_address},
+};
+use net::{
+    advertise::{Advertised, Rule},
+    interfaces::{Reach, interfaces, reach},
+};
+use problem::Reporter;
+use tokio::sync::watch;
+use tracing::info;
+
+use super::Agent;
+
+/// Interval between checks of the network interfaces. One check takes about 50 µs.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the facts about this host that are known at the start.
+pub(super) fn local_host(config: &Config, advertised: IpAddr) -> LocalHost {
+    LocalHost {
+        address: Some(advertised),
+        bind: Some(config.bind_ip),
+        inner: inner_addresses(),
+        is_private: config.gossip_security.is_private,
+        ..LocalHost::default()
+    }
+}
+
+/// Returns the addresses of bridges inside this host, such as Docker's.
+fn inner_addresses() -> BTreeSet<IpAddr> {
+    let interfaces = interfaces();
+    let inner = interfaces
+        .iter()
+        .filter(|interface| reach(interface, &interfaces) == Reach::Inside);
+    inner
+        .flat_map(|interface| interface.addresses.iter().copied())
+        .collect()
+}
+
+/// Returns the socket address for gossip. IPv6 peers cannot reach a socket that is bound to IPv4 only, so an
+/// advertised IPv6 address turns `0.0.0.0` into `::`.
+pub(super) fn gossip_bind(config: &Config, advertised: &Advertised) -> SocketAddr {
+    let bind = config.gossip_bind;
+    let is_any_v4 = bind.ip() == IpAddr::from(Ipv4Addr::UNSPECIFIED);
+    if is_any_v4 && advertised.ip.is_ipv6() {
+        return SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), bind.port());
+    }
+    bind
+}
+
+/// Publishes the advertised address and the rule that chose it in the cluster status.
+pub(super) fn publish_address(
+    status_tx: &watch::Sender<ClusterStatus>,
+    advertised: &Advertised,
+    port: u16,
+) {
+    status_tx.send_modify(|cluster| {
+        cluster.advertised = Some(SocketAddr::new(advertised.ip, port));
+        cluster.chosen_by = advertised.rule.to_string();
+    });
+}
+
+impl Agent {
+    /// Announces a new address when the network changes.
+    pub(super) fn start_address_monitor(
+        &self,
+        mut selector: AddressSelector,
+        gossip: memberlist::Handle,
+        advertised: &Advertised,
+    ) {
+        // The agent serves its own host at 127.0.0.1 until there is an address.
+        let mut reporter = Reporter::default();
+        reporter.set((advertised.rule == Rule::Nothing).then(|| no_address().demoted()));
+        let bound = gossip.local_addr();
+        selector.is_v4_only = bound.is_ipv4();
+        let (advertise_tx, status_tx) =
+            (self.advertise_tx.clone(), self.statuses.cluster_tx.clone());
+        let host_tx = self.host_tx.clone();
+        self.spawn(async move {
+            let mut candidate = None;
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                host_tx.send_if_modified(|host| {
+                    let before = std::mem::replace(&mut host.inner, inner_addresses());
+                    before != host.inner
+                });
+                if selector.configured.is_some() {
+                    continue;
+                }
+                let current = *advertise_tx.borrow();
+                let chosen = selector.choose(Some(current)).await;
+                if chosen.ip == current || chosen.rule == Rule::Nothing {
+                    candidate = None;
+                    continue;
+                }
+                // An address often disappears for a moment only, so a new one has to be chosen in two checks in a
+                // row.
+                if candidate.replace(chosen.ip) != Some(chosen.ip) {
+                    continue;
+                }
+                info!(
+                    from = %current, to = %chosen.ip, chosen_by = %chosen.rule,
+                    "this host's address has changed; announcing the new one"
+                );
+                reporter.set(None);
+                publish_address(&status_tx, &chosen, bound.port());
+                gossip.set_advertise(chosen.ip).await;
+                advertise_tx.send_replace(chosen.ip);
+                host_tx.send_modify(|host| host.address = Some(chosen.ip));
+            }
+        });
+    }
+}

@@ -1,0 +1,277 @@
+//! Start-up of the HTTP API and the web page, with their access rules.
+//!
+//! The agent runs without its API if the port is busy, and retries to bind it. If the gossip port is busy, the agent
+//! exits, so that its supervisor sees the fault.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use ::api::{
+    api_tokens::{self, TokenSource, Tokens},
+    explain::Engine,
+    http::{self, Access, Api, EventLog, Hosts, JoinRequest, MemberCommands, Role, Tls},
+    local_status::LocalStatus,
+    metrics::{Metrics, statsd},
+};
+use catalog::Change;
+use cluster::readiness;
+use history::collect::ClusterHistory;
+use host::{journal::Cursor, state_file::StateDirectory};
+use keys::store::KeyStore;
+use net::{api_beacon, port_trouble::AgentPort};
+use problem::Reporter;
+use proxy::plane::Reports;
+use routes::View;
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+use traffic::ClusterTraffic;
+
+use super::{Agent, join_state::JoinState, writer::Writer};
+
+/// Delay before the next attempt to bind a busy port.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Data sources of the API, and the receivers of its commands.
+pub(super) struct ApiInputs {
+    pub(super) views_rx: watch::Receiver<Arc<View>>,
+    pub(super) gossip: memberlist::Handle,
+    pub(super) plane: ::api::schema::Plane,
+    pub(super) reports: Reports,
+    pub(super) dns: Option<Arc<dns::SharedStatus>>,
+    pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
+    pub(super) changes: Cursor<Change>,
+    pub(super) history: ClusterHistory,
+    pub(super) traffic: ClusterTraffic,
+    pub(super) inventories: cluster::inventories::InventoryReader,
+    pub(super) keys: Option<Arc<KeyStore>>,
+    pub(super) state_directory: StateDirectory,
+    pub(super) join_tx: mpsc::Sender<JoinRequest>,
+    pub(super) locks_tx: mpsc::Sender<cluster::locks::Request>,
+    pub(super) join_state_rx: watch::Receiver<JoinState>,
+    pub(super) writer: Writer,
+}
+
+impl Agent {
+    /// Publishes the parts that `/ready` waits for: the steps of the start, a data plane that does not apply new
+    /// routes, a stale catalog, and a cluster that keeps this host out.
+    pub(super) fn start_readiness(
+        &self,
+        views_rx: &watch::Receiver<Arc<View>>,
+        is_following_rx: watch::Receiver<bool>,
+        is_current_rx: watch::Receiver<bool>,
+        is_excluded_rx: watch::Receiver<bool>,
+    ) -> watch::Receiver<Vec<&'static str>> {
+        let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().awaited.clone());
+        let publish = readiness::publish(
+            views_rx.clone(),
+            is_following_rx,
+            is_current_rx,
+            is_excluded_rx,
+            awaited_tx,
+        );
+        self.spawn(publish);
+        awaited_rx
+    }
+
+    fn start_metrics(&self, inputs: &ApiInputs, status: &LocalStatus) -> Arc<Metrics> {
+        let metrics = Arc::new(Metrics {
+            views_rx: inputs.views_rx.clone(),
+            gossip: inputs.gossip.clone(),
+            counters: inputs.writer.counters.clone(),
+            status: status.clone(),
+            ready_rx: inputs.ready_rx.clone(),
+            started: SystemTime::now(),
+            version: self.version,
+        });
+        if let Some(receiver) = &self.config.stats {
+            let (name, resolver) = (self.config.node_name.clone(), self.resolver.clone());
+            self.spawn(statsd::run(
+                receiver.clone(),
+                name,
+                metrics.clone(),
+                resolver,
+            ));
+        }
+        metrics
+    }
+
+    /// Starts the API, and logs how the next host can join once the address of the API is known.
+    pub(super) fn start_api(&self, inputs: ApiInputs) {
+        let config = &self.config;
+        let status = LocalStatus {
+            problems: problem::current,
+            sources_rx: self.statuses.sources_tx.subscribe(),
+            checks_rx: self.statuses.checks_tx.subscribe(),
+            listeners_rx: self.statuses.listeners_tx.subscribe(),
+            cluster_rx: self.statuses.cluster_tx.subscribe(),
+            planes: inputs.reports.clone(),
+            calls: inputs.traffic.own.clone(),
+            dns: inputs.dns.clone(),
+        };
+        let metrics = self.start_metrics(&inputs, &status);
+        let api_logged = CancellationToken::new();
+        let (ready_rx, views_rx) = (inputs.ready_rx.clone(), inputs.views_rx.clone());
+        self.start_startup_log(api_logged.clone(), ready_rx, views_rx, inputs.join_state_rx);
+        let gossip = inputs.gossip;
+        let hosts = Arc::new(Hosts::new(
+            inputs.views_rx.clone(),
+            gossip.members_changed(),
+        ));
+        let event_log = Arc::new(EventLog::starting_now());
+        self.spawn(event_log.clone().run(inputs.changes));
+        let has_engine = match &config.discovery {
+            config::Discovery::Automatic => true,
+            config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),
+        };
+        let api = Api {
+            views_rx: inputs.views_rx,
+            local: status,
+            envoy_v1: http::EnvoyV1 {
+                bind: config.bind_ip,
+                use_hostnames: config.haproxy.use_hostnames,
+                entrance: self.api_entrance(),
+            },
+            routing_tx: inputs.writer.routing_tx,
+            history: inputs.history,
+            traffic: inputs.traffic,
+            access: Arc::new(self.access()),
+            tls: self.start_tls(),
+            metrics: Arc::new(move || metrics.render()),
+            ready_rx: inputs.ready_rx,
+            event_log,
+            hosts,
+            proxy: inputs.plane,
+            engine: has_engine.then(|| Engine {
+                endpoint: config.docker.clone(),
+                naming: config.docker_naming.clone(),
+                resolver: self.resolver.clone(),
+            }),
+            page: Arc::new(http::Page::load(config.api.page.as_deref())),
+            profiler: config.api.profiler.then(http::Profiler::default),
+            settings: config::print::document(config).into(),
+            encrypted: Arc::new(move || gossip.is_encrypting()),
+            role: Role::Member(Box::new(MemberCommands {
+                drain_tx: inputs.writer.drain_tx,
+                host_drain_tx: inputs.writer.host_drain_tx,
+                locks_tx: inputs.locks_tx,
+                departures: Some(inputs.writer.departures),
+                homes: Some(inputs.writer.homes),
+                inventories: Some(inputs.inventories),
+                drains_written_rx: inputs.writer.drains_written_rx,
+                keys: inputs.keys,
+                state_directory: inputs.state_directory,
+                join_tx: inputs.join_tx,
+            })),
+        };
+        self.start_http(api, api_logged);
+    }
+
+    /// Access rules of the API. They follow changes of the token file.
+    fn access(&self) -> Access {
+        let api = &self.config.api;
+        let tokens_rx = match &api.tokens {
+            TokenSource::None => None,
+            TokenSource::Given(tokens) => Some(watch::channel(Arc::new(tokens.clone())).1),
+            TokenSource::File(path) => {
+                let (tokens_tx, tokens_rx) = watch::channel(Arc::new(Tokens::default()));
+                let (path, shutdown) = (path.clone(), self.shutdown.clone());
+                host::task::spawn_tracked(
+                    &self.tasks,
+                    api_tokens::follow(path, tokens_tx, shutdown),
+                );
+                Some(tokens_rx)
+            }
+        };
+        // Hosts that were set up by settings stay open, as scripts may rely on that.
+        Access::new(tokens_rx, api.token_reads, api.names.clone())
+            .with_closed_to_public(self.config.has_stored_line)
+    }
+
+    fn start_tls(&self) -> Option<Tls> {
+        let files = self.config.api.tls.clone()?;
+        let (tls, reloader) = Tls::new();
+        self.spawn(reloader.follow(files, self.reloads_tx.subscribe()));
+        Some(tls)
+    }
+
+    /// Serves the API. Cancels `api_logged` after logging the URL of the page, or the reason why the port cannot be
+    /// bound yet.
+    fn start_http(&self, api: Api, api_logged: CancellationToken) {
+        self.spawn(http::poll_status(api.clone()));
+        let (address, entrance) = (self.config.http_bind, self.api_entrance().address);
+        let page_url = page_url(address, self.advertised(), api.tls.is_some());
+        let shutdown = self.shutdown.clone();
+        host::task::spawn_tracked(&self.tasks, async move {
+            let bound = shutdown.run_until_cancelled(bind_api(address, &api_logged));
+            let Some(listener) = bound.await else {
+                return;
+            };
+            let mut listeners = vec![listener];
+            match TcpListener::bind(entrance).await {
+                Ok(listener) => listeners.push(listener),
+                // As expected if the first listener has all addresses. Otherwise the data planes are refused, and report that.
+                Err(error) => debug!(%entrance, %error, "no second listener of the API"),
+            }
+            let beacon = api_beacon::publish(address);
+            info!("page and API are at {page_url}");
+            api_logged.cancel();
+            let ends = shutdown.clone();
+            let serve = http::serve(listeners, api, shutdown);
+            // Withdraw the address at once: the next agent publishes its own while the last connections of this one
+            // drain.
+            let withdraw = async {
+                ends.cancelled().await;
+                drop(beacon);
+            };
+            tokio::join!(serve, withdraw);
+        });
+    }
+}
+
+/// URL of the page. If the API is bound to all addresses, the URL has the advertised one.
+fn page_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String {
+    let ip = Some(bound.ip()).filter(|ip| !ip.is_unspecified());
+    let ip = ip.unwrap_or(advertised);
+    let scheme = if is_encrypted { "https" } else { "http" };
+    format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
+}
+
+/// Binds the API port, and retries while another process uses it. Reports the first failure and then cancels `api_logged`.
+async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpListener {
+    let mut reporter = Reporter::default();
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => return listener,
+            Err(error) if !api_logged.is_cancelled() => {
+                let explain = move || AgentPort::Api.problem(address, &error);
+                reporter.set(host::task::spawn_blocking(explain).await);
+                api_logged.cancel();
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_url_has_the_bound_address_or_else_the_advertised_one() {
+        let url = |bound: &str, is_encrypted| {
+            let advertised = "10.0.0.1".parse().unwrap();
+            page_url(bound.parse().unwrap(), advertised, is_encrypted)
+        };
+        assert_eq!(url("0.0.0.0:7777", false), "http://10.0.0.1:7777/");
+        assert_eq!(url("127.0.0.1:80", true), "https://127.0.0.1:80/");
+        assert_eq!(url("[::1]:7777", false), "http://[::1]:7777/");
+    }
+}

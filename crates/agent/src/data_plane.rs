@@ -1,0 +1,300 @@
+//! Start-up of the configured data plane.
+
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use api::schema;
+#[cfg(target_os = "linux")]
+use control::worker;
+use control::{
+    envoy::{self, EnvoyPlane},
+    kinds::{BuiltinPorts, Kind, Setup},
+    succession::{self, Fallback, Succession},
+};
+use keys::key_file::GossipKeys;
+use net::{bind_address, connector::Dialer, http_client::HttpClient};
+use problem::{Problem, Reporter};
+use proxy::{
+    builtin,
+    plane::{Plane, Planes, Predecessor},
+};
+use routes::View;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use super::Agent;
+
+/// Interval of the checks whether the host still has the bind address.
+const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Directory of the socket for stand-ins, below the state directory. Their containers have its path, so it must not change.
+pub(super) const STAND_INS: &str = "stand-ins";
+
+impl Agent {
+    /// Starts the configured data plane, and the xDS server beside it.
+    pub(super) fn start_proxy(
+        &self,
+        views_rx: &watch::Receiver<Arc<View>>,
+        state_directory: Option<&Path>,
+    ) -> (Planes, schema::Plane) {
+        let planes = Planes {
+            vacated: CancellationToken::new(),
+            leaving: self.leaving.clone(),
+            ..Planes::new(views_rx.clone(), self.shutdown.clone())
+        };
+        let kind = self.config.proxy;
+        let mut others = planes.clone();
+        if kind.builtin_ports() == BuiltinPorts::Fallback {
+            let (delayed, forward) = succession::behind_fallback(&planes);
+            others = delayed;
+            self.spawn(forward);
+        }
+        let (predecessor_tx, predecessor_rx) = watch::channel(Predecessor::Absent);
+        let bind_ip = (kind != Kind::None).then(|| self.start_planes(kind, &others));
+        match bind_ip {
+            Some(bind) => self.spawn(control::closed_ports::run(planes.clone(), bind)),
+            None => info!("no data plane: SIDECAR_PROXY is none"),
+        }
+        let stand_ins = state_directory.map(|directory| directory.join(STAND_INS));
+        if let Some(directory) = &stand_ins {
+            // The proxy may start later, and reports a failure. The engine would create the directory for root.
+            let _ = std::fs::create_dir(directory);
+        }
+        if self.has_builtin() {
+            self.start_builtin(
+                bind_ip.unwrap_or(self.config.bind_ip),
+                stand_ins.clone(),
+                &planes,
+                predecessor_rx,
+            );
+        }
+        self.spawn(super::stand_ins::watch(
+            self.host_tx.subscribe(),
+            planes.clone(),
+        ));
+        self.start_xds(&others, bind_ip.filter(|_| kind == Kind::Envoy));
+        self.start_succession(planes.clone(), bind_ip, predecessor_tx);
+        let plane = kind.name().into();
+        let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
+            path: directory.display().to_string(),
+            container: host::container::own_id(),
+            locks: true,
+        });
+        (
+            planes,
+            schema::Plane {
+                plane,
+                bind_ip,
+                stand_ins,
+            },
+        )
+    }
+
+    /// Starts the data planes of this kind other than the built-in proxy, and returns the address that all serve.
+    fn start_planes(&self, kind: Kind, planes: &Planes) -> IpAddr {
+        let config = &self.config;
+        let of_envoy = (config.envoy.bind_ip).filter(|_| kind == Kind::Envoy);
+        let bind = self.bind(of_envoy.unwrap_or(config.bind_ip), kind.title());
+        kind.start(Setup {
+            planes,
+            tasks: &self.tasks,
+            bind,
+            gossip_port: config.gossip_bind.port(),
+            reserved_ports: self.agent_ports(),
+            control_group: config.control_group.clone(),
+            haproxy: config.haproxy.clone(),
+            envoy_admin: envoy::Admin::new(
+                config.envoy.admin.clone(),
+                HttpClient::new(Dialer::new(self.resolver.clone())),
+            ),
+        });
+        bind
+    }
+
+    /// Whether this host needs the built-in proxy. Without a data plane, it does for the tunnels of other hosts.
+    fn has_builtin(&self) -> bool {
+        self.config.proxy != Kind::None || self.config.gossip_security.keys != GossipKeys::None
+    }
+
+    fn start_builtin(
+        &self,
+        bind: IpAddr,
+        stand_in_directory: Option<PathBuf>,
+        planes: &Planes,
+        predecessor_rx: watch::Receiver<Predecessor>,
+    ) {
+        let builtin = self.builtin(bind, stand_in_directory);
+        match self.config.proxy.builtin_ports() {
+            BuiltinPorts::All => host::task::spawn_tracked(&self.tasks, planes.drive(builtin)),
+            share => {
+                let fallback = Fallback::new(
+                    builtin,
+                    share,
+                    self.config.gossip_bind.port(),
+                    predecessor_rx,
+                );
+                host::task::spawn_tracked(&self.tasks, planes.drive(fallback))
+            }
+        };
+    }
+
+    /// Starts the xDS server. It runs beside any other data plane and by default, as in Go Sidecar. `bind` is present
+    /// if Envoy is the data plane.
+    fn start_xds(&self, planes: &Planes, bind: Option<IpAddr>) {
+        let config = &self.config.envoy;
+        let settings = envoy::Settings {
+            node: self.config.node_name.clone(),
+            port: config.grpc_port,
+            bind: bind.or(config.bind_ip).unwrap_or(self.config.bind_ip),
+            hostnames: config.use_hostnames.then(|| self.resolver.clone()),
+            settings_file: config.settings_file.clone(),
+            is_needed: bind.is_some(),
+        };
+        if config.use_grpc_api {
+            host::task::spawn_tracked(&self.tasks, planes.drive(EnvoyPlane::new(settings)));
+        } else if bind.is_some() {
+            let problem = Problem::failed("envoy", "xDS for Envoy is disabled");
+            self.report(
+                problem
+                    .because("ENVOY_USE_GRPC_API is false")
+                    .run("ENVOY_USE_GRPC_API=true"),
+            );
+        }
+    }
+
+    /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the agent.
+    fn builtin(&self, bind: IpAddr, stand_in_directory: Option<PathBuf>) -> impl Plane + use<> {
+        let options = builtin::Options {
+            limits: builtin::Limits {
+                response_timeout: self.config.proxy_response_timeout,
+                ..builtin::Limits::default()
+            },
+            access_log: self.config.proxy_access_log.clone(),
+            gossip_port: self.config.gossip_bind.port(),
+            gossip_ip: Some(self.config.gossip_bind.ip()).filter(|ip| !ip.is_unspecified()),
+            private_clients: self.config.private_clients.clone(),
+            stand_in_directory,
+        };
+        #[cfg(target_os = "linux")]
+        let plane = {
+            let config = &self.config;
+            let settings = worker::Settings {
+                bind,
+                gossip_port: config.gossip_bind.port(),
+                log_level: config.log_level.to_string(),
+                log_format: config.log_format,
+                threads: config.proxy_threads,
+                open_files: host::descriptors::limit(),
+                can_steer: self.host_tx.borrow().can_steer,
+                follows_exclusions: true,
+                options,
+            };
+            worker::WorkerPlane::new(settings, logging::write_line, self.shutdown.clone())
+        };
+        #[cfg(not(target_os = "linux"))]
+        let plane = builtin::BuiltinPlane::new(&options, bind, None);
+        plane
+    }
+
+    /// Ends the data planes of a predecessor with other settings, which serve this host until routing begins. Cancels
+    /// `proxy_ready` when the new ones serve.
+    fn start_succession(
+        &self,
+        planes: Planes,
+        bind: Option<IpAddr>,
+        predecessor_tx: watch::Sender<Predecessor>,
+    ) {
+        let gossip_port = self.config.gossip_bind.port();
+        let ready = self.proxy_ready.clone();
+        #[cfg(target_os = "linux")]
+        if let Some(rules) = succession::OldRules::find(gossip_port) {
+            let (views_rx, leaving) = (planes.views_rx.clone(), self.leaving.clone());
+            self.spawn(rules.retire(views_rx, ready.clone(), leaving));
+        }
+        let succession = Succession {
+            kind: self.config.proxy,
+            planes,
+            bind,
+            gossip_port,
+            haproxy: self.config.haproxy.clone(),
+            predecessor_tx,
+            ready,
+        };
+        #[cfg(target_os = "linux")]
+        let predecessor = worker::predecessor(gossip_port, self.has_builtin());
+        #[cfg(not(target_os = "linux"))]
+        let predecessor = std::future::ready(Predecessor::Absent);
+        self.spawn(succession.run(predecessor));
+    }
+
+    /// Like [`bind_ip`], but does not add the address of a seed: with that address on this host, too, the seed would
+    /// be unreachable from here.
+    fn bind(&self, wanted: IpAddr, plane: &str) -> IpAddr {
+        let mut seeds = self.config.seeds.iter();
+        let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
+        let (bind, problem) = if is_seed && !bind_address::is_present(wanted) {
+            let problem = bind_address::not_added(
+                wanted,
+                "a seed has this address, so it belongs to another host",
+            );
+            let remedy =
+                "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
+            (
+                bind_address::loopback(wanted),
+                Some(problem.fix(remedy).run("")),
+            )
+        } else {
+            bind_address::for_plane(wanted, plane)
+        };
+        self.publish_bind(bind);
+        self.spawn(async move {
+            let mut reporter = Reporter::default();
+            loop {
+                let is_removed = !bind_address::is_present(bind);
+                let removed = is_removed.then(|| {
+                    bind_address::missing(bind)
+                        .because("it was removed, so services are unreachable")
+                });
+                reporter.set(problem.clone().or(removed));
+                tokio::time::sleep(BIND_CHECK_INTERVAL).await;
+            }
+        });
+        bind
+    }
+
+    /// Publishes the address of the services and what the proxy can do there, on which the routes depend.
+    fn publish_bind(&self, bind: IpAddr) {
+        self.host_tx.send_modify(|host| {
+            host.bind = Some(bind);
+            #[cfg(target_os = "linux")]
+            {
+                host.can_redirect = proxy::nft::can_redirect(bind, self.config.gossip_bind.port());
+                host.can_steer = host.address != Some(bind) && proxy::steering::can_steer(bind);
+            }
+            host.agent_ports = self.agent_ports();
+            host.agent_ports.extend(
+                self.config
+                    .envoy
+                    .use_grpc_api
+                    .then_some(self.config.envoy.grpc_port),
+            );
+            host.has_other_proxy = self.config.proxy.builtin_ports() == BuiltinPorts::Fallback;
+        });
+    }
+
+    /// Ports of the agent itself, which are reserved and cannot be service ports.
+    pub(super) fn agent_ports(&self) -> Vec<u16> {
+        let config = &self.config;
+        let own = [
+            Some(config.http_bind),
+            Some(config.gossip_bind),
+            config.dns.bind,
+        ];
+        own.into_iter().flatten().map(|bind| bind.port()).collect()
+    }
+}

@@ -1,0 +1,95 @@
+//! Start-up of the DNS server, if it is configured.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
+
+use dns::{self, Facts, SharedStatus};
+use routes::{View, is_loopback};
+use tokio::sync::watch;
+
+use super::Agent;
+
+impl Agent {
+    /// Starts the DNS server. It resolves the names of services to `services`, the address of the data plane.
+    pub(super) fn start_dns(
+        &self,
+        services: Option<IpAddr>,
+        views_rx: &watch::Receiver<Arc<View>>,
+    ) -> Option<Arc<SharedStatus>> {
+        let config = &self.config.dns;
+        let address = config.bind?;
+        let facts = Facts {
+            ttl: config.ttl,
+            services: services.map(|ip| reachable_ip(ip, self.advertised())),
+            server: reachable_ip(address.ip(), self.advertised()),
+            is_private: self.config.gossip_security.is_private,
+            one_machine: is_loopback(&self.chosen_address),
+        };
+        let status = Arc::new(SharedStatus::default());
+        let (server_status, views_rx, shutdown) =
+            (status.clone(), views_rx.clone(), self.shutdown.clone());
+        #[cfg(target_os = "linux")]
+        if let Some(ip) = services.filter(|ip| *ip == address.ip() || address.ip().is_unspecified())
+        {
+            self.register_zone((ip, address.port()).into());
+        }
+        self.tasks
+            .spawn_blocking(move || dns::run(address, facts, views_rx, &server_status, &shutdown));
+        Some(status)
+    }
+
+    /// Registers the zone with systemd-resolved until this host leaves. Only the address of the services, which is the agent's
+    /// own, may be put on a second interface.
+    #[cfg(target_os = "linux")]
+    fn register_zone(&self, server: std::net::SocketAddr) {
+        let ip = server.ip();
+        if ip.is_unspecified() || is_loopback(&ip) || ip == self.advertised() {
+            return;
+        }
+        if let Err(error) = net::linux::resolved_link::register("sidecar", server) {
+            return tracing::info!(%error, "the zone is not registered with systemd-resolved");
+        }
+        let (leaving, shutdown) = (self.leaving.clone(), self.shutdown.clone());
+        host::task::spawn_tracked(&self.tasks, async move {
+            shutdown.cancelled().await;
+            if leaving.is_cancelled() {
+                host::task::blocking(net::linux::resolved_link::unregister).await;
+            }
+        });
+    }
+}
+
+/// Returns `ip`, or for an unspecified address one that clients can use.
+fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
+    if !ip.is_unspecified() {
+        return ip;
+    }
+    // A socket that is bound to `0.0.0.0` does not accept IPv6.
+    if ip.is_ipv4() && advertised.is_ipv6() {
+        return Ipv4Addr::LOCALHOST.into();
+    }
+    advertised
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unspecified_addresses_resolve_to_a_reachable_one() {
+        for (ip, advertised, expected) in [
+            ("192.168.168.168", "10.0.0.1", "192.168.168.168"),
+            ("127.0.0.1", "10.0.0.1", "127.0.0.1"),
+            ("0.0.0.0", "10.0.0.1", "10.0.0.1"),
+            ("::", "10.0.0.1", "10.0.0.1"),
+            ("::", "2001:db8::1", "2001:db8::1"),
+            ("0.0.0.0", "2001:db8::1", "127.0.0.1"),
+        ] {
+            let [ip, advertised, expected] =
+                [ip, advertised, expected].map(|text| text.parse::<IpAddr>().unwrap());
+            assert_eq!(reachable_ip(ip, advertised), expected, "{ip} {advertised}");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Start-up of gossip and of the tasks that need only gossip: keys, advertised address, reachability tests, and
+//! join.
+
+use std::sync::Arc;
+
+use cluster::{
+    attachment_state::Attachment,
+    data_homes::machine_copy::Namesake,
+    detached::{ReachProber, change_feed::Feed, follower::Follower},
+    gossip_delegate::CatalogDelegate,
+    join::{Joiner, KeyRenewal, known_members::KnownMembers},
+    member_meta::{self, MemberMeta, Tunnels},
+    peer_query::QueryResponder,
+    reachability::{self, broken_paths, problems},
+    readiness::JOIN_WITHIN,
+    writer::{WriterCommand, suspend::SuspendDetector},
+};
+use config::advertise::AddressSelector;
+use keys::{
+    guest_connection::IncomingGuest, join::seed_key_exchange::SeedKeys, key_file, store::KeyStore,
+};
+use memberlist::StartError;
+use net::{advertise::Advertised, port_trouble::AgentPort};
+use routes::View;
+use tokio::sync::{mpsc, watch};
+
+use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StoredState};
+
+/// Maximum number of connections of other agents that wait for their task. Gossip admits no more at a time.
+const APP_CONNECTIONS_MAX: usize = 256;
+
+/// Running gossip, before the writer receives its events.
+pub(super) struct Gossip {
+    pub(super) handle: memberlist::Handle,
+    pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
+    pub(super) awake: Arc<SuspendDetector>,
+    /// Whether this machine is a copy of a home.
+    pub(super) namesake: Namesake,
+    /// Answers questions of other agents.
+    pub(super) responder: Arc<QueryResponder>,
+    /// The keys, if this agent was started with a join token.
+    pub(super) keys: Option<Arc<KeyStore>>,
+}
+
+impl Agent {
+    /// Returns gossip, and the guests that connect to this host.
+    pub(super) async fn start_gossip(
+        &self,
+        advertised: &Advertised,
+        selector: AddressSelector,
+        stored: &StoredState,
+        views_rx: &watch::Receiver<Arc<View>>,
+    ) -> anyhow::Result<(Gossip, mpsc::Receiver<IncomingGuest>)> {
+        let awake = Arc::new(SuspendDetector::new());
+        let responder = Arc::new(QueryResponder::default());
+        let feed = Arc::new(Feed::new(views_rx.clone()));
+        let state = CatalogDelegate {
+            feed: feed.clone(),
+            view_rx: views_rx.clone(),
+            awake: awake.clone(),
+            responder: responder.clone(),
+        };
+        let keys = self.open_keys(stored.directory.clone()).await?;
+        let config = self
+            .gossip_config(advertised, keys.as_ref(), &stored.members)
+            .await?;
+        let (connections_tx, connections_rx) = mpsc::channel(APP_CONNECTIONS_MAX);
+        let started = self
+            .start_member(config, Arc::new(state), views_rx, connections_tx)
+            .await;
+        let (handle, events_rx) = started.map_err(|error| match &error {
+            StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
+                anyhow::Error::from(AgentPort::Gossip.problem(*addr, source))
+            }
+            StartError::Config(_) => error.into(),
+        })?;
+        startup_log::log_gossip(advertised, &handle);
+        let namesake = self.start_copy_test(&handle, &responder, stored).await;
+        if namesake.is_copy {
+            // Members may have its address as a seed.
+            handle.set_detached(true).await;
+        } else {
+            self.start_known_members(&handle, stored).await;
+        }
+        let status_tx = &self.statuses.cluster_tx;
+        let own = self.config.node_name.clone();
+        self.spawn(problems::report(own, status_tx.subscribe()));
+        address::publish_address(status_tx, advertised, handle.local_addr().port());
+        self.start_address_monitor(selector, handle.clone(), advertised);
+        let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::PEERS_MAX);
+        let tester = reachability::answerer(handle.clone(), unreached_tx, views_rx.clone());
+        responder.start(tester);
+        feed.start(handle.clone());
+        self.spawn(broken_paths::watch(
+            handle.clone(),
+            unreached_rx,
+            status_tx.clone(),
+            self.host_tx.clone(),
+        ));
+        let (guests_tx, guests_rx) = mpsc::channel(APP_CONNECTIONS_MAX);
+        if let Some(keys) = &keys {
+            self.start_keys(keys, &handle, &responder, connections_rx, guests_tx);
+        }
+        let gossip = Gossip {
+            handle,
+            events_rx,
+            awake,
+            namesake,
+            responder,
+            keys: keys.and_then(|keys| keys.store),
+        };
+        Ok((gossip, guests_rx))
+    }
+
+    /// Looks for the members of the previous agent, and stores the present ones.
+    async fn start_known_members(&self, handle: &memberlist::Handle, stored: &StoredState) {
+        if stored.members.is_same_host {
+            handle.add_lost(stored.members.lost()).await;
+        }
+        let (members, directory) = (stored.members.clone(), stored.directory.clone());
+        host::task::spawn_tracked(
+            &self.tasks,
+            members.keep(directory, handle.clone(), self.shutdown.clone()),
+        );
+    }
+
+    async fn gossip_config(
+        &self,
+        advertised: &Advertised,
+        keys: Option<&HostKeys>,
+        members: &KnownMembers,
+    ) -> anyhow::Result<memberlist::Config> {
+        let config = &self.config;
+        let security = &config.gossip_security;
+        let document = keys.and_then(|keys| Some(keys.store.as_ref()?.gossip_document()));
+        let keyring = match &document {
+            Some(document) => Some(document.keyring()),
+            None => key_file::load(&security.keys).await?,
+        };
+        let tunnels = match security.is_private {
+            true => Tunnels::Required,
+            false => Tunnels::Accepted,
+        };
+        let meta = MemberMeta {
+            zone: &config.locality.zone,
+            region: &config.locality.region,
+            tunnels: (keyring.is_some() && cfg!(target_os = "linux")).then_some(tunnels),
+            host_key: keys.map(|keys| keys.own.fingerprint),
+            started: Some(cluster::writer::now().wall),
+            version: Some(self.version),
+            membership: Some(members.membership()),
+            ..MemberMeta::new(&config.cluster_name)
+        };
+        let (verify_incoming, verify_outgoing) = match &document {
+            Some(document) => (document.verifies_incoming(), document.verifies_outgoing()),
+            None => (security.verify_incoming, security.verify_outgoing),
+        };
+        Ok(memberlist::Config {
+            cluster_name: config.cluster_name.clone(),
+            bind: address::gossip_bind(config, advertised),
+            meta: meta.encode()?,
+            membership: Some(member_meta::MEMBERSHIP),
+            outsiders: members.outsiders.clone(),
+            lazy_push: Some(member_meta::is_ours),
+            delegate_versions: config.delegate_versions,
+            gossip_interval: config.gossip_interval,
+            gossip_messages: config.gossip_messages,
+            push_pull_interval: config.push_pull_interval,
+            handoff_queue_depth: config.handoff_queue_depth,
+            keyring,
+            verify_incoming,
+            verify_outgoing,
+            label: security.label.clone(),
+            allow_from: security.allow_from.clone(),
+            seed: rand::random(),
+            ..memberlist::Config::lan(&config.node_name, advertised.ip)
+        })
+    }
+
+    /// Starts the tests of this host's address, and the fetching of changes while it fails them. Returns whether the catalog is
+    /// current.
+    pub(super) fn start_attachment(
+        &self,
+        gossip: &memberlist::Handle,
+        views_rx: &watch::Receiver<Arc<View>>,
+        commands_tx: &mpsc::Sender<WriterCommand>,
+        keys: Option<Arc<KeyStore>>,
+    ) -> watch::Receiver<bool> {
+        let (attachment_tx, attachment_rx) = watch::channel(Attachment::Member);
+        let (is_current_tx, is_current_rx) = watch::channel(true);
+        let (unreaching_tx, unreaching_rx) = watch::channel(Vec::new());
+        if let Some(keys) = &keys {
+            keys.watch_attachment(attachment_rx.clone());
+        }
+        let prober = ReachProber {
+            gossip: gossip.clone(),
+            view_rx: views_rx.clone(),
+            advertise_rx: self.advertise_tx.subscribe(),
+            status_tx: self.statuses.cluster_tx.clone(),
+            attachment_tx,
+            unreaching_tx,
+            is_current_rx: is_current_rx.clone(),
+        };
+        self.spawn(prober.run());
+        let follower = Follower {
+            attachment_rx,
+            unreaching_rx,
+            gossip: gossip.clone(),
+            view_rx: views_rx.clone(),
+            advertise_rx: self.advertise_tx.subscribe(),
+            commands_tx: commands_tx.clone(),
+            keys: keys.map(|keys| Box::new(SeedKeys(keys)) as Box<dyn KeyRenewal>),
+            is_current_tx,
+        };
+        self.spawn(follower.run());
+        is_current_rx
+    }
+
+    pub(super) fn start_join(
+        &self,
+        gossip: memberlist::Handle,
+        commands_tx: mpsc::Sender<WriterCommand>,
+        keys: Option<Arc<KeyStore>>,
+        members: KnownMembers,
+    ) {
+        let timeout_tx = commands_tx.clone();
+        self.spawn(async move {
+            tokio::time::sleep(JOIN_WITHIN).await;
+            // The writer ignores the second report.
+            let _ = timeout_tx.send(WriterCommand::Joined).await;
+        });
+        let handle = gossip.clone();
+        let joined = async move || {
+            if !members.is_same_host && handle.members().len() <= 1 {
+                handle.add_lost(members.lost()).await;
+            }
+            // Fails only after the registry has stopped, which ends the agent anyway.
+            let _ = commands_tx.send(WriterCommand::Joined).await;
+        };
+        let joiner = Joiner::new(
+            self.config.join_settings(),
+            gossip,
+            self.advertise_tx.subscribe(),
+            self.resolver.clone(),
+            self.statuses.cluster_tx.clone(),
+        );
+        let joiner = match keys {
+            Some(keys) => joiner.with_key_renewal(Box::new(SeedKeys(keys))),
+            None => joiner,
+        };
+        host::task::spawn_tracked(&self.tasks, joiner.run(joined, self.shutdown.clone()));
+    }
+}

@@ -1,0 +1,144 @@
+//! Start-up of the keys: those of gossip, the host's key pair, and the connections in which agents exchange them.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Context as _;
+use catalog::{LocalHost, TunnelKey};
+use cluster::peer_query::QueryResponder;
+use config::Config;
+use host::{state_file::StateDirectory, task::blocking};
+use keys::{
+    background_sync,
+    exchange::{KeyServer, compat},
+    guest_connection::IncomingGuest,
+    key_file::{self, GossipKeys},
+    peer_connection::OwnHost,
+    problems,
+    store::{
+        KeyStore,
+        startup::{HostSettings, open_host},
+    },
+    trust::Trust,
+};
+use memberlist::{AppConnection, Handle};
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
+
+use super::Agent;
+
+/// Time between two looks for guests whose time is over. The proxy refuses them by itself, but keeps their targets until then.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The keys of a host that has a gossip key.
+pub(super) struct HostKeys {
+    /// The host with its key pair.
+    pub(super) own: OwnHost,
+    /// The gossip keys, if this agent was started with a join token.
+    pub(super) store: Option<Arc<KeyStore>>,
+}
+
+impl Agent {
+    /// Loads the keys, and gives the pair to the proxy. Without a gossip key, no peer could trust a pair, so there is none.
+    pub(super) async fn open_keys(
+        &self,
+        directory: StateDirectory,
+    ) -> anyhow::Result<Option<HostKeys>> {
+        if self.config.gossip_security.keys == GossipKeys::None {
+            return Ok(None);
+        }
+        let (config, ip) = (self.config.clone(), self.advertised());
+        let opened = blocking(move || -> std::io::Result<(HostKeys, TunnelKey)> {
+            let host = host_settings(&config, ip);
+            let GossipKeys::Token(token) = &config.gossip_security.keys else {
+                let (own, seed) = open_host(&directory, host)?;
+                return Ok((HostKeys { own, store: None }, seed));
+            };
+            let (store, seed) = KeyStore::open(directory, token, host)?;
+            let (own, store) = (store.own().clone(), Some(Arc::new(store)));
+            Ok((HostKeys { own, store }, seed))
+        });
+        let (keys, seed) = opened
+            .await
+            .context("cannot make a key pair for this host")?;
+        self.host_tx
+            .send_modify(|host| host.tunnel_trust.host_key = Some(seed));
+        if let Some(store) = &keys.store {
+            self.publish_trust(store);
+        }
+        Ok(Some(keys))
+    }
+
+    /// Publishes the expelled hosts and the guests now, so that the first routes have them, and after each change.
+    fn publish_trust(&self, store: &KeyStore) {
+        let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
+        publish_trust(&trust_rx.borrow_and_update(), &host_tx);
+        self.spawn(async move {
+            // The store has the sender.
+            while !matches!(
+                timeout(EXPIRY_INTERVAL, trust_rx.changed()).await,
+                Ok(Err(_))
+            ) {
+                publish_trust(&trust_rx.borrow_and_update(), &host_tx);
+            }
+        });
+    }
+
+    /// Follows changes of the keys, and answers other agents about them.
+    pub(super) fn start_keys(
+        &self,
+        keys: &HostKeys,
+        gossip: &Handle,
+        responder: &QueryResponder,
+        connections_rx: mpsc::Receiver<AppConnection>,
+        guests_tx: mpsc::Sender<IncomingGuest>,
+    ) {
+        self.spawn(problems::report_shared_pair(
+            keys.own.name.clone(),
+            gossip.clone(),
+        ));
+        if let Some((store, line)) = keys.store.as_ref().zip(self.config.line_source()) {
+            store.attach(gossip.clone());
+            compat::serve(responder, store.clone());
+            self.spawn(KeyServer::Store(store.clone(), guests_tx).serve(connections_rx));
+            self.spawn(problems::report(store.clone(), line));
+            self.spawn(background_sync::run(store.clone(), gossip.clone()));
+            return;
+        }
+        self.spawn(KeyServer::OwnKeys(keys.own.clone(), gossip.clone()).serve(connections_rx));
+        self.spawn(problems::report_own_keys(gossip.clone()));
+        compat::serve_own_keys(responder, gossip.clone());
+        if let GossipKeys::File(path) = &self.config.gossip_security.keys {
+            let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
+            host::task::spawn_tracked(&self.tasks, follow);
+        }
+    }
+}
+
+pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostSettings<'_> {
+    HostSettings {
+        name: &config.node_name,
+        ip,
+        cluster: &config.cluster_name,
+        label: &config.gossip_security.label,
+    }
+}
+
+fn publish_trust(trust: &Trust, host_tx: &watch::Sender<LocalHost>) {
+    let (now, guests) = (SystemTime::now().into(), trust.roster.guests.iter());
+    let valid = guests.filter(|(_, guest)| guest.is_valid(now));
+    let guests = BTreeMap::from_iter(valid.map(|(key, guest)| (*key, guest.access.clone())));
+    let expelled = trust.roster.expelled();
+    host_tx.send_if_modified(|host| {
+        let published = &mut host.tunnel_trust;
+        let has_changed = published.expelled != expelled || published.guests != guests;
+        (published.expelled, published.guests) = (expelled, guests);
+        has_changed
+    });
+}

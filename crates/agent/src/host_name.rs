@@ -1,0 +1,30 @@
+//! Watch on the name of the host, which DHCP or cloud-init may set after the agent has started.
+
+use std::time::Duration;
+
+use config::Config;
+use tracing::info;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Names of a host without a name, as after the loss of a DHCP lease.
+const PLACEHOLDERS: [&str; 3] = ["localhost", "localhost.localdomain", "(none)"];
+
+/// Waits until a new host name gives a valid configuration with another node name than `name`, and returns it.
+pub(super) async fn renamed(name: String, resolve: impl Fn() -> Option<Config>) -> Config {
+    let mut seen = name.clone();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let before = std::mem::replace(&mut seen, config::hostname());
+        if seen != before
+            && !PLACEHOLDERS.contains(&seen.as_str())
+            && let Some(config) = resolve().filter(|config| config.node_name != name)
+        {
+            info!(
+                from = name,
+                to = seen,
+                "this host's name has changed; joining again under the new one"
+            );
+            return config;
+        }
+    }
+}

@@ -1,0 +1,451 @@
+//! The agent's side of `sidecar join`, and of `sidecar invite` on a host without a key.
+//!
+//! A command changes one thing, the stored join line, and only after the line's cluster has admitted this host. The agent then
+//! starts anew in its process, as it would with that line in its settings. Its data plane goes on meanwhile.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use ::api::{http::JoinRequest, schema::Joined};
+use cluster::{
+    join::{
+        is_own,
+        known_members::KnownMembers,
+        resolve,
+        seeds::{LineSource, Seed, Seeds},
+    },
+    member_meta,
+};
+use config::{AgentFlags, Config, Purpose, advertise::advertise_address, seeds_of};
+use host::{signals::Stop, state_file::StateDirectory, task::blocking, text::some_of};
+use keys::{
+    commands::JoinOrder,
+    join::trial_join::{Admission, Candidate},
+    key_file::GossipKeys,
+    store::{
+        KeyStore,
+        join_line_file::{self, LINE_FILE},
+        startup::StoredCluster,
+        state_files::{self, FirstKeyError, KEYS_FILE},
+    },
+    token::JoinToken,
+};
+use memberlist::{Handle, Subnet};
+use net::bind_address;
+use problem::Problem;
+use tokio::sync::mpsc;
+use tracing::info;
+
+use super::{Agent, host_keys::host_settings};
+
+/// Part of the agent in problems.
+const PART: &str = "join";
+/// Maximum number of hosts that a message names.
+const NAMED_MAX: usize = 4;
+
+/// Receiver of the commands. It takes one at a time.
+pub(super) struct JoinCommands {
+    requests_rx: mpsc::Receiver<JoinRequest>,
+    gossip: Handle,
+    keys: Option<Arc<KeyStore>>,
+    directory: StateDirectory,
+}
+
+/// A join line that is stored, and not in use yet.
+pub(super) struct NewLine {
+    /// The configuration with it.
+    pub(super) config: Config,
+    /// [`Stop::Restart`] if the host stays with its present members.
+    pub(super) stop: Stop,
+}
+
+/// The result of a command's tests.
+enum Decision {
+    /// This host is in the cluster of the line already.
+    Keep,
+    /// It takes the line. Without an admission, it stays in its cluster or is the first host.
+    Take(JoinToken, Box<NewLine>, Option<Admission>),
+}
+
+impl JoinCommands {
+    pub(super) fn new(
+        gossip: &Handle,
+        keys: Option<Arc<KeyStore>>,
+        directory: &StateDirectory,
+    ) -> (Self, mpsc::Sender<JoinRequest>) {
+        let (requests_tx, requests_rx) = mpsc::channel(1);
+        let commands = Self {
+            requests_rx,
+            gossip: gossip.clone(),
+            keys,
+            directory: directory.clone(),
+        };
+        (commands, requests_tx)
+    }
+
+    /// Carries out commands until one has stored a line.
+    pub(super) async fn next_line(&mut self, agent: &Agent, flags: &AgentFlags) -> NewLine {
+        while let Some(JoinRequest {
+            order,
+            mut reply_tx,
+        }) = self.requests_rx.recv().await
+        {
+            let decision = tokio::select! {
+                decision = self.decide(agent, flags, order) => decision,
+                () = reply_tx.closed() => Err(Problem::failed(PART, "the command was interrupted")),
+            };
+            let outcome = async { self.carry_out(decision?).await }.await;
+            let (reply, new_line) = match outcome {
+                Ok((joined, new_line)) => (Ok(joined), new_line),
+                Err(problem) => (Err(problem), None),
+            };
+            // The client may have been interrupted.
+            let _ = reply_tx.send(reply);
+            if let Some(new_line) = new_line {
+                info!("this host has a new join line in {LINE_FILE}; starting anew with it");
+                self.requests_rx.close();
+                return new_line;
+            }
+            self.set_moving(false);
+        }
+        std::future::pending().await
+    }
+
+    /// Prepares the state directory for the new line, once the agent has stopped writing to it.
+    pub(super) async fn finish(self, new_line: &NewLine) {
+        if new_line.stop == Stop::Leave {
+            blocking(move || KnownMembers::forget(&self.directory)).await;
+        }
+    }
+
+    async fn decide(
+        &self,
+        agent: &Agent,
+        flags: &AgentFlags,
+        order: JoinOrder,
+    ) -> Result<Decision, Problem> {
+        match order.line.as_deref().map(JoinToken::parse) {
+            None => self.begin_cluster(agent, flags, order.address).await,
+            Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
+            Some(Err(error)) => Err(Problem::failed(PART, "the line is not valid").because(error)),
+        }
+    }
+
+    async fn carry_out(&self, decision: Decision) -> Result<(Joined, Option<NewLine>), Problem> {
+        let has_peers = self.has_live_peers();
+        let Decision::Take(token, new_line, admission) = decision else {
+            return Ok((
+                Joined {
+                    has_peers,
+                    ..Joined::default()
+                },
+                None,
+            ));
+        };
+        let directory = self.directory.clone();
+        let write =
+            move || join_line_file::write(directory.path().ok_or(io::ErrorKind::NotFound)?, &token);
+        blocking(write).await.map_err(not_stored)?;
+        let joined = Joined {
+            restarts: true,
+            has_peers: admission.is_some() || (has_peers && new_line.stop == Stop::Restart),
+            cannot_connect: admission.and_then(|admission| admission.cannot_connect),
+        };
+        Ok((joined, Some(*new_line)))
+    }
+
+    /// Makes this host the first one of a private cluster, which reaches it at `address`.
+    async fn begin_cluster(
+        &self,
+        agent: &Agent,
+        flags: &AgentFlags,
+        address: Option<IpAddr>,
+    ) -> Result<Decision, Problem> {
+        let (config, port) = (&agent.config, self.gossip.local_addr().port());
+        // A host that is its own seed advertises that address. Otherwise it needs none: it remembers the hosts that join it.
+        let address =
+            address.filter(|ip| *ip != agent.advertised() && bind_address::is_present(*ip));
+        let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
+        let token = match &config.gossip_security.keys {
+            GossipKeys::None => self.first_line(agent).await?,
+            GossipKeys::Token(token)
+                if address.is_some() && self.is_founder_alone(agent, token).await =>
+            {
+                token.clone()
+            }
+            _ => return Ok(Decision::Keep),
+        };
+        let token = JoinToken { seeds, ..token };
+        let (config, stop) = (config_with(flags, &token)?, Stop::Leave);
+        Ok(Decision::Take(
+            token,
+            Box::new(NewLine { config, stop }),
+            None,
+        ))
+    }
+
+    /// Whether `invite` has stored this line, and no other host has joined since.
+    async fn is_founder_alone(&self, agent: &Agent, token: &JoinToken) -> bool {
+        agent.config.line_source() == Some(LineSource::Stored)
+            && !token.is_invitation
+            && self.known_peers(agent).await.is_empty()
+    }
+
+    /// Returns a line without seeds for a host that has no key, unless that would cut it off from other hosts.
+    async fn first_line(&self, agent: &Agent) -> Result<JoinToken, Problem> {
+        let config = &agent.config;
+        let (seeds, unresolved) = resolve(&config.join_settings(), &agent.resolver).await;
+        let seeds = seeds
+            .into_iter()
+            .filter(|(address, _)| !self.is_own(agent, *address));
+        let seeds = seeds.map(|(_, seed)| seed).chain(unresolved.into_keys());
+        let mut others = self.known_peers(agent).await;
+        if others.is_empty() {
+            others.extend(seeds.map(|seed| seed.to_string()));
+        }
+        if !others.is_empty() {
+            let others = some_of(others, NAMED_MAX);
+            return Err(Problem::failed(PART, "this agent has no join line")
+                .because(format!(
+                    "it is in a cluster with {others} in plain text, which a key would cut off"
+                ))
+                .fix("convert that cluster with the line of `sidecar join-token`"));
+        }
+        let (directory, name) = (self.directory.clone(), config.node_name.clone());
+        let key = blocking(move || state_files::first_key(&directory, &name)).await;
+        Ok(JoinToken {
+            key: key.map_err(no_first_key)?,
+            is_invitation: false,
+            is_open: false,
+            is_private: false,
+            cluster_name: config.cluster_name.clone(),
+            seeds: Vec::new(),
+        })
+    }
+
+    async fn join(
+        &self,
+        agent: &Agent,
+        flags: &AgentFlags,
+        token: JoinToken,
+        may_leave: bool,
+    ) -> Result<Decision, Problem> {
+        let config = config_with(flags, &token)?;
+        let candidate = self.candidate(agent, &token, &config).await?;
+        let hosts = LineHosts::resolve(agent, &token, &config, &self.gossip).await;
+        let has_its_keys = candidate.cluster == StoredCluster::Same && !candidate.is_expelled();
+        let uses_its_keys = has_its_keys
+            && self
+                .keys
+                .as_ref()
+                .is_some_and(|keys| keys.require_membership().is_ok());
+        let is_own_line = has_its_keys && hosts.has_this_host;
+        // A common key does not make one cluster: a machine image may have it.
+        let is_in_its_cluster = uses_its_keys && (hosts.has_peer || hosts.has_this_host);
+        let present = &agent.config.gossip_security;
+        let is_line_in_use = present.keys == GossipKeys::Token(token.clone());
+        let is_repeated = is_line_in_use && uses_its_keys && self.has_live_peers();
+        if is_repeated
+            || (is_in_its_cluster && present.is_private == config.gossip_security.is_private)
+        {
+            return Ok(Decision::Keep);
+        }
+        if config.line_source() != Some(LineSource::Stored) {
+            return Err(key_in_settings(&agent.config));
+        }
+        let converts_plain_text =
+            token.is_open && self.keys.is_none() && (hosts.has_peer || is_own_line);
+        if is_in_its_cluster || converts_plain_text {
+            let stop = Stop::Restart;
+            return Ok(Decision::Take(
+                token,
+                Box::new(NewLine { config, stop }),
+                None,
+            ));
+        }
+        let returns_to_its_cluster = uses_its_keys && !self.has_live_peers();
+        if !may_leave && !returns_to_its_cluster {
+            self.require_no_peers(agent).await?;
+        }
+        self.set_moving(true);
+        let admission = match is_own_line {
+            true => None,
+            false => Some(
+                hosts
+                    .apply(&candidate, &config.gossip_security.allow_from)
+                    .await?,
+            ),
+        };
+        let stop = Stop::Leave;
+        Ok(Decision::Take(
+            token,
+            Box::new(NewLine { config, stop }),
+            admission,
+        ))
+    }
+
+    async fn candidate(
+        &self,
+        agent: &Agent,
+        token: &JoinToken,
+        next: &Config,
+    ) -> Result<Candidate, Problem> {
+        let (directory, gossip) = (self.directory.clone(), self.gossip.clone());
+        // On a host with several networks, the seeds decide the address.
+        let ip = advertise_address(next).unwrap_or_else(|_| agent.advertised());
+        let (token, next) = (token.clone(), next.clone());
+        let prepare = move || Candidate::new(&directory, &token, host_settings(&next, ip), gossip);
+        let candidate = blocking(prepare).await;
+        candidate.map_err(|error| Problem::failed(PART, "cannot make a key pair").because(error))
+    }
+
+    fn has_live_peers(&self) -> bool {
+        self.gossip.members().len() > 1
+    }
+
+    fn set_moving(&self, is_moving: bool) {
+        if let Some(keys) = &self.keys {
+            keys.set_moving(is_moving);
+        }
+    }
+
+    fn is_own(&self, agent: &Agent, address: SocketAddr) -> bool {
+        is_own(address, agent.advertised(), self.gossip.local_addr())
+    }
+
+    /// Returns the names of the other hosts of this host's cluster, including those that are down and may return.
+    async fn known_peers(&self, agent: &Agent) -> Vec<String> {
+        let live = self.gossip.members().into_iter().map(|member| member.name);
+        let lost = self.gossip.lost().await.into_iter().map(|lost| lost.name);
+        let mut names = Vec::from_iter(live.chain(lost));
+        names.retain(|name| *name != agent.config.node_name);
+        if let Some(keys) = &self.keys {
+            let (trust, is_member) = (keys.trust(), keys.require_membership().is_ok());
+            names.retain(|name| is_member && !trust.roster.is_expelled_name(name));
+        }
+        names
+    }
+
+    async fn require_no_peers(&self, agent: &Agent) -> Result<(), Problem> {
+        let peers = self.known_peers(agent).await;
+        if peers.is_empty() {
+            return Ok(());
+        }
+        let what = format!(
+            "this host is in a cluster with {}",
+            some_of(peers, NAMED_MAX)
+        );
+        let problem = Problem::failed(PART, what).because("the line names no live member of it");
+        Err(problem.fix("to leave it, repeat the command with --force; to add the other host to it, run `sidecar invite` here"))
+    }
+}
+
+/// The hosts in a line.
+struct LineHosts {
+    seeds: Seeds,
+    /// The addresses of other hosts.
+    addresses: BTreeMap<SocketAddr, Seed>,
+    unresolved: Option<Problem>,
+    has_this_host: bool,
+    /// Whether one is another live member.
+    has_peer: bool,
+}
+
+impl LineHosts {
+    async fn resolve(agent: &Agent, token: &JoinToken, config: &Config, gossip: &Handle) -> Self {
+        let seeds = Seeds {
+            list: seeds_of(token),
+            ..config.join_settings()
+        };
+        let (all, unresolved) = resolve(&seeds, &agent.resolver).await;
+        let mut addresses = all.clone();
+        addresses.retain(|address, _| !is_own(*address, agent.advertised(), gossip.local_addr()));
+        let (mut has_this_host, mut has_peer) = (addresses.len() < all.len(), false);
+        let inviter = token.invited().map(|invited| invited.inviter);
+        for member in gossip.members() {
+            let is_inviter = inviter.is_some() && member_meta::host_key(&member.meta) == inviter;
+            match member.name == config.node_name {
+                true => has_this_host |= is_inviter,
+                false => has_peer |= is_inviter || addresses.contains_key(&member.addr),
+            }
+        }
+        Self {
+            seeds,
+            addresses,
+            unresolved: unresolved.into_values().next(),
+            has_this_host,
+            has_peer,
+        }
+    }
+
+    /// Asks them to admit this host, whose gossip answers the `allowed` networks.
+    async fn apply(&self, candidate: &Candidate, allowed: &[Subnet]) -> Result<Admission, Problem> {
+        let is_allowed = |address: &SocketAddr| {
+            allowed.is_empty() || allowed.iter().any(|subnet| subnet.contains(address.ip()))
+        };
+        if let Some(first) = self.addresses.keys().next()
+            && !self.addresses.keys().any(is_allowed)
+        {
+            let what = format!("SIDECAR_GOSSIP_ALLOW of this host keeps {} out", first.ip());
+            return Err(Problem::failed(PART, what)
+                .fix("add the network of that cluster, and restart the agent"));
+        }
+        let mut in_order = Vec::new();
+        for seed in &self.seeds.list {
+            let of_seed = self.addresses.iter().filter(|(_, other)| *other == seed);
+            in_order.extend(of_seed.map(|(address, _)| *address));
+        }
+        match candidate.apply(&in_order).await {
+            Ok(admission) => Ok(admission),
+            Err(Some((address, error))) => Err(self.seeds.problem(&self.addresses[&address], error.kind, error.reason)),
+            Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
+                Problem::failed(PART, "the line names no other host")
+                    .because("it was made on a machine with the address of this one, which does not have its key")
+                    .fix("run this on a member, and use its line")
+                    .run("sudo sidecar invite")
+            })),
+        }
+    }
+}
+
+/// Returns the configuration with which the agent starts once it has stored this line.
+fn config_with(flags: &AgentFlags, token: &JoinToken) -> Result<Config, Problem> {
+    let config = flags.resolve_with_line(Purpose::Agent, &|_| Ok(Some(token.clone())));
+    config.map_err(|errors| {
+        let errors = Vec::from_iter(errors.iter().map(ToString::to_string));
+        Problem::failed(PART, "the settings are not usable with the line")
+            .because(errors.join("; "))
+    })
+}
+
+fn key_in_settings(config: &Config) -> Problem {
+    let variable = match config.gossip_security.keys {
+        GossipKeys::File(_) => "SIDECAR_GOSSIP_KEY_FILE",
+        GossipKeys::Given(_) => "SIDECAR_GOSSIP_KEY",
+        GossipKeys::Token(_) | GossipKeys::None => "SIDECAR_JOIN",
+    };
+    Problem::failed(PART, format!("the agent's settings have {variable}, which takes precedence"))
+        .fix("replace it by this line as SIDECAR_JOIN, or remove it and repeat the command; restart the agent after either change")
+}
+
+fn no_first_key(error: FirstKeyError) -> Problem {
+    match error {
+        FirstKeyError::Failed(error) => not_stored(error),
+        in_use @ FirstKeyError::InUse(_) => Problem::failed(PART, "this agent runs without its join line")
+            .because(in_use)
+            .fix(format!(
+                "to return there, give it that line again, or a new one with `sidecar join`; to begin another cluster, delete \
+                 {KEYS_FILE} in SIDECAR_STATE_DIR"
+            )),
+    }
+}
+
+fn not_stored(error: io::Error) -> Problem {
+    Problem::failed(PART, "cannot store the line in SIDECAR_STATE_DIR")
+        .because(error)
+        .fix("make that directory writable, and repeat the command")
+}

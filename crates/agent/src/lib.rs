@@ -1,0 +1,384 @@
+//! The agent, assembled in the order of the data flow. Start reading here.
+//!
+//! Discovery feeds health, and health feeds the catalog's writer, which exchanges records with other hosts by gossip.
+//! The writer publishes a [`View`] after each change: the catalog with its routes. Data planes, DNS, API and webhooks
+//! read it.
+
+mod address;
+mod api;
+mod api_entrance;
+mod data_plane;
+mod dns;
+mod gossip;
+mod guests;
+mod history;
+mod host_keys;
+mod host_name;
+#[cfg(target_os = "linux")]
+mod instance_lock;
+mod inventories;
+mod join_command;
+mod join_state;
+mod locks;
+mod machine_copy;
+mod route_acks;
+mod services;
+mod stand_ins;
+mod startup_log;
+mod stored_state;
+#[cfg(target_os = "linux")]
+mod systemd;
+mod traffic;
+mod tunnels;
+mod writer;
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
+};
+
+use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
+use catalog::LocalHost;
+use cluster::{status::ClusterStatus, writer::WriterCommand};
+use config::{AgentFlags, Config, advertise::AddressSelector};
+use discovery::{Sources, docker::jobs::Jobs};
+use health::Checks;
+use host::{
+    journal::{Cursor, Journal, SharedJournal},
+    process::{few_descriptors, raise_descriptor_limit},
+    signals::{Signals, Stop},
+    version::Version,
+};
+use net::{
+    advertise::{Advertised, Rule},
+    resolver::Resolver,
+};
+use problem::{Problem, Reporter};
+use routes::View;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{info, warn};
+
+use self::{api::ApiInputs, join_command::JoinCommands};
+
+/// Timeout for announcing to peers that this host leaves.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for stopping all tasks afterwards; longer than the drain deadline of the proxy.
+const STOP_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// State that all components share, and the means to stop them.
+struct Agent {
+    config: Config,
+    version: Version<'static>,
+    /// Advertised address, at which peers reach this host.
+    advertise_tx: watch::Sender<IpAddr>,
+    /// Facts about this host on which its routes depend.
+    host_tx: watch::Sender<LocalHost>,
+    /// Containers of the jobs of Compose projects.
+    jobs_tx: watch::Sender<Jobs>,
+    /// Advertised address at the start; unspecified if there was none. A loopback address means that all hosts share
+    /// one machine.
+    chosen_address: IpAddr,
+    resolver: Resolver,
+    statuses: Statuses,
+    /// Incremented by each reload request (SIGHUP).
+    reloads_tx: watch::Sender<u64>,
+    tasks: TaskTracker,
+    /// Tasks that end with gossip, after the others.
+    gossip_tasks: TaskTracker,
+    shutdown: CancellationToken,
+    /// Cancelled when the proxy serves the first routes, or has logged why it does not.
+    proxy_ready: CancellationToken,
+    /// Cancelled before `shutdown` when this host leaves the cluster.
+    leaving: CancellationToken,
+    /// Cancelled when this machine turns out to be a copy after it has joined.
+    found_original: CancellationToken,
+}
+
+/// Status of each component, for `/api/v2/local` and the metrics.
+#[derive(Debug, Default)]
+struct Statuses {
+    sources_tx: watch::Sender<Sources>,
+    checks_tx: watch::Sender<Checks>,
+    listeners_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
+    cluster_tx: watch::Sender<ClusterStatus>,
+}
+
+/// A started agent.
+struct RunningAgent {
+    gossip: memberlist::Handle,
+    commands_tx: mpsc::Sender<WriterCommand>,
+}
+
+/// Runs the agent until one of `signals` ends it. After a change of the host's name or join line, it starts again with the
+/// configuration that `flags` resolve to then.
+///
+/// # Errors
+/// If gossip cannot start: its port is in use, or its keys or metadata are invalid.
+pub async fn run(
+    config: Config,
+    version: Version<'static>,
+    flags: &AgentFlags,
+    mut signals: Signals,
+) -> anyhow::Result<()> {
+    let mut next = Some(config);
+    while let Some(config) = next {
+        next = run_member(config, version, flags, &mut signals).await?;
+    }
+    Ok(())
+}
+
+/// Runs the agent under one name and join line. Returns the next configuration if one of them has changed.
+async fn run_member(
+    config: Config,
+    version: Version<'static>,
+    flags: &AgentFlags,
+    signals: &mut Signals,
+) -> anyhow::Result<Option<Config>> {
+    let renamed = host_name::renamed(config.node_name.clone(), || flags.resolve().ok());
+    startup_log::log_settings(&config, version);
+    raise_descriptor_limit();
+    let mut reporter = Reporter::default();
+    let warnings = config.warnings.iter();
+    let warnings = warnings.map(|warning| Problem::warning("config", warning));
+    reporter.set(warnings.chain(few_descriptors()));
+    let resolver = Resolver::default();
+    let mut selector = AddressSelector::new(&config, resolver.clone());
+    let advertised = selector.choose(None).await;
+    #[cfg(target_os = "linux")]
+    let _instance_lock = instance_lock::lock(config.gossip_bind)?;
+    let agent = Agent {
+        advertise_tx: watch::channel(advertised.ip).0,
+        host_tx: watch::Sender::new(address::local_host(&config, advertised.ip)),
+        jobs_tx: watch::Sender::default(),
+        chosen_address: match advertised.rule {
+            Rule::Nothing => Ipv4Addr::UNSPECIFIED.into(),
+            _ => advertised.ip,
+        },
+        config,
+        version,
+        resolver,
+        statuses: Statuses::default(),
+        reloads_tx: signals.reloads_tx.clone(),
+        tasks: TaskTracker::new(),
+        gossip_tasks: TaskTracker::new(),
+        shutdown: CancellationToken::new(),
+        proxy_ready: CancellationToken::new(),
+        leaving: CancellationToken::new(),
+        found_original: CancellationToken::new(),
+    };
+    let (running, mut join_commands) = tokio::select! {
+        started = agent.start(advertised, selector) => started?,
+        _ = signals.stop() => {
+            agent.stop_tasks().await;
+            info!("stopped while starting");
+            return Ok(None);
+        }
+    };
+    let stop = tokio::select! {
+        stop = signals.stop() => stop,
+        config = renamed => {
+            // The old name leaves the cluster. The data plane stays, as in a restart.
+            agent.stop(Stop::Leave, running).await;
+            return Ok(Some(config));
+        }
+        () = agent.found_original.cancelled() => {
+            let config = agent.config.clone();
+            agent.stop(Stop::Leave, running).await;
+            return Ok(Some(config));
+        }
+        new_line = join_commands.next_line(&agent, flags) => {
+            agent.stop(new_line.stop, running).await;
+            join_commands.finish(&new_line).await;
+            return Ok(Some(new_line.config));
+        }
+    };
+    let stop = match stop {
+        Stop::Leave if agent.config.leave_on_stop => Stop::Leave,
+        _ => Stop::Restart,
+    };
+    #[cfg(target_os = "linux")]
+    systemd::notify_stopping();
+    match stop {
+        Stop::Leave => {
+            info!("leaving the cluster; a second signal ends the process at once");
+            agent.leaving.cancel();
+        }
+        Stop::Restart => info!(
+            "stopping for a restart, without leaving the cluster: other hosts keep this host's \
+             services until the suspicion timeout; a second signal ends the process at once"
+        ),
+    }
+    tokio::select! {
+        () = agent.stop(stop, running) => Ok(None),
+        _ = signals.stop() => {
+            warn!("stopped at once by a second signal");
+            logging::flush();
+            std::process::exit(1)
+        }
+    }
+}
+
+impl Agent {
+    /// Starts all components in the order of the data flow. Each takes the outputs of earlier ones and returns its
+    /// own.
+    async fn start(
+        &self,
+        advertised: Advertised,
+        selector: AddressSelector,
+    ) -> anyhow::Result<(RunningAgent, JoinCommands)> {
+        let config = &self.config;
+        let first_view = View::empty(&config.node_name, &config.cluster_name);
+        let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
+        let stored = self.load_state().await;
+        let (gossip, guests_rx) = self
+            .start_gossip(&advertised, selector, &stored, &views_rx)
+            .await?;
+        let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
+        let is_copy = gossip.namesake.is_copy;
+        let sources = self.initial_sources().await;
+        let source_events_rx = self.start_discovery(&sources);
+        let (local_rx, listeners_rx) = self.start_health(source_events_rx);
+        let handle = gossip.handle.clone();
+        let changes = SharedJournal::new(Journal::new(CHANGES_MAX));
+        let members = SharedJournal::new(Journal::new(CHANGES_MAX));
+        let directory = stored.directory.clone();
+        let history = self
+            .start_history(directory, &gossip, &changes, &members, &views_rx)
+            .await;
+        let locks_tx = self
+            .start_locks(stored.directory.clone(), &gossip, &views_rx)
+            .await;
+        let inventories = self.start_inventories(&gossip, &views_rx);
+        self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
+        // Subscribe before the writer makes the first change.
+        let cursor = Cursor::new(&changes);
+        let outputs = (views_tx, changes, members);
+        let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
+        let (planes, plane) =
+            self.start_proxy(&self.start_plane_views(&views_rx), stored.directory.path());
+        let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
+        let traffic = self.start_traffic(&planes, &handle, &responder);
+        let dns = self.start_dns(plane.bind_ip, &views_rx);
+        let commands_tx = writer.commands_tx.clone();
+        // No change reaches a copy, so it is never ready, and serves no guest.
+        let is_current_rx = if is_copy {
+            watch::channel(false).1
+        } else {
+            self.start_attachment(&handle, &views_rx, &commands_tx, keys.clone())
+        };
+        let catalog = (views_rx.clone(), is_current_rx.clone());
+        self.start_guests(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
+        let (join_state_rx, is_excluded_rx) = self.start_join_state(&handle, keys.clone());
+        let ready_rx =
+            self.start_readiness(&views_rx, is_following_rx, is_current_rx, is_excluded_rx);
+        #[cfg(target_os = "linux")]
+        self.spawn(systemd::run(
+            self.proxy_ready.clone(),
+            ready_rx.clone(),
+            join_state_rx.clone(),
+            commands_tx.clone(),
+        ));
+        let (join_commands, join_tx) = JoinCommands::new(&handle, keys.clone(), &stored.directory);
+        self.start_api(ApiInputs {
+            views_rx,
+            gossip: handle.clone(),
+            plane,
+            reports: planes.reports,
+            dns,
+            ready_rx,
+            changes: cursor,
+            history,
+            traffic,
+            inventories,
+            keys: keys.clone(),
+            state_directory: stored.directory.clone(),
+            join_tx,
+            locks_tx,
+            join_state_rx,
+            writer,
+        });
+        if is_copy {
+            // The writer runs until `commands_tx` is dropped.
+            let _ = commands_tx.send(WriterCommand::Joined).await;
+        } else {
+            self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
+        }
+        let running = RunningAgent {
+            gossip: handle,
+            commands_tx,
+        };
+        Ok((running, join_commands))
+    }
+
+    /// Starts a task that ends with the agent at the latest.
+    fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
+        let shutdown = self.shutdown.clone();
+        host::task::spawn_tracked(&self.tasks, async move {
+            shutdown.run_until_cancelled(task).await;
+        });
+    }
+
+    /// Makes an answerer of a function that has to wait.
+    fn answerer<Q, A, F: AsyncFn(Q) -> Option<A>>(
+        &self,
+        answer: F,
+    ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {
+        let (runtime, shutdown) = (tokio::runtime::Handle::current(), self.shutdown.clone());
+        // No timer may outlive the runtime.
+        move |question| runtime.block_on(shutdown.run_until_cancelled(answer(question)))?
+    }
+
+    /// Reports a problem that lasts as long as the agent.
+    fn report(&self, problem: Problem) {
+        self.spawn(async move {
+            let mut reporter = Reporter::default();
+            reporter.set([problem]);
+            std::future::pending::<()>().await;
+        });
+    }
+
+    /// Returns the address that this host advertises now.
+    fn advertised(&self) -> IpAddr {
+        *self.advertise_tx.borrow()
+    }
+
+    /// Stops all components. [`Stop::Leave`] first announces that this host leaves, while everything still works.
+    /// Otherwise gossip stops last: peers suspect this host only after that.
+    async fn stop(self, how: Stop, running: RunningAgent) {
+        let RunningAgent {
+            gossip,
+            commands_tx,
+        } = running;
+        if how == Stop::Leave {
+            let (done_tx, done_rx) = oneshot::channel();
+            if commands_tx
+                .send(WriterCommand::Farewell(done_tx))
+                .await
+                .is_ok()
+                && tokio::time::timeout(LEAVE_TIMEOUT, done_rx).await.is_err()
+            {
+                warn!("could not deregister this host's services in time");
+            }
+            gossip.leave(LEAVE_TIMEOUT).await;
+        }
+        self.stop_tasks().await;
+        gossip.shutdown().await;
+        self.gossip_tasks.close();
+        self.gossip_tasks.wait().await;
+        info!("stopped");
+    }
+
+    async fn stop_tasks(&self) {
+        self.shutdown.cancel();
+        self.tasks.close();
+        if tokio::time::timeout(STOP_TIMEOUT, self.tasks.wait())
+            .await
+            .is_err()
+        {
+            warn!("some connections were still open at the end of the drain time");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Start-up of service discovery, health checks and webhooks for the services of this host.
+
+use std::sync::Arc;
+
+use api::webhooks::{self, Dispatcher};
+use catalog::Change;
+use config::{Discovery, checks::health_config};
+use discovery::{Listeners, SourceEvent, SourceName};
+use health::{HealthConfig, LocalUpdate};
+use host::journal::SharedJournal;
+use keys::key_file::GossipKeys;
+use net::{connector::Dialer, http_client::HttpClient};
+use routes::View;
+use tokio::sync::{mpsc, watch};
+use tracing::info;
+
+use super::Agent;
+
+/// Capacity of the queues between discovery, health and the writer. Senders wait while a queue is full.
+const QUEUE_DEPTH: usize = 1024;
+
+impl Agent {
+    /// Returns the initial discovery sources.
+    pub(super) async fn initial_sources(&self) -> Vec<SourceName> {
+        match &self.config.discovery {
+            Discovery::Chosen(sources) => {
+                if sources.is_empty() {
+                    info!("no discovery: this host announces no services");
+                }
+                sources.clone()
+            }
+            Discovery::Automatic => {
+                discovery::present(
+                    &self.config.docker,
+                    &self.config.static_file,
+                    &self.resolver,
+                )
+                .await
+            }
+        }
+    }
+
+    pub(super) fn start_discovery(
+        &self,
+        sources: &[SourceName],
+    ) -> mpsc::Receiver<(SourceName, SourceEvent)> {
+        let (events_tx, events_rx) = mpsc::channel(QUEUE_DEPTH);
+        let settings = discovery::Settings {
+            docker: self.config.docker.clone(),
+            docker_naming: self.config.docker_naming.clone(),
+            docker_rules: discovery::docker::LabelRules {
+                agent_ports: self.agent_ports(),
+                bind_ip: self.config.bind_ip,
+                check_remarks: health::remarks,
+            },
+            docker_hold: self.config.docker_hold,
+            kubernetes: self.config.kubernetes.clone(),
+            static_file: self.config.static_file.clone(),
+            hostname: self.config.node_name.clone(),
+            advertise_rx: self.advertise_tx.subscribe(),
+            has_gossip_key: self.config.gossip_security.keys != GossipKeys::None,
+            status_tx: self.statuses.sources_tx.clone(),
+            host_tx: self.host_tx.clone(),
+            jobs_tx: self.jobs_tx.clone(),
+            reload_rx: self.reloads_tx.subscribe(),
+        };
+        let automatic = self.config.discovery == Discovery::Automatic;
+        host::task::spawn_tracked(
+            &self.tasks,
+            discovery::run(
+                settings,
+                sources.to_vec(),
+                automatic,
+                self.resolver.clone(),
+                events_tx,
+                self.shutdown.clone(),
+            ),
+        );
+        events_rx
+    }
+
+    /// Starts the health checks of discovered instances. Returns the receivers of checked instances, for the writer,
+    /// and of webhook URLs.
+    pub(super) fn start_health(
+        &self,
+        source_events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
+    ) -> (mpsc::Receiver<LocalUpdate>, watch::Receiver<Listeners>) {
+        let (updates_tx, updates_rx) = mpsc::channel(QUEUE_DEPTH);
+        let (listeners_tx, listeners_rx) = watch::channel(Listeners::new());
+        let (advertise_rx, checks_tx) = (
+            self.advertise_tx.subscribe(),
+            self.statuses.checks_tx.clone(),
+        );
+        let config = HealthConfig {
+            listeners_tx,
+            host_tx: self.host_tx.clone(),
+            ..health_config(&self.config, advertise_rx, checks_tx)
+        };
+
+        host::task::spawn_tracked(
+            &self.tasks,
+            health::run(
+                config,
+                self.instance_dialer(),
+                source_events_rx,
+                updates_tx,
+                self.shutdown.clone(),
+            ),
+        );
+        (updates_rx, listeners_rx)
+    }
+
+    /// Returns a dialer that also reaches the containers which discovery has found to be isolated from this host.
+    fn instance_dialer(&self) -> Dialer {
+        let host_rx = self.host_tx.subscribe();
+        Dialer::new(self.resolver.clone()).entering(move |listed| {
+            let host = host_rx.borrow();
+            let (_, namespace) = host.namespaces().find(|(ip, _)| *ip == listed)?;
+            Some(namespace)
+        })
+    }
+
+    pub(super) fn start_webhooks(
+        &self,
+        changes: SharedJournal<Change>,
+        views_rx: &watch::Receiver<Arc<View>>,
+        listeners_rx: watch::Receiver<Listeners>,
+    ) {
+        let settings = webhooks::Settings {
+            urls: self.config.listeners.clone(),
+            hostname: self.config.node_name.clone(),
+            changes,
+            views_rx: views_rx.clone(),
+            client: HttpClient::new(self.instance_dialer()),
+            status_tx: self.statuses.listeners_tx.clone(),
+        };
+        // Subscribe before the writer makes the first change.
+        let dispatcher = Dispatcher::start(settings);
+        self.spawn(dispatcher.run(listeners_rx));
+    }
+}

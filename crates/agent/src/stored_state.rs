@@ -1,0 +1,79 @@
+//! The state directory, and the files that the previous agent has left in it.
+
+use catalog::DepartedHost;
+use cluster::{
+    data_homes::homes_file::{self, StoredHomes},
+    departures::departures_file,
+    drains::drains_file::{self, Kept},
+    join::known_members::KnownMembers,
+    writer::{
+        self,
+        claims_file::{self, StoredClaims},
+    },
+};
+use config::{ValueOrigin, variables::STATE_DIR};
+use discovery::containers_file;
+use host::{state_file::StateDirectory, task::blocking};
+use keys::{key_file::GossipKeys, store::command_proof};
+
+use super::Agent;
+
+/// State that the previous agent has left.
+pub(super) struct StoredState {
+    pub(super) directory: StateDirectory,
+    pub(super) members: KnownMembers,
+    pub(super) departed: Vec<DepartedHost>,
+    pub(super) drains: Option<Kept>,
+    pub(super) local_claims: StoredClaims,
+    pub(super) homes: StoredHomes,
+}
+
+impl Agent {
+    /// Opens the state directory.
+    pub(super) async fn load_state(&self) -> StoredState {
+        let wanted = self.config.state_dir.clone();
+        let setting = self.config.setting(STATE_DIR.name());
+        let is_chosen = setting.is_some_and(|setting| setting.origin != ValueOrigin::Default);
+        let config = &self.config;
+        let mut members = KnownMembers::new(
+            &config.cluster_name,
+            &config.seeds,
+            &config.node_name,
+            self.advertised(),
+        );
+        let has_token = matches!(config.gossip_security.keys, GossipKeys::Token(_));
+        let (name, address) = (config.node_name.clone(), self.advertised());
+        let stored = blocking(move || {
+            let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
+            let directory = directory.unwrap_or_default();
+            if let Some(path) = directory.path() {
+                command_proof::prepare(path);
+            }
+            let drains = drains_file::load(&directory);
+            let local_claims = claims_file::load(&directory);
+            members.load(&directory);
+            let departed = departures_file::load(&directory, &members, writer::now().wall);
+            let containers = containers_file::load(&directory);
+            let homes = homes_file::load(&directory, &name, address);
+            let stored = StoredState {
+                directory,
+                members,
+                departed,
+                drains,
+                local_claims,
+                homes,
+            };
+            (stored, containers)
+        });
+        let (stored, containers) = stored.await;
+        self.host_tx
+            .send_modify(|host| host.containers.clone_from(&containers));
+        let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
+        host::task::spawn_tracked(
+            &self.tasks,
+            containers_file::keep(directory, containers, self.host_tx.subscribe(), shutdown),
+        );
+        self.spawn(stored.directory.clone().retry());
+        stored
+    }
+}

@@ -1,0 +1,254 @@
+//! The operations that read from an agent. Those whose answer a command prints as JSON return a [`Document`].
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use api::schema::{
+    Admissions, Explanation, Failures, History, Homes, Hosts, Instance, InstanceDetail,
+    InstanceStatus, Instances, Local, Named, Overview, Proxy, Routes, Services, Settings,
+    TrafficSummary, Waited,
+};
+#[cfg(target_os = "linux")]
+use api::schema::{EngineIdentity, Inventories};
+use host::values::print_duration;
+use net::percent_encoded;
+use serde::{Deserialize, de::DeserializeOwned};
+
+use super::agent::{Agent, Document, with_query};
+use crate::terminal::{Exit, Failure};
+
+/// Time that the agent may wait for its proxy process.
+const PROBE_PATIENCE: Duration = Duration::from_secs(3);
+/// Extra time for an explanation: the agent may wait for its turn, and ask its engine or other hosts.
+const EXPLAIN_PATIENCE: Duration = Duration::from_secs(5);
+/// Extra time for the traffic: the agent waits for hosts that do not answer.
+const TRAFFIC_PATIENCE: Duration = Duration::from_secs(15);
+/// Extra time for the agent to reach all others about the data of services.
+pub(super) const HOMES_PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum number of unhealthy instances whose evidence is fetched.
+const FAILURES_MAX: usize = 8;
+
+/// A selection of instances; by default, all.
+#[derive(Debug, Default)]
+pub(crate) struct Filter<'a> {
+    pub(crate) service: Option<&'a str>,
+    pub(crate) host: Option<&'a str>,
+    pub(crate) status: Option<InstanceStatus>,
+}
+
+/// The end of a wait; by default, that one instance is healthy and routed.
+#[derive(Debug, Default)]
+pub(crate) struct Goal<'a> {
+    pub(crate) version: Option<&'a str>,
+    pub(crate) count: Option<u16>,
+    /// Whether the instances are to be out of traffic instead.
+    pub(crate) is_gone: bool,
+}
+
+impl Agent {
+    pub(crate) async fn overview(&self) -> Result<Overview, Failure> {
+        self.get("/api/v2/overview").await?.read()
+    }
+
+    pub(crate) async fn settings(&self) -> Result<Settings, Failure> {
+        self.get("/api/v2/settings").await?.read()
+    }
+
+    /// Fetches the status of the agent's parts.
+    pub(crate) async fn local(&self) -> Result<Local, Failure> {
+        self.get("/api/v2/local").await?.read()
+    }
+
+    /// The same, after the agent has tested its proxy process.
+    pub(crate) async fn probed(&self) -> Result<Local, Failure> {
+        self.get_later("/api/v2/local?probe=true", PROBE_PATIENCE)
+            .await?
+            .read()
+    }
+
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn engine(&self) -> Result<EngineIdentity, Failure> {
+        self.get("/api/v2/engine").await?.read()
+    }
+
+    pub(crate) async fn proxy(&self) -> Result<Proxy, Failure> {
+        self.get("/api/v2/proxy").await?.read()
+    }
+
+    pub(crate) async fn routes(&self) -> Result<Routes, Failure> {
+        self.get("/api/v2/routes").await?.read()
+    }
+
+    /// Fetches the address at which the routes are served. Fails if there is none.
+    pub(crate) async fn bind_ip(&self) -> Result<IpAddr, Failure> {
+        #[derive(Deserialize)]
+        struct Binding {
+            bind_ip: IpAddr,
+        }
+        let Binding { bind_ip } = self.get("/api/v2/routes").await?.read()?;
+        Ok(bind_ip)
+    }
+
+    pub(crate) async fn admissions(&self) -> Result<Admissions, Failure> {
+        self.get("/api/v2/admissions").await?.read()
+    }
+
+    pub(crate) async fn hosts(&self) -> Result<Hosts, Failure> {
+        self.hosts_document().await?.read()
+    }
+
+    pub(crate) async fn hosts_document(&self) -> Result<Document<Hosts>, Failure> {
+        self.get("/api/v2/hosts").await
+    }
+
+    pub(crate) async fn services(&self) -> Result<Services, Failure> {
+        self.services_document().await?.read()
+    }
+
+    pub(crate) async fn services_document(&self) -> Result<Document<Services>, Failure> {
+        self.get("/api/v2/services").await
+    }
+
+    pub(crate) async fn instances(&self) -> Result<Instances, Failure> {
+        self.instances_with(Filter::default()).await?.read()
+    }
+
+    pub(crate) async fn instances_with(
+        &self,
+        filter: Filter<'_>,
+    ) -> Result<Document<Instances>, Failure> {
+        let query = [
+            ("service", filter.service),
+            ("host", filter.host),
+            ("status", filter.status.as_ref().map(InstanceStatus::as_str)),
+        ];
+        self.get(&with_query("/api/v2/instances", &query)).await
+    }
+
+    pub(crate) async fn instance(&self, host: &str, id: &str) -> Result<InstanceDetail, Failure> {
+        let (host, id) = (percent_encoded(host), percent_encoded(id));
+        let path = format!("/api/v2/instances/{host}/{id}");
+        self.get(&path).await?.read()
+    }
+
+    /// Fetches the evidence of the failed checks of unhealthy instances, as far as their hosts answer.
+    pub(crate) async fn failures(&self, instances: &[&Instance]) -> Failures {
+        let mut failures = Failures::new();
+        let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
+        for instance in unhealthy.take(FAILURES_MAX) {
+            let (host, id) = (&instance.hostname, &instance.id);
+            let detail = self.instance(host, id).await;
+            if let Some(failure) = detail.ok().and_then(|detail| detail.failure) {
+                failures.insert((host.clone(), id.clone()), failure);
+            }
+        }
+        failures
+    }
+
+    /// Fetches the meanings of a name on the agent's host.
+    pub(crate) async fn named(&self, name: &str) -> Result<Named, Failure> {
+        let path = format!("/api/v2/names/{}", path_segment(name));
+        self.get(&path).await?.read()
+    }
+
+    pub(crate) async fn explanation(&self, subject: &str) -> Result<Explanation, Failure> {
+        let path = format!("/api/v2/explain/{}", path_segment(subject));
+        self.get_later(&path, EXPLAIN_PATIENCE).await?.read()
+    }
+
+    /// Waits until all hosts confirm the goal for the instances with this name or ID.
+    pub(crate) async fn wait(
+        &self,
+        selector: &str,
+        goal: Goal<'_>,
+        timeout: Duration,
+    ) -> Result<Document<Waited>, Failure> {
+        let path = format!("/api/v2/wait/{}", percent_encoded(selector));
+        let (time, count) = (
+            print_duration(timeout),
+            goal.count.map(|count| count.to_string()),
+        );
+        let query = [
+            ("timeout", Some(&*time)),
+            ("version", goal.version),
+            ("count", count.as_deref()),
+            ("gone", goal.is_gone.then_some("true")),
+        ];
+        self.get_later(&with_query(&path, &query), timeout).await
+    }
+
+    pub(crate) async fn history(
+        &self,
+        since: Duration,
+        service: Option<&str>,
+    ) -> Result<Document<History>, Failure> {
+        let since = print_duration(since);
+        let query = [("since", Some(&*since)), ("service", service)];
+        self.get(&with_query("/api/v2/history", &query)).await
+    }
+
+    pub(crate) async fn traffic(
+        &self,
+        window: &str,
+        service: Option<&str>,
+    ) -> Result<TrafficSummary, Failure> {
+        self.traffic_document(window, service).await?.read()
+    }
+
+    pub(crate) async fn traffic_document(
+        &self,
+        window: &str,
+        service: Option<&str>,
+    ) -> Result<Document<TrafficSummary>, Failure> {
+        let query = [("window", Some(window)), ("service", service)];
+        let path = with_query("/api/v2/traffic", &query);
+        self.get_later(&path, TRAFFIC_PATIENCE).await
+    }
+
+    /// Fetches the calls of the last minute, without extra time for hosts that do not answer.
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn recent_traffic(&self, service: &str) -> Result<TrafficSummary, Failure> {
+        let path = with_query("/api/v2/traffic", &[("service", Some(service))]);
+        self.get(&path).await?.read()
+    }
+
+    /// Fetches the homes that the agent knows, without extra time.
+    pub(crate) async fn known_homes(&self) -> Result<Homes, Failure> {
+        self.get("/api/v2/homes").await?.read()
+    }
+
+    /// Fetches the homes for a decision; `None` if the agent is of an earlier version. It `probes` whether they answer.
+    pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Failure> {
+        let path = format!("/api/v2/homes?probe={probes}");
+        read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
+    }
+
+    /// Fetches what other hosts have of a project; `None` if the agent is of an earlier version.
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Failure> {
+        let path = format!("/api/v2/inventories/{}", percent_encoded(project));
+        read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
+    }
+}
+
+/// Returns the URL at which an agent sends its whole catalog after each change, in the format of Go Sidecar.
+pub fn watch_url(address: SocketAddr) -> String {
+    format!("http://{address}/api/watch?by_service=false")
+}
+
+/// Reads a response; `None` if the agent's version lacks the path.
+fn read_if_known<T: DeserializeOwned>(
+    response: Result<Document<T>, Failure>,
+) -> Result<Option<T>, Failure> {
+    match response {
+        Err(failure) if failure.exit == Exit::No => Ok(None),
+        document => document?.read().map(Some),
+    }
+}
+
+/// Encodes a word as a segment of a path, including its dots: `.` and `..` would be resolved.
+fn path_segment(word: &str) -> String {
+    percent_encoded(word).replace('.', "%2E")
+}

@@ -1,0 +1,91 @@
+//! Mock API server with scripted responses, for tests.
+
+use std::collections::BTreeMap;
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpListener,
+    sync::mpsc,
+};
+
+use super::{address::Connection, agent::Agent};
+
+/// Scripted responses by path, without the query, and one for all other paths.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Script {
+    by_path: BTreeMap<String, String>,
+    otherwise: Option<String>,
+}
+
+impl Script {
+    /// Returns a script that sends the same bytes for every request.
+    pub(crate) fn raw(response: &str) -> Self {
+        Self {
+            otherwise: Some(response.to_owned()),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn status(status: u16, body: &str) -> Self {
+        Self::raw(&response(status, body))
+    }
+
+    pub(crate) fn json(body: &str) -> Self {
+        Self::status(200, body)
+    }
+
+    /// Adds a document at this path below `/api/v2`.
+    #[must_use]
+    pub(crate) fn v2(self, path: &str, body: &str) -> Self {
+        self.at(&format!("/api/v2/{path}"), 200, body)
+    }
+
+    /// Adds a response for this path.
+    #[must_use]
+    pub(crate) fn at(mut self, path: &str, status: u16, body: &str) -> Self {
+        self.by_path.insert(path.to_owned(), response(status, body));
+        self
+    }
+}
+
+fn response(status: u16, body: &str) -> String {
+    let length = body.len();
+    format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n{body}")
+}
+
+/// Returns the options that select the agent.
+pub(crate) fn connection(agent: &Agent) -> Connection {
+    let mut connection = Connection::default();
+    connection.addr = Some(agent.place.address.to_string());
+    connection
+}
+
+/// Starts the server. Returns a client for it, and the heads of the requests that it receives. For other paths it
+/// responds like an agent that does not know the instance.
+pub(crate) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let http_bind = listener.local_addr().unwrap().to_string();
+    let (heads_tx, heads_rx) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n")
+                && let Ok(byte) = stream.read_u8().await
+            {
+                head.push(byte);
+            }
+            let head = String::from_utf8(head).unwrap();
+            let path = head.split([' ', '?']).nth(1).unwrap_or_default();
+            let unknown = response(404, r#"{"message":"not known","status":"error"}"#);
+            let text = script.by_path.get(path).or(script.otherwise.as_ref());
+            let text = text.unwrap_or(&unknown).clone();
+            let _ = heads_tx.send(head);
+            let _ = stream.write_all(text.as_bytes()).await;
+            let _ = stream.shutdown().await;
+        }
+    });
+    let variables = config::testing::environment(&[("SIDECAR_HTTP_BIND", &http_bind)]);
+    let place = Connection::default().place(&variables, &[]).unwrap();
+    (Agent::at(place).unwrap(), heads_rx)
+}

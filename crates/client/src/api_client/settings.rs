@@ -1,0 +1,201 @@
+//! Settings of a running agent (`/api/v2/settings`): the resulting configuration, and the differences from that of
+//! this process.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use api::schema::{self, Setting};
+use config::{
+    Config, ConfigError, Flags, HIDDEN, Purpose, environment, print, variables::is_setting,
+};
+use host::command::SECRETS;
+use keys::key_file::GossipKeys;
+use net::api_beacon;
+use serde::{Deserialize, Serialize};
+
+use super::{address::Connection, agent::Agent};
+use crate::terminal::text::printable;
+
+/// Document with the agent's settings.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Settings(pub(crate) schema::Settings);
+
+impl Settings {
+    /// Fetches the settings; `None` for an older agent, which does not publish them.
+    pub(crate) async fn of(agent: &Agent) -> Option<Self> {
+        agent.settings().await.ok().map(Self)
+    }
+
+    /// Returns whether the agent runs in another network namespace than this process.
+    pub(crate) fn is_of_another_network(&self) -> bool {
+        match (&self.0.network, print::network_namespace()) {
+            (Some(theirs), Some(ours)) => *theirs != ours,
+            _ => false,
+        }
+    }
+
+    /// Returns the agent's configuration, without its keys and tokens. Variables that are no settings, such as those
+    /// of a pod, come from `environment`.
+    ///
+    /// # Errors
+    /// If the agent has another version with settings that this version cannot parse.
+    pub(crate) fn config(
+        &self,
+        environment: &BTreeMap<String, String>,
+    ) -> Result<Config, Vec<ConfigError>> {
+        let mut variables = environment.clone();
+        variables.retain(|name, _| !is_setting(name));
+        let has_hidden_token = self.value("SIDECAR_API_TOKEN") == Some(HIDDEN);
+        for setting in &self.0.settings {
+            let name = &setting.name;
+            let is_hidden = SECRETS.contains(&name.as_str())
+                || (has_hidden_token && name == "SIDECAR_API_TOKEN_READS");
+            if setting.source != "default" && !is_hidden {
+                variables.insert(name.clone(), setting.value.clone());
+            }
+        }
+        // The default node name is the name of the agent's host.
+        let hostname = self.value("SIDECAR_NODE_NAME").unwrap_or_default();
+        let mut config =
+            Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, hostname)?;
+        config.static_file = self.absolute(&config.static_file);
+        if let GossipKeys::File(path) = &mut config.gossip_security.keys {
+            *path = self.absolute(path);
+        }
+        config.warnings.clone_from(&self.0.warnings);
+        Ok(config)
+    }
+
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        let mut settings = self.0.settings.iter();
+        Some(&settings.find(|setting| setting.name == name)?.value)
+    }
+
+    fn absolute(&self, path: &Path) -> PathBuf {
+        Path::new(self.0.directory.as_deref().unwrap_or_default()).join(path)
+    }
+
+    /// Returns the agent's settings that differ from those of `own`. Hidden values count as equal if both are set.
+    pub(crate) fn differing(&self, own: &Config) -> Vec<&Setting> {
+        let differs = |setting: &&Setting| {
+            own.setting(&setting.name).is_some_and(|own| {
+                let both_set = !own.value.is_empty() && setting.value == HIDDEN;
+                own.public_value() != setting.value && !both_set
+            })
+        };
+        self.0.settings.iter().filter(differs).collect()
+    }
+}
+
+/// Comparison of the running agent of this host with a configuration.
+#[derive(Debug, Serialize)]
+pub(crate) struct Comparison {
+    /// Address of the agent.
+    agent: String,
+    /// Settings of the agent with different values.
+    differing: Vec<Setting>,
+}
+
+impl Comparison {
+    /// Compares `config` with the running agent; `None` if no agent responds, or an older one that does not publish
+    /// its settings.
+    pub(crate) async fn of(config: &Config) -> Option<Self> {
+        let agents = api_beacon::published();
+        let mut variables = environment();
+        variables.remove("SIDECAR_ADDR");
+        // The configuration may belong to the next agent and name another address.
+        if agents.len() == 1 {
+            variables.remove("SIDECAR_HTTP_BIND");
+        }
+        let place = Connection::default().place(&variables, &agents).ok()?;
+        let agent = Agent::at(place).ok()?;
+        let settings = Settings::of(&agent).await?;
+        Some(Self {
+            agent: agent.place.to_string(),
+            differing: settings.differing(config).into_iter().cloned().collect(),
+        })
+    }
+
+    /// Returns one line per difference, below a title.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let verdict = match self.differing.as_slice() {
+            [] => "has the same settings.",
+            _ => "uses these other settings until it is restarted:",
+        };
+        let mut lines = vec![format!("The running agent at {} {verdict}", self.agent)];
+        for setting in &self.differing {
+            let (name, value, source) = (&setting.name, &setting.value, &setting.source);
+            lines.push(printable(&format!("  * {name}: {value} ({source})")));
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use config::testing::config;
+
+    use super::*;
+
+    /// Returns the settings document of an agent with these variables.
+    pub(crate) fn document(variables: &[(&str, &str)]) -> String {
+        print::document(&config(variables))
+    }
+
+    fn settings(variables: &[(&str, &str)]) -> Settings {
+        serde_json::from_str(&document(variables)).unwrap()
+    }
+
+    #[test]
+    fn agents_configuration_is_restored_from_its_settings() {
+        let key = crate::keygen::generate(32).unwrap();
+        let published = settings(&[
+            ("SIDECAR_GOSSIP_KEY", key.as_str()),
+            ("SIDECAR_PRIVATE", "true"),
+            ("SIDECAR_API_TOKEN", "0123456789abcdef0123456789abcdef"),
+            ("SIDECAR_API_TOKEN_READS", "true"),
+            ("SIDECAR_DISCOVERY", ""),
+            ("HAPROXY_RELOAD_COMMAND", "reload --password s3cret"),
+            ("STATIC_CONFIG_FILE", "services.json"),
+            ("BIND_IP", "10.0.0.9"),
+        ]);
+        let shell = BTreeMap::from([("SIDECAR_SEEDS".to_owned(), "10.0.0.1".to_owned())]);
+        let restored = published.config(&shell).unwrap();
+        assert_eq!(restored.node_name, "web-01");
+        assert!(restored.gossip_security.is_private);
+        assert_eq!(restored.seeds, [], "the shell's setting does not count");
+        assert_eq!(restored.discovery, config::Discovery::Chosen(Vec::new()));
+        assert_eq!(restored.proxy.name(), "haproxy");
+        assert_eq!(restored.bind_ip.to_string(), "10.0.0.9");
+        assert!(restored.static_file.is_absolute());
+        assert!(!published.is_of_another_network());
+    }
+
+    #[test]
+    fn differing_settings_are_listed_without_secrets() {
+        let published = settings(&[
+            ("SIDECAR_SEEDS", "10.0.0.1"),
+            ("SIDECAR_API_TOKEN", "0123456789abcdef0123456789abcdef"),
+            ("HAPROXY_RELOAD_COMMAND", "reload --password s3cret"),
+        ]);
+        let names = |own: &Config| {
+            let differing = published.differing(own).into_iter();
+            Vec::from_iter(differing.map(|setting| setting.name.clone()))
+        };
+        let same = config(&[
+            ("SIDECAR_SEEDS", "10.0.0.1"),
+            ("SIDECAR_API_TOKEN", "fedcba9876543210fedcba9876543210"),
+            ("HAPROXY_RELOAD_COMMAND", "another"),
+        ]);
+        assert_eq!(names(&same), [""; 0]);
+        let bare = config(&[]);
+        let all = "SIDECAR_SEEDS SIDECAR_API_TOKEN SIDECAR_PROXY HAPROXY_RELOAD_COMMAND";
+        assert_eq!(names(&bare).join(" "), all);
+        let listed = format!("{:?}", published.differing(&bare));
+        for secret in ["0123456789abcdef", "s3cret"] {
+            assert!(!listed.contains(secret), "{listed}");
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Shell completion. `sidecar completions` prints a short script, which passes the words of the line to the hidden
+//! command `sidecar complete`. That finds the candidates in the definition of the command line, and asks the agent for
+//! names.
+//!
+//! The value name of an argument selects its names: `SERVICE` or `NAME` those of services, `HOST` those of hosts.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use api::schema::Services;
+use clap::{Arg, Args, Command, FromArgMatches as _, ValueEnum, ValueHint};
+
+use crate::{
+    api_client::{address::Connection, agent::Agent, queries::Filter},
+    terminal::{Exit, Failure, output::Output},
+};
+
+/// Time for the agent to answer. The shell is blocked meanwhile. Tests share a busy machine.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 2 });
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Shell. For bash: `sidecar completions bash > /etc/bash_completion.d/sidecar`.
+    shell: Shell,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Shell {
+    Bash,
+    Zsh,
+    Fish,
+}
+
+/// A command line to complete.
+#[derive(Debug, Args)]
+pub struct Line {
+    /// Words after the program, up to the cursor. The last one is incomplete or empty.
+    #[arg(last = true)]
+    words: Vec<String>,
+}
+
+pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    output.write(match options.shell {
+        Shell::Bash => include_str!("sidecar.bash"),
+        Shell::Zsh => include_str!("sidecar.zsh"),
+        Shell::Fish => include_str!("sidecar.fish"),
+    })?;
+    Ok(Exit::Ok)
+}
+
+/// Prints one candidate per line, with its description after a tab. [`Exit::No`] tells the script to complete a file
+/// name. `program` is the definition of the whole command line.
+pub(super) async fn complete(
+    line: &Line,
+    mut program: Command,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    program.build();
+    let Some((word, before)) = line.words.split_last() else {
+        return Ok(Exit::Ok);
+    };
+    let position = Position::after(&program, before);
+    let attached = word.split_once('=').filter(|_| word.starts_with("--"));
+    let (argument, prefix) = match attached {
+        Some((name, _)) => (flag(position.command, name), format!("{name}=")),
+        None => (position.argument(word), String::new()),
+    };
+    let candidates = match argument {
+        Some(argument) if is_path(argument) => return Ok(Exit::No),
+        Some(argument) => position.values(argument).await,
+        None if attached.is_some() => Vec::new(),
+        None => position.keywords(word),
+    };
+    let lines = candidates.iter().map(|line| format!("{prefix}{line}\n"));
+    output.write(&String::from_iter(
+        lines.filter(|line| line.starts_with(word)),
+    ))?;
+    Ok(Exit::Ok)
+}
+
+/// What the complete words of a line have determined.
+struct Position<'a> {
+    command: &'a Command,
+    /// Flag whose value is the next word.
+    open_flag: Option<&'a Arg>,
+    /// Number of positional arguments of the command so far.
+    positionals: usize,
+    /// Flags that select the agent, with their values.
+    connection: Vec<&'a str>,
+}
+
+impl<'a> Position<'a> {
+    fn after(program: &'a Command, words: &'a [String]) -> Self {
+        let connection = connection_flags();
+        let mut position = Self {
+            command: program,
+            open_flag: None,
+            positionals: 0,
+            connection: Vec::new(),
+        };
+        for word in words {
+            let name = word.split('=').next().unwrap_or_default();
+            let open_flag = position.open_flag.take();
+            let Some(argument) = open_flag.or_else(|| flag(position.command, name)) else {
+                match position.command.find_subcommand(word) {
+                    Some(command) => position.command = command,
+                    None => position.positionals += usize::from(!word.starts_with('-')),
+                }
+                continue;
+            };
+            let has_value = argument.get_action().takes_values();
+            if open_flag.is_none() && has_value && name == word && !argument.is_require_equals_set()
+            {
+                position.open_flag = Some(argument);
+            }
+            let mut selecting = connection.get_arguments();
+            if selecting.any(|selecting| selecting.get_id() == argument.get_id()) {
+                position.connection.push(word);
+            }
+        }
+        position
+    }
+
+    /// Returns the argument of which the next word is a value.
+    fn argument(&self, word: &str) -> Option<&'a Arg> {
+        let positional = self.command.get_positionals().nth(self.positionals);
+        self.open_flag
+            .or_else(|| positional.filter(|_| !word.starts_with('-')))
+    }
+
+    /// Returns the subcommands, or the flags if there are none or the word begins like one.
+    fn keywords(&self, word: &str) -> Vec<String> {
+        let described = |name: &str, help: Option<&clap::builder::StyledStr>| match help {
+            Some(help) => format!("{name}\t{}", help.to_string().replace('\n', " ")),
+            None => name.to_owned(),
+        };
+        if self.command.has_subcommands() && !word.starts_with('-') {
+            let commands = self.command.get_subcommands();
+            let commands = commands.filter(|command| !command.is_hide_set());
+            return Vec::from_iter(
+                commands.map(|command| described(command.get_name(), command.get_about())),
+            );
+        }
+        let flags = self.command.get_arguments();
+        let flags = flags.filter(|flag| !flag.is_hide_set());
+        Vec::from_iter(flags.filter_map(|flag| {
+            let name = format!("--{}", flag.get_long()?);
+            Some(described(&name, flag.get_help()))
+        }))
+    }
+
+    async fn values(&self, argument: &Arg) -> Vec<String> {
+        let fixed = argument.get_possible_values();
+        if !fixed.is_empty() {
+            return Vec::from_iter(fixed.iter().map(|value| value.get_name().to_owned()));
+        }
+        // A message would appear in the middle of the user's line, so each failure means "no names".
+        let names = tokio::time::timeout(NAMES_TIMEOUT, self.names(argument)).await;
+        let names = names.ok().flatten().unwrap_or_default();
+        // Names come from the network, and the shell inserts them into a command without quotes.
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._/@+".contains(c);
+        let is_safe = |name: &String| {
+            name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain)
+        };
+        names.into_iter().filter(is_safe).collect()
+    }
+
+    /// Asks the agent that the line selects, if its command is one that talks to an agent.
+    async fn names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
+        flag(self.command, "--addr")?;
+        let mut words = &self.connection[..];
+        if self.open_flag.is_some() && argument.get_id() == "addr" {
+            words = &words[..words.len() - 1];
+        }
+        let matches = connection_flags().try_get_matches_from(words).ok()?;
+        let agent = Agent::of(&Connection::from_arg_matches(&matches).ok()?).ok()?;
+        let value_name = argument.get_value_names()?.first()?;
+        let mut kinds = value_name.split(['|', '[']);
+        match kinds.find(|kind| ["HOST", "NAME", "SERVICE"].contains(kind))? {
+            "HOST" => {
+                let hosts = agent.hosts().await.ok()?;
+                Some(hosts.hosts.into_iter().map(|host| host.name).collect())
+            }
+            // These commands apply to the instances of the agent's own host.
+            _ if ["drain", "undrain"].contains(&self.command.get_name()) => {
+                let overview = agent.overview().await.ok()?;
+                let filter = Filter {
+                    host: Some(&overview.hostname),
+                    ..Filter::default()
+                };
+                let own = agent.instances_with(filter).await.ok()?.read().ok()?;
+                let own = own.instances.into_iter();
+                let own = own.filter(|instance| !instance.is_gone());
+                Some(own.map(|instance| instance.name).collect())
+            }
+            _ => {
+                let Services { services, .. } = agent.services().await.ok()?;
+                Some(services.into_iter().map(|service| service.name).collect())
+            }
+        }
+    }
+}
+
+/// Returns a command that has only the flags that select an agent.
+fn connection_flags() -> Command {
+    Connection::augment_args(Command::new("connection").no_binary_name(true))
+}
+
+/// Returns the flag that a word such as `--json` or `-n` names.
+fn flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|argument| {
+        let long = argument.get_long().map(|long| format!("--{long}"));
+        let short = argument.get_short().map(|short| format!("-{short}"));
+        [long, short].iter().flatten().any(|name| name == word)
+    })
+}
+
+fn is_path(argument: &Arg) -> bool {
+    argument.get_value_hint() == ValueHint::AnyPath
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Subcommand as _;
+
+    use super::*;
+    use crate::{
+        api_client::scripted::{self, Script},
+        commands::ClientCommand,
+    };
+
+    /// Returns the candidates without their descriptions; `None` for file names.
+    async fn candidates(line: &str) -> Option<String> {
+        let words = line.split(' ').map(str::to_owned).collect();
+        let mut output = Output::kept();
+        let program = ClientCommand::augment_subcommands(Command::new("sidecar"));
+        let exit = complete(&Line { words }, program, &mut output).await;
+        let text = output.text();
+        let names = Vec::from_iter(text.lines().filter_map(|line| line.split('\t').next()));
+        (exit.unwrap() == Exit::Ok).then(|| names.join(" "))
+    }
+
+    #[tokio::test]
+    async fn completes_shell_safe_names_from_selected_agent() {
+        let services = r#"{"services":[{"name":"web"},{"name":"db"},{"name":"a b"},
+            {"name":"$(id)"},{"name":"--all"},{"name":"x\n\u001b"}]}"#;
+        let own = r#"{"instances":[{"id":"1","name":"db","hostname":"h","status":"Alive"}]}"#;
+        let script = Script::default()
+            .v2("services", services)
+            .v2("hosts", r#"{"hosts":[{"name":"web-01"}]}"#)
+            .v2(
+                "overview",
+                r#"{"hostname":"h","now":"","ready":true,"awaited":[]}"#,
+            )
+            .v2("instances", own);
+        let (agent, _heads_rx) = scripted::agent(script).await;
+        let (failing, _heads_rx) = scripted::agent(Script::status(500, "")).await;
+        for (line, expected) in [
+            ("services --addr AGENT ", "db web"),
+            ("explain --addr=AGENT --json w", "web"),
+            ("history --since 1h --addr AGENT ", "db web"),
+            ("wait --addr AGENT ", "db web"),
+            ("watch --addr AGENT --service ", "db web"),
+            ("drain --addr AGENT --wait ", "db"),
+            ("services --addr AGENT --host=", "--host=web-01"),
+            ("join-token --addr AGENT --without ", "web-01"),
+            ("wait --addr AGENT --version ", ""),
+            ("services --addr FAILING ", ""),
+        ] {
+            let line = line.replace("AGENT", &agent.place.address.to_string());
+            let line = line.replace("FAILING", &failing.place.address.to_string());
+            assert_eq!(candidates(&line).await.unwrap(), expected, "{line}");
+        }
+    }
+}

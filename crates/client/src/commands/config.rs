@@ -1,0 +1,86 @@
+//! `sidecar config`: prints the settings of its shell or, if that has none, those of the service.
+
+use config::{
+    AgentFlags, Config, ConfigError,
+    print::{self, UNUSABLE, indented},
+    unusable,
+};
+use host::text::counted;
+use problem::{Finding, Mark};
+
+use crate::{
+    api_client::settings::Comparison,
+    packaged::Packaged,
+    terminal::{finding, output::Output},
+};
+
+/// Prints the settings.
+///
+/// # Errors
+/// If they are invalid, or if an agent starts with them but is of no use to other hosts.
+pub async fn print_config(
+    flags: &AgentFlags,
+    json: bool,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let packaged = Packaged::find(flags, false).await;
+    let findings = packaged
+        .as_ref()
+        .map(|packaged| packaged.findings("config"))
+        .unwrap_or_default();
+    // A user who may not read the file gets the settings of the shell, and a finding that says so.
+    let service = packaged.filter(|service| service.replaces_shell() && service.settings.is_ok());
+    let has_failed = findings.iter().any(|finding| finding.state == Mark::Failed);
+    let outcome = match &service {
+        // An ignored join line is no invalid value, but the agent would not join its cluster.
+        Some(service) if has_failed => service.resolve().and(Err(Vec::new())),
+        Some(service) => service.resolve(),
+        None => flags.resolve(),
+    };
+    let outcome = outcome.and_then(reachable);
+    let running = match &outcome {
+        Ok(config) => Comparison::of(config).await,
+        Err(_) => None,
+    };
+    let failure = match (&outcome, &service) {
+        (Ok(_), _) => None,
+        (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!("{UNUSABLE}:{}", lines(&findings))),
+        (Err(errors), _) if json => Some(anyhow::anyhow!(
+            "{UNUSABLE}: it has {}",
+            counted(errors.len(), "problem")
+        )),
+        (Err(errors), _) => Some(unusable(errors)),
+    };
+    let mut printed = Ok(());
+    if json {
+        printed = output.json(&print::json(&outcome, running.as_ref(), &findings));
+    } else if let Ok(config) = &outcome {
+        let mut lines = config.lines();
+        lines.extend(
+            config
+                .warnings
+                .iter()
+                .map(|warning| format!("warning: {warning}")),
+        );
+        lines.extend(running.iter().flat_map(Comparison::lines));
+        lines.extend(findings.iter().map(|step| finding::line(step, output)));
+        printed = output.lines(&lines);
+    }
+    match failure {
+        Some(failure) => Err(failure),
+        None => Ok(printed?),
+    }
+}
+
+fn reachable(config: Config) -> Result<Config, Vec<ConfigError>> {
+    match config.unreachable_address() {
+        Some(error) => Err(vec![error]),
+        None => Ok(config),
+    }
+}
+
+/// Returns findings as the further lines of an error.
+fn lines(findings: &[Finding]) -> String {
+    let output = Output::stderr();
+    indented(findings.iter().map(|step| finding::line(step, &output)))
+}

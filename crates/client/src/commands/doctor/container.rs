@@ -1,0 +1,55 @@
+//! Check for an agent in a container without `--network host`. Programs of the host cannot reach services through it,
+//! and it advertises the address of the container to other hosts.
+
+use config::Config;
+use problem::Problem;
+
+/// Returns `None` unless the agent is known to have its own network namespace.
+pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
+    if !is_elsewhere && !is_own_network_of_container() {
+        return None;
+    }
+    let problem = Problem::failed("network", "the agent does not use the network of the host")
+        .fix("start its container with docker run --network host");
+    Some(match config.advertise_ip {
+        None => problem.because(
+            "its container was started without --network host, and it advertises the container's address",
+        ),
+        // Published ports may make it reachable.
+        Some(ip) => problem.demoted().because(format!(
+            "its container was started without --network host; other hosts reach it at {ip} only if the \
+             gossip port is published, and programs on this host cannot reach services through it"
+        )),
+    })
+}
+
+/// Returns whether this process runs in a container with its own network namespace.
+fn is_own_network_of_container() -> bool {
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    is_named_by_engine(&config::hostname(), &mounts)
+}
+
+/// Returns whether the hostname is the start of the container's ID. Docker and Podman choose such hostnames, except
+/// with `--network host`, which keeps the name of the host.
+fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
+    hostname.len() == 12
+        && host::container::id_in(mounts).is_some_and(|id| id.starts_with(hostname))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_network_is_detected_by_the_hostname() {
+        let id = "5f0c3a9e1b22".repeat(6)[..64].to_owned();
+        let mounts = format!(
+            "700 699 0:50 / /proc rw - proc proc rw\n\
+             710 699 254:1 /lib/docker/containers/{id}/hostname /etc/hostname rw - ext4 /dev/vda rw\n"
+        );
+        assert!(is_named_by_engine("5f0c3a9e1b22", &mounts));
+        // With the network of its host, and on the host itself.
+        assert!(!is_named_by_engine("web-01", &mounts));
+        assert!(!is_named_by_engine("5f0c3a9e1b22", ""));
+    }
+}

@@ -1,0 +1,59 @@
+//! Checks of the files with secrets. An agent does not judge their modes, and may not see the file of settings.
+
+use std::{os::unix::fs::PermissionsExt as _, path::Path};
+
+use config::{Config, service::PART};
+use keys::key_file::{self, GossipKeys};
+use problem::{Finding, Problem, shell_word};
+
+use crate::packaged::SETTINGS_FILE;
+
+pub(super) async fn look(config: &Config, is_running: bool) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let GossipKeys::File(path) = &config.gossip_security.keys {
+        findings.push(keys(path, is_running).await.unwrap_or_else(Finding::from));
+    }
+    findings.extend(settings(Path::new(SETTINGS_FILE)).map(Finding::from));
+    findings
+}
+
+async fn keys(path: &Path, is_running: bool) -> Result<Finding, Problem> {
+    if !is_running {
+        key_file::load_file(path).await?;
+    }
+    // Engines mount secrets readable for all users of the container.
+    let problem = too_open("keys", path, 0o007).filter(|_| !path.starts_with("/run/secrets"));
+    let what = format!("the gossip keys are in {}", path.display());
+    problem.map_or_else(|| Ok(Finding::ok("keys", what)), Err)
+}
+
+/// Reports a file of settings, which may hold the join line, if its mode is not that of the package.
+fn settings(path: &Path) -> Option<Problem> {
+    too_open(PART, path, !0o600).map(Problem::demoted)
+}
+
+/// Reports a file that has one of these permissions.
+fn too_open(part: &str, path: &Path, permissions: u32) -> Option<Problem> {
+    let mode = std::fs::metadata(path).ok()?.permissions().mode() & 0o777;
+    let path = path.to_string_lossy();
+    (mode & permissions != 0).then(|| {
+        Problem::failed(part, format!("the mode of {path} is not 600"))
+            .because(format!("it is {mode:03o}, and the file may hold secrets"))
+            .run(format!("sudo chmod 600 {}", shell_word(&path)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_file_needs_mode_600() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (mode, is_reported) in [(0o600, false), (0o400, false), (0o640, true), (0o644, true)] {
+            std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
+            assert_eq!(settings(file.path()).is_some(), is_reported, "{mode:o}");
+        }
+        assert_eq!(settings(Path::new("/no/such/file")), None);
+    }
+}

@@ -1,0 +1,351 @@
+//! Check whether a firewall on this host drops the packets of its containers to the bind address of services.
+//!
+//! Docker adds no rule for packets from containers to their host, so ufw and the like drop them. The rules of nf_tables,
+//! iptables and their front ends can decide on anything, so the check does not interpret them. It connects from the place
+//! of a container, see `bridge_client`, to service ports that this host itself reaches.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use config::Config;
+use discovery::docker::{BridgeNetworks, bridge_networks};
+use net::{
+    half_open,
+    interfaces::{Interface, Reach, interfaces, reach},
+    linux::{
+        bridge_client::BridgeClient,
+        netlink::IPV4,
+        nft::{
+            batch::INET,
+            chains::{self, BaseChain, LOCAL_IN},
+        },
+    },
+    resolver::Resolver,
+};
+use problem::{Finding, Problem, shell_word};
+
+use super::agent::Running;
+use crate::api_client::agent::Agent;
+
+/// Timeout for the engine.
+const ENGINE_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for a connection. A bridge without containers drops packets until its first port works, and Linux repeats them
+/// after 1 s and 3 s.
+const CONNECT_WITHIN: Duration = Duration::from_secs(4);
+/// Maximum numbers of tested networks and service ports.
+const NETWORKS_MAX: usize = 16;
+const PORTS_MAX: usize = 16;
+
+/// Kind of the interfaces that lead to containers.
+const BRIDGE: &str = "bridge";
+/// Docker's default bridge, and the beginning of the names of its other bridges. Rules name interfaces, because each new
+/// network gets another subnet.
+const DEFAULT_BRIDGE: &str = "docker0";
+const BRIDGE_PREFIX: &str = "br-";
+/// Beginning of the names of Podman's bridges.
+const PODMAN_PREFIX: &str = "podman";
+/// Beginning of the names of the agent's own tables.
+const OWN_TABLES: &str = "sidecar_";
+
+/// Returns `None` if there is nothing to test, or this process lacks the privileges.
+pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> Option<Finding> {
+    let bind_ip = running.overview.proxy.bind_ip?.to_string();
+    let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
+    let kernel = running.local.kernel.as_ref();
+    // The kernel leads connections to these from the containers to the instances.
+    let is_direct = |port: u16| {
+        let port = kernel.and_then(|kernel| kernel.ports.get(&port));
+        port.is_some_and(|port| !port.host_only)
+    };
+    let routes = agent.routes().await.ok()?;
+    let routes = routes.routes.iter();
+    let ports = routes.map(|route| route.service_port);
+    let ports = ports.filter(|port| !is_direct(*port)).take(PORTS_MAX);
+    let ports: Vec<SocketAddr> = ports.map(|port| (bind_ip, port).into()).collect();
+    let open = half_open::test_all(&ports, CONNECT_WITHIN).await;
+    if open.is_empty() || bind_ip.is_loopback() {
+        return None;
+    }
+    let networks = bridge_networks(&config.docker, &Resolver::default(), ENGINE_WITHIN).await;
+    let all = interfaces();
+    let clients = clients(&networks.ok()?, &all);
+    let tests = clients.into_iter().map(|(subnet, client)| {
+        let (open, bridge) = (open.clone(), client.bridge);
+        let test = host::task::spawn_blocking(move || client.test(open, CONNECT_WITHIN));
+        (subnet, bridge, test)
+    });
+    let tests: Vec<_> = tests.collect();
+    let (mut is_tested, mut dropped) = (false, Vec::new());
+    let mut bridges = Vec::new();
+    for (subnet, bridge, test) in tests {
+        match test.await {
+            Ok(Ok(reached)) => {
+                is_tested = true;
+                if reached != open {
+                    dropped.push(subnet);
+                    let bridge = all.iter().find(|interface| interface.index == bridge);
+                    bridges.extend(bridge.map(|bridge| bridge.name.as_str()));
+                }
+            }
+            Ok(Err(error)) => tracing::debug!(subnet, %error, "cannot test a network"),
+            Err(error) => tracing::debug!(subnet, %error, "cannot test a network"),
+        }
+    }
+    if dropped.is_empty() {
+        let what = format!("the firewall lets containers reach services at {bind_ip}");
+        return is_tested.then(|| Finding::ok("firewall", what));
+    }
+    let what = format!(
+        "containers in {} cannot connect to services at {bind_ip}",
+        dropped.join(", ")
+    );
+    let rule = rule(
+        &input_chains(),
+        is_ufw_enabled(),
+        &patterns(&bridges),
+        bind_ip,
+    );
+    let problem = Problem::warning("firewall", what).run(rule);
+    Some(
+        problem
+            .because("the firewall of this host drops their packets")
+            .into(),
+    )
+}
+
+/// Returns a client for each network behind a bridge of this host, with the subnet.
+fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeClient)> {
+    let clients = networks.subnets.iter().filter_map(|subnet| {
+        let in_subnet = |ip: &IpAddr| match ip {
+            IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
+            IpAddr::V6(_) => None,
+        };
+        // A bridge with a network card leads to other hosts, whose addresses are not known.
+        let mut bridges = all.iter().filter(|bridge| {
+            bridge.kind == BRIDGE && bridge.is_up && reach(bridge, all) == Reach::Inside
+        });
+        let (bridge, gateway) = bridges.find_map(|bridge| {
+            let gateway = bridge.addresses.iter().find_map(in_subnet)?;
+            Some((bridge.index, gateway))
+        })?;
+        // Engines assign addresses from the start of the subnet.
+        let mut free = subnet.hosts().rev();
+        let address =
+            free.find(|ip| *ip != gateway && !networks.containers.contains(&IpAddr::V4(*ip)))?;
+        let client = BridgeClient {
+            bridge,
+            address,
+            prefix_bits: subnet.prefix_len(),
+            gateway,
+        };
+        Some((subnet.to_string(), client))
+    });
+    clients.take(NETWORKS_MAX).collect()
+}
+
+/// A chain of nf_tables that filters packets to this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct InputChain {
+    family: &'static str,
+    table: String,
+    name: String,
+}
+
+impl InputChain {
+    /// Whether it belongs to iptables, which uses nf_tables on current systems.
+    fn is_of_iptables(&self) -> bool {
+        self.family == "ip" && self.name == "INPUT"
+    }
+}
+
+/// Returns the chains that filter IPv4 packets to this host; none without the privileges to list them.
+fn input_chains() -> Vec<InputChain> {
+    let mut inputs = Vec::new();
+    let listed = chains::list(&mut |chain| inputs.extend(input_chain(&chain)));
+    if let Err(error) = listed {
+        tracing::debug!(%error, "cannot list the chains of nf_tables");
+    }
+    inputs
+}
+
+fn input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
+    let family = match chain.family {
+        INET => "inet",
+        IPV4 => "ip",
+        _ => return None,
+    };
+    let filters_input = chain.chain_type == "filter" && chain.hook == LOCAL_IN;
+    (filters_input && !chain.table.starts_with(OWN_TABLES)).then(|| InputChain {
+        family,
+        table: chain.table.to_owned(),
+        name: chain.name.to_owned(),
+    })
+}
+
+/// Returns whether this host has a bridge and filters packets to it, as far as this user may know.
+pub(in crate::commands) fn is_possible() -> bool {
+    let has_bridge = interfaces()
+        .iter()
+        .any(|interface| interface.kind == BRIDGE);
+    has_bridge && (is_ufw_enabled() || !input_chains().is_empty())
+}
+
+fn is_ufw_enabled() -> bool {
+    let settings = std::fs::read_to_string("/etc/ufw/ufw.conf").unwrap_or_default();
+    settings.lines().any(|line| line.trim() == "ENABLED=yes")
+}
+
+/// Returns the names of these bridges and of those that their engine will create. A final `*` stands for any text.
+fn patterns(bridges: &[&str]) -> Vec<String> {
+    let mut patterns = BTreeSet::new();
+    for bridge in bridges {
+        if bridge.starts_with(PODMAN_PREFIX) {
+            patterns.insert(format!("{PODMAN_PREFIX}*"));
+            continue;
+        }
+        patterns.extend([DEFAULT_BRIDGE.to_owned(), format!("{BRIDGE_PREFIX}*")]);
+        if !bridge.starts_with(BRIDGE_PREFIX) {
+            patterns.insert((*bridge).to_owned());
+        }
+    }
+    patterns.into_iter().collect()
+}
+
+/// Returns the commands that accept packets from the interfaces of these [`patterns`] to the address. A packet has to pass
+/// all chains.
+fn rule(chains: &[InputChain], is_ufw: bool, patterns: &[String], to: Ipv4Addr) -> String {
+    let mut commands = Vec::new();
+    // Without any chain, iptables does not use nf_tables.
+    let has_iptables = chains.is_empty() || chains.iter().any(InputChain::is_of_iptables);
+    for pattern in patterns {
+        let name = shell_word(&pattern.replace('*', "+"));
+        if is_ufw {
+            commands.push(format!("sudo ufw allow in on {name} to {to}"));
+        } else if has_iptables {
+            commands.push(format!(
+                "sudo iptables -I INPUT -i {name} -d {to} -j ACCEPT"
+            ));
+        }
+    }
+    for chain in chains.iter().filter(|chain| !chain.is_of_iptables()) {
+        let InputChain {
+            family,
+            table,
+            name,
+        } = chain;
+        // In older versions of nft, a set cannot hold a pattern.
+        for pattern in patterns {
+            let rule = format!(
+                "insert rule {family} {table} {name} iifname {pattern:?} ip daddr {to} accept"
+            );
+            commands.push(format!("sudo nft {}", shell_word(&rule)));
+        }
+    }
+    commands.join(" && ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chain(family: &'static str, table: &str, name: &str) -> InputChain {
+        InputChain {
+            family,
+            table: table.to_owned(),
+            name: name.to_owned(),
+        }
+    }
+
+    #[test]
+    fn rule_matches_the_active_firewalls() {
+        let iptables = || chain("ip", "filter", "INPUT");
+        let native = || chain("inet", "filter", "input");
+        let patterns = patterns(&["docker0"]);
+        let by_iptables = "sudo iptables -I INPUT -i br-+ -d 192.168.168.168 -j ACCEPT && \
+                           sudo iptables -I INPUT -i docker0 -d 192.168.168.168 -j ACCEPT";
+        let by_ufw = "sudo ufw allow in on br-+ to 192.168.168.168 && sudo ufw allow in on docker0 to 192.168.168.168";
+        let by_nft = "sudo nft 'insert rule inet filter input iifname \"br-*\" ip daddr 192.168.168.168 accept' && \
+                      sudo nft 'insert rule inet filter input iifname \"docker0\" ip daddr 192.168.168.168 accept'";
+        let both = format!("{by_iptables} && {by_nft}");
+        for (chains, is_ufw, expected) in [
+            (vec![], false, by_iptables),
+            (vec![iptables()], false, by_iptables),
+            (vec![iptables()], true, by_ufw),
+            (vec![native()], false, by_nft),
+            (vec![iptables(), native()], false, &both),
+        ] {
+            let to = Ipv4Addr::new(192, 168, 168, 168);
+            assert_eq!(rule(&chains, is_ufw, &patterns, to), expected, "{chains:?}");
+        }
+    }
+
+    #[test]
+    fn patterns_cover_later_networks_and_bridges_with_other_names() {
+        assert_eq!(patterns(&["br-0a1b", "apps"]), ["apps", "br-*", "docker0"]);
+        assert_eq!(patterns(&["podman0", "podman1"]), ["podman*"]);
+    }
+
+    #[test]
+    fn only_chains_that_filter_input_are_read() {
+        let read = |family, table, chain_type, hook| {
+            input_chain(&BaseChain {
+                family,
+                table,
+                name: "input",
+                chain_type,
+                hook,
+            })
+        };
+        let input = read(INET, "filter", "filter", LOCAL_IN);
+        assert_eq!(input, Some(chain("inet", "filter", "input")));
+        for (family, table, chain_type, hook) in [
+            (10, "filter", "filter", LOCAL_IN),
+            (INET, "sidecar_7946", "filter", LOCAL_IN),
+            (IPV4, "nat", "nat", LOCAL_IN),
+            (IPV4, "filter", "filter", 2),
+        ] {
+            assert_eq!(read(family, table, chain_type, hook), None);
+        }
+    }
+
+    #[test]
+    fn clients_get_unused_addresses_on_internal_bridges() {
+        let interface = |index, kind: &str, master, addresses: &[&str]| Interface {
+            index,
+            kind: kind.to_owned(),
+            master,
+            is_up: true,
+            addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
+            ..Interface::default()
+        };
+        let all = [
+            interface(2, "", Some(4), &[]),
+            interface(3, BRIDGE, None, &["172.17.0.1"]),
+            interface(4, BRIDGE, None, &["10.0.0.1"]),
+            interface(5, BRIDGE, None, &["fe80::1", "172.18.0.6"]),
+        ];
+        let subnets = [
+            "172.17.0.0/16",
+            "10.0.0.0/24",
+            "172.18.0.0/29",
+            "172.19.0.0/16",
+        ];
+        let networks = BridgeNetworks {
+            subnets: subnets.map(|subnet| subnet.parse().unwrap()).to_vec(),
+            containers: BTreeSet::from(["172.18.0.5".parse().unwrap()]),
+        };
+        let client = |bridge, address: &str, prefix_bits, gateway: &str| BridgeClient {
+            bridge,
+            address: address.parse().unwrap(),
+            prefix_bits,
+            gateway: gateway.parse().unwrap(),
+        };
+        let first = client(3, "172.17.255.254", 16, "172.17.0.1");
+        let second = client(5, "172.18.0.4", 29, "172.18.0.6");
+        let expected = [(subnets[0].into(), first), (subnets[2].into(), second)];
+        assert_eq!(clients(&networks, &all), expected);
+    }
+}

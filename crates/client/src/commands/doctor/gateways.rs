@@ -1,0 +1,145 @@
+//! Check for containers without a route to the bind address of services.
+//!
+//! That is right for most containers of an internal network, such as a database. So only a container that has tried to
+//! connect beyond its networks gets a warning, which its kernel counts.
+
+use std::{fs, net::IpAddr, time::Duration};
+
+use config::{Config, environment};
+use control::kinds::Kind;
+use discovery::docker::{ClientContainer, Gateway, client_containers};
+use problem::{Finding, Mark, Problem, shell_word};
+
+use crate::api_client::{agent::Agent, settings::Settings};
+
+/// Timeout for the engine.
+const ENGINE_WITHIN: Duration = Duration::from_secs(2);
+/// Maximum number of containers with a warning, and of networks in a message.
+const LISTED_MAX: usize = 8;
+/// The network that the remedy creates.
+const NETWORK: &str = "sidecar-services";
+
+/// The warnings for the host of an agent on this host.
+pub(in crate::commands) async fn warnings(agent: &Agent) -> Vec<Finding> {
+    let settings = Settings::of(agent).await;
+    let Some(config) = settings.and_then(|settings| settings.config(&environment()).ok()) else {
+        return Vec::new();
+    };
+    let mut findings = look(&config).await;
+    findings.retain(|finding| finding.state != Mark::Ok);
+    findings
+}
+
+pub(super) async fn look(config: &Config) -> Vec<Finding> {
+    let bind_ip = config.bind_ip;
+    if config.proxy == Kind::None || bind_ip.is_loopback() || bind_ip.is_unspecified() {
+        return Vec::new();
+    }
+    let clients = client_containers(&config.docker, bind_ip, Gateway::Absent, ENGINE_WITHIN).await;
+    // The source reports an engine that does not answer.
+    let clients = clients.unwrap_or_default().into_iter();
+    let (failing, quiet): (Vec<_>, Vec<_>) = clients.partition(|client| has_tried(client, bind_ip));
+    let warnings = failing.iter().take(LISTED_MAX);
+    let mut findings = Vec::from_iter(warnings.map(|client| warning(client, config).into()));
+    let mut networks = Vec::from_iter(quiet.iter().flat_map(|client| client.networks.clone()));
+    networks.sort_unstable();
+    networks.dedup();
+    networks.truncate(LISTED_MAX);
+    if !networks.is_empty() {
+        let what = format!(
+            "containers that are only in {} have no route to services",
+            networks.join(", ")
+        );
+        let hint = Problem::warning("gateway", what).fix(format!(
+            "if one needs them, connect it to a network with an {} gateway, too",
+            family(bind_ip)
+        ));
+        findings.push(Finding::from(hint).passed());
+    }
+    findings
+}
+
+fn family(ip: IpAddr) -> &'static str {
+    if ip.is_ipv4() { "IPv4" } else { "IPv6" }
+}
+
+fn warning(client: &ClientContainer, config: &Config) -> Problem {
+    let (name, bind_ip, family) = (&client.name, config.bind_ip, family(config.bind_ip));
+    let what = format!("container {name} cannot reach services at {bind_ip}");
+    let cause = format!(
+        "it has tried to connect beyond its network {}, which is internal or lacks {family}",
+        client.networks.join(", ")
+    );
+    // With the kernel as the data plane, a container connects to other hosts by itself.
+    let (option, effect) = match config.proxy {
+        Kind::Kernel => ("", "opens other networks to it"),
+        _ => (
+            "-o com.docker.network.bridge.enable_ip_masquerade=false ",
+            "has no NAT, so that the internet cannot answer it",
+        ),
+    };
+    let ipv6 = if bind_ip.is_ipv6() { "--ipv6 " } else { "" };
+    let place = if client.is_of_scheduler {
+        ", also in the file that describes it"
+    } else {
+        ""
+    };
+    Problem::warning("gateway", what)
+        .because(cause)
+        .fix(format!(
+            "if it uses services, add a network with a gateway{place}; this one {effect}"
+        ))
+        .run(format!(
+            "{} && docker network connect {NETWORK} {}",
+            create_network(NETWORK, &format!("{ipv6}{option}")),
+            shell_word(name)
+        ))
+}
+
+/// The command that creates a network unless it exists. `options` end with a blank.
+pub(super) fn create_network(name: &str, options: &str) -> String {
+    format!(
+        "(docker network inspect {name} >/dev/null 2>&1 || docker network create {options}{name})"
+    )
+}
+
+/// Whether the container has tried to send to an address of this family without having a route.
+fn has_tried(client: &ClientContainer, ip: IpAddr) -> bool {
+    let file = if ip.is_ipv4() { "snmp" } else { "snmp6" };
+    let read = |process| fs::read_to_string(format!("/proc/{process}/net/{file}")).ok();
+    let counters = client.process.and_then(read);
+    counters.and_then(|counters| missing_routes(&counters)) > Some(0)
+}
+
+/// Reads the counter `OutNoRoutes`. IPv6 has a line for each counter, IPv4 a line of names and a line of values.
+fn missing_routes(counters: &str) -> Option<u64> {
+    let mut lines = counters.lines();
+    if let Some(value) = lines
+        .clone()
+        .find_map(|line| line.strip_prefix("Ip6OutNoRoutes"))
+    {
+        return value.trim().parse().ok();
+    }
+    let (names, values) = (lines.next()?, lines.next()?);
+    let mut pairs = names.split(' ').zip(values.split(' '));
+    pairs
+        .find(|(name, _)| *name == "OutNoRoutes")?
+        .1
+        .parse()
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counter_is_read_for_both_families() {
+        let ipv4 = "Ip: OutDiscards OutNoRoutes ReasmTimeout\nIp: 1 2 3\nIcmp: InMsgs\nIcmp: 4\n";
+        let ipv6 = "Ip6OutDiscards   \t1\nIp6OutNoRoutes   \t5\n";
+        assert_eq!(
+            [ipv4, ipv6, ""].map(missing_routes),
+            [Some(2), Some(5), None]
+        );
+    }
+}

@@ -1,0 +1,110 @@
+//! Checks of the resources that an agent needs on this host, for the case that none runs: ports, addresses, privileges
+//! and programs.
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use config::{Config, advertise::advertise_address};
+use control::kinds::Kind;
+use host::program_output::{output_within, piped};
+use net::{bind_address, port_trouble::AgentPort};
+use problem::{Finding, Problem};
+
+pub(super) const NO_PLANE: &str = "no data plane, so no bind address is needed";
+/// Timeout for a program to print its version.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn look(config: &Config) -> Vec<Finding> {
+    let mut findings = vec![
+        port(AgentPort::Gossip, config.gossip_bind, config),
+        port(AgentPort::Api, config.http_bind, config),
+        advertised(config).unwrap_or_else(Finding::from),
+        bind_ip(config),
+    ];
+    findings.extend((config.dns.bind).map(|address| port(AgentPort::Dns, address, config)));
+    match config.proxy {
+        #[cfg(target_os = "linux")]
+        Kind::Kernel => findings.push(bpf(config)),
+        Kind::Haproxy => findings.push(haproxy(&config.haproxy.binary).await),
+        _ => {}
+    }
+    findings
+}
+
+fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
+    let [step, name, ..] = port.names();
+    let state = match port.try_bind(address) {
+        Ok(()) => "is free",
+        // The `bind-ip` step reports the missing address, and an agent may add it.
+        Err(error)
+            if error.kind() == io::ErrorKind::AddrNotAvailable
+                && address.ip() == config.bind_ip =>
+        {
+            "becomes available with the bind address"
+        }
+        #[cfg(target_os = "linux")]
+        Err(_) if port == AgentPort::Gossip && control::worker::holds(address) => {
+            "is kept by the proxy for the next agent"
+        }
+        Err(error) => return port.problem(address, &error).into(),
+    };
+    Finding::ok(step, format!("{name} port {address} {state}"))
+}
+
+fn advertised(config: &Config) -> Result<Finding, Problem> {
+    let ip = advertise_address(config)?;
+    if bind_address::is_present(ip) {
+        return Ok(Finding::ok(
+            "address",
+            format!("other hosts reach this one at {ip}"),
+        ));
+    }
+    let what = format!("this host advertises {ip}, which is not on any interface");
+    Err(Problem::warning("address", what)
+        .because("this works only behind address translation (NAT)")
+        .fix("without NAT, let the agent choose its address")
+        .run("SIDECAR_ADVERTISE_IP="))
+}
+
+/// Reports whether the bind address of services exists or can be added.
+fn bind_ip(config: &Config) -> Finding {
+    let wanted = config.bind_ip;
+    let what = match bind_address::may_add() {
+        _ if config.proxy == Kind::None => NO_PLANE.to_owned(),
+        _ if bind_address::is_present(wanted) => format!("{wanted} is on an interface"),
+        Ok(()) => {
+            format!("{wanted} is not on any interface yet; an agent started by this user adds it")
+        }
+        Err(reason) => return bind_address::not_added(wanted, &reason).into(),
+    };
+    Finding::ok("bind-ip", what)
+}
+
+#[cfg(target_os = "linux")]
+fn bpf(config: &Config) -> Finding {
+    let settings = control::kernel::Settings {
+        bind: config.bind_ip,
+        gossip_port: config.gossip_bind.port(),
+        reserved_ports: Vec::new(),
+        control_group: config.control_group.clone(),
+    };
+    match control::kernel::check_requirements(&settings) {
+        Ok(()) => Finding::ok("kernel", "the kernel loads the BPF programs"),
+        Err(error) => error.problem().into(),
+    }
+}
+
+/// Reports whether HAProxy is installed, by running it.
+async fn haproxy(name: &str) -> Finding {
+    let cause = match output_within(&mut piped(&[name, "-v"]), &[], PROGRAM_TIMEOUT).await {
+        Ok(Ok(output)) if output.status.success() => {
+            let text = String::from_utf8_lossy(&output.stdout);
+            let version = text.lines().next().unwrap_or_default();
+            return Finding::ok("haproxy", format!("{name}: {version}"));
+        }
+        Ok(Ok(output)) => output.status.to_string(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("it did not respond within {PROGRAM_TIMEOUT:?}"),
+    };
+    let problem = Problem::failed("haproxy", format!("cannot start {name}")).because(cause);
+    control::haproxy::missing_program(problem, name).into()
+}

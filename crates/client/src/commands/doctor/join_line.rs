@@ -1,0 +1,83 @@
+//! Remedies for an agent without a key. There, `sidecar join-token` makes the key of a new cluster, which is wrong
+//! wherever the key of an existing one is written down. The agent cannot know that.
+
+use config::Config;
+use keys::{key_file::GossipKeys, token::VARIABLE};
+use problem::{Finding, Problem};
+
+use crate::{
+    api_client::settings::Settings,
+    packaged::{Packaged, Role, SETTINGS_FILE},
+};
+
+/// The command that agents of all versions propose for a missing key.
+pub(super) const NEW_LINE: &str = "sidecar join-token";
+
+/// Replaces each proposal of a new key if there is one already, or may be. `own` is the configuration of this shell.
+pub(super) fn prefer_existing(
+    findings: &mut [Finding],
+    agent: &Settings,
+    own: Option<&Config>,
+    packaged: Option<&Packaged>,
+) {
+    let is_set = |name: &str| agent.value(name).is_some_and(|value| !value.is_empty());
+    let has_key = [VARIABLE, "SIDECAR_GOSSIP_KEY", "SIDECAR_GOSSIP_KEY_FILE"]
+        .into_iter()
+        .any(is_set);
+    for finding in findings
+        .iter_mut()
+        .filter(|finding| finding.command.as_deref() == Some(NEW_LINE))
+    {
+        let advice = Problem::default();
+        let advice = match (has_key, finding.step == "keys") {
+            // With a key, the command prints the line of this cluster.
+            (true, false) => None,
+            (true, true) if is_set(VARIABLE) => Some(
+                advice
+                    .fix("once all hosts have the join line")
+                    .run("sudo sidecar join-token --finish"),
+            ),
+            (true, true) => Some(
+                advice.fix("once all hosts have the key, remove SIDECAR_GOSSIP_VERIFY_OUTGOING"),
+            ),
+            (false, _) => existing_key(agent, own, packaged),
+        };
+        if let Some(advice) = advice {
+            let Finding { fix, command, .. } = advice.into();
+            finding.fix = fix;
+            finding.command = command;
+        }
+    }
+}
+
+/// Returns the remedy that leads to a key that the agent does not use.
+fn existing_key(
+    agent: &Settings,
+    own: Option<&Config>,
+    packaged: Option<&Packaged>,
+) -> Option<Problem> {
+    let advice = Problem::default();
+    if let Some(packaged) = packaged {
+        let Ok(settings) = &packaged.settings else {
+            let remedy =
+                format!("{SETTINGS_FILE} may have a join line that is not in use; to check");
+            return Some(advice.fix(remedy).run("sudo sidecar doctor"));
+        };
+        if let Some(place) = settings.written_key() {
+            return Some(advice.fix(match packaged.role {
+                Role::Running => format!("the key is in {place}; see the step settings-file"),
+                _ => format!("start this agent with the key in {place}"),
+            }));
+        }
+    }
+    if agent.0.misnamed_key {
+        return Some(
+            advice.fix("correct the name of the variable with its key, and restart the agent"),
+        );
+    }
+    let has_key = |config: &Config| {
+        config.gossip_security.keys != GossipKeys::None || config.has_misnamed_key
+    };
+    own.is_some_and(has_key)
+        .then(|| advice.fix("start the agent with the key that this shell has"))
+}

@@ -1,0 +1,217 @@
+//! `sidecar doctor`: reports problems of this host, with cause and remedy, with or without a running agent.
+//!
+//! A running agent knows its problems, with its own user, files and network: the command shows them, and tests only what
+//! the agent cannot see, such as a firewall between its host and the containers. Without an agent, the command tests what
+//! one would need, with the settings of this shell or of the service, and without changing anything.
+
+mod agent;
+mod container;
+mod files;
+#[cfg(target_os = "linux")]
+pub(super) mod firewall;
+pub(super) mod gateways;
+mod host;
+mod join_line;
+#[cfg(target_os = "linux")]
+mod names;
+mod seeds;
+mod sources;
+mod taken_ports;
+#[cfg(test)]
+mod tests;
+
+use ::host::text::counted;
+use clap::Args;
+use config::{AgentFlags, Config, ConfigError, environment};
+use net::api_beacon;
+use problem::{Finding, Mark, Problem};
+
+use super::open_api;
+use crate::{
+    api_client::{
+        address::{Connection, Place},
+        agent::Agent,
+        settings::Settings,
+    },
+    packaged::Packaged,
+    terminal::{
+        Exit, Failure, finding,
+        output::{Colour, Output},
+    },
+};
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    connection: Connection,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(
+    options: &Options,
+    flags: &AgentFlags,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let config = flags.resolve();
+    // An invalid API address may be the very problem to diagnose; the other checks are still useful then.
+    let place = match (
+        options
+            .connection
+            .place(&environment(), &api_beacon::published()),
+        &config,
+    ) {
+        (Err(_), Err(_)) if options.connection.addr.is_none() => None,
+        (place, _) => Some(place?),
+    };
+    let findings = look(place, config, Some(flags)).await?;
+    let failed = count(&findings, Mark::Failed);
+    let warnings = count(&findings, Mark::Warning);
+    if options.json {
+        let document = serde_json::json!({
+            "ok": failed == 0, "failed": failed, "warnings": warnings, "findings": findings,
+        });
+        output.json(&document.to_string())?;
+    } else {
+        let mut lines: Vec<String> = findings
+            .iter()
+            .map(|finding| finding::line(finding, output))
+            .collect();
+        let totals = format!("{failed} failed, {}", counted(warnings, "warning"));
+        lines.push(match (failed, warnings) {
+            (0, 0) => output.paint(Colour::Green, "no problems found"),
+            (0, _) => totals,
+            _ => output.paint(Colour::Red, &totals),
+        });
+        output.lines(&lines)?;
+    }
+    Ok(if failed == 0 { Exit::Ok } else { Exit::No })
+}
+
+fn count(findings: &[Finding], mark: Mark) -> usize {
+    findings.iter().filter(|step| step.state == mark).count()
+}
+
+/// `own` is the configuration of this shell. Without its `flags`, the service of this machine is left out.
+async fn look(
+    place: Option<Place>,
+    own: Result<Config, Vec<ConfigError>>,
+    flags: Option<&AgentFlags>,
+) -> Result<Vec<Finding>, Failure> {
+    let agent = place.map(Agent::at).transpose()?;
+    let (mut reported, running) = match &agent {
+        Some(agent) => agent::look(agent).await,
+        None => (Vec::new(), None),
+    };
+    // A guest needs nothing of its machine.
+    let is_guest = running
+        .as_ref()
+        .is_some_and(|running| running.overview.guest.is_some());
+    if is_guest
+        || agent
+            .as_ref()
+            .is_some_and(|agent| !agent.place.is_this_host())
+    {
+        return Ok(reported);
+    }
+    let settings = running
+        .as_ref()
+        .and_then(|running| running.settings.as_ref());
+    let packaged = match flags {
+        Some(flags) => Packaged::find(flags, running.is_some()).await,
+        None => None,
+    };
+    if let Some(settings) = settings {
+        join_line::prefer_existing(
+            &mut reported,
+            settings,
+            own.as_ref().ok(),
+            packaged.as_ref(),
+        );
+    }
+    let (mut findings, config) = match &packaged {
+        Some(service) if running.is_none() && service.replaces_shell() => {
+            let config = service.resolve().ok();
+            (config.iter().flat_map(warnings).collect(), config)
+        }
+        _ => configuration(running.is_some(), settings, own),
+    };
+    findings.extend(packaged.iter().flat_map(Packaged::diagnosis));
+    findings.extend(reported);
+    let Some(config) = config else {
+        return Ok(findings);
+    };
+    let is_elsewhere = settings.is_some_and(Settings::is_of_another_network);
+    findings.extend(container::look(&config, is_elsewhere).map(Finding::from));
+    if let Some((running, settings)) = running.as_ref().zip(settings) {
+        findings.extend(open_api::look(&running.overview, settings).map(Finding::from));
+    }
+    if running.is_none() {
+        findings.extend(host::look(&config).await);
+        findings.extend(sources::look(&config).await);
+        findings.extend(seeds::look(&config.join_settings()).await);
+    }
+    // The files and the network of this process are not those of an agent in a container.
+    if !is_elsewhere {
+        findings.extend(files::look(&config, running.is_some()).await);
+        #[cfg(target_os = "linux")]
+        if let Some((agent, running)) = agent.zip(running) {
+            findings.extend(firewall::look(&config, &agent, &running).await);
+            findings.extend(gateways::look(&config).await);
+            findings.extend(names::look(&config, &running).await);
+        }
+    }
+    Ok(findings)
+}
+
+fn warnings(config: &Config) -> Vec<Finding> {
+    let warnings = config.warnings.iter();
+    warnings
+        .map(|warning| Problem::warning("config", warning).into())
+        .collect()
+}
+
+/// Returns the configuration of the running agent, or without one that of this process, with findings about it.
+fn configuration(
+    is_running: bool,
+    settings: Option<&Settings>,
+    own: Result<Config, Vec<ConfigError>>,
+) -> (Vec<Finding>, Option<Config>) {
+    if is_running {
+        let config = settings.and_then(|settings| settings.config(&environment()).ok());
+        let finding = match config {
+            Some(_) => Finding::ok("config", "the settings of the running agent are valid"),
+            None => Problem::warning("config", "cannot read the agent's settings")
+                .because("it rejects the request or has another version, so its host is not tested")
+                .fix("run doctor with the agent's token and version, as in its container")
+                .run("docker exec sidecar sidecar doctor")
+                .into(),
+        };
+        return (vec![finding], config);
+    }
+    match own {
+        Ok(config) => {
+            let valid = Finding::ok(
+                "config",
+                "the settings of this shell are valid; no agent responds",
+            );
+            (
+                [valid].into_iter().chain(warnings(&config)).collect(),
+                Some(config),
+            )
+        }
+        Err(errors) => {
+            let findings = errors.iter().map(|error| {
+                let (name, value) = (&error.name, &error.value);
+                Problem::failed("config", format!("{name}={value:?} is not usable"))
+                    .because(format!("expected {}", error.expected))
+                    .fix(format!("correct {name}; all settings"))
+                    .run("sidecar help variables")
+                    .into()
+            });
+            (findings.collect(), None)
+        }
+    }
+}

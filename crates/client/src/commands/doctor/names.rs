@@ -1,0 +1,256 @@
+//! Check whether containers find the names of the agent's DNS server.
+//!
+//! Docker gives containers the upstream servers of a resolver on the host, such as systemd-resolved, so a name that the host
+//! finds may be unknown to them. The check asks the name servers of a container from inside its network.
+
+use std::{
+    fs, io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    time::Duration,
+};
+
+use config::Config;
+use discovery::docker::{ClientContainer, Gateway, client_containers};
+use problem::{Finding, Problem};
+
+use super::{agent::Running, gateways::create_network};
+
+/// Timeouts for the engine, and for a name server.
+const ENGINE_WITHIN: Duration = Duration::from_secs(3);
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Maximum number of tested containers.
+const CONTAINERS_MAX: usize = 8;
+/// Number of name servers that resolvers use.
+const SERVERS_MAX: usize = 3;
+const DNS_PORT: u16 = 53;
+/// A query for the address of `services.sidecar`, which always exists.
+const QUERY: &[u8] = b"sc\x01\0\0\x01\0\0\0\0\0\0\x08services\x07sidecar\0\0\x01\0\x01";
+/// Files with the name servers of the host, in the order in which Docker uses them.
+const HOST_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+/// The network that the remedy creates.
+const NETWORK: &str = "sidecar-names";
+
+/// Answer of one name server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LookupOutcome {
+    Found,
+    NoName,
+    /// It refuses, fails or is silent, so resolvers ask the next one.
+    None,
+}
+
+/// The name servers of a container, and their answers.
+#[derive(Debug)]
+struct Lookup {
+    servers: Vec<IpAddr>,
+    answers: Vec<LookupOutcome>,
+    has_musl: bool,
+    /// Whether the agent's server is silent when it is asked directly. Docker's own server hides that.
+    is_agent_silent: bool,
+}
+
+impl Lookup {
+    /// glibc asks one server after the other. musl asks all at once, and takes the first answer.
+    fn succeeds(&self) -> bool {
+        let first = self
+            .answers
+            .iter()
+            .find(|answer| **answer != LookupOutcome::None);
+        first == Some(&LookupOutcome::Found)
+            && !(self.has_musl && self.answers.contains(&LookupOutcome::NoName))
+    }
+}
+
+/// Returns `None` without a DNS server or containers, or if this process lacks the privileges.
+pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> {
+    let listening = running.local.dns.as_ref()?.listening?;
+    let clients = client_containers(
+        &config.docker,
+        config.bind_ip,
+        Gateway::Present,
+        ENGINE_WITHIN,
+    );
+    let clients = clients.await.ok()?.into_iter().take(CONTAINERS_MAX);
+    let agent = Some(listening.ip()).filter(|ip| !ip.is_unspecified());
+    let agent = SocketAddr::new(agent.unwrap_or(config.bind_ip), listening.port());
+    let tests = clients
+        .map(|client| host::task::spawn_blocking(move || Some((look_up(&client, agent)?, client))));
+    let mut results = Vec::new();
+    for test in Vec::from_iter(tests) {
+        results.extend(test.await.ok().flatten());
+    }
+    let failing = results.iter().filter(|(lookup, _)| !lookup.succeeds());
+    let names = Vec::from_iter(failing.clone().map(|(_, client)| client.name.as_str()));
+    let Some((lookup, client)) = failing.clone().next() else {
+        let fact = Finding::ok("dns", "containers on this host find the names of services");
+        return (!results.is_empty()).then_some(fact);
+    };
+    let what = format!(
+        "the names of services are unknown in container {}",
+        names.join(", ")
+    );
+    let problem = remedied(Problem::warning("dns", what), lookup, client, agent, config).await;
+    // Where some containers find the names, the others probably do not need them.
+    Some(match names.len() == results.len() {
+        true => problem.into(),
+        false => Finding::from(problem).passed(),
+    })
+}
+
+/// Adds cause and remedy for one container. Containers find the agent's `server` at this address.
+async fn remedied(
+    problem: Problem,
+    lookup: &Lookup,
+    client: &ClientContainer,
+    server: SocketAddr,
+    config: &Config,
+) -> Problem {
+    let (agent, name) = (server.ip(), &client.name);
+    if lookup.is_agent_silent {
+        return problem
+            .because(format!("{name} gets no answer from {agent}"))
+            .fix("let the firewall pass the packets of containers (docs/docker.md)");
+    }
+    let problem = problem.because(match lookup.answers.first() {
+        Some(LookupOutcome::Found) => {
+            format!("{name} has musl, which takes \"no such name\" from any of its name servers")
+        }
+        _ => format!("the name servers of {name} do not forward the zone sidecar"),
+    });
+    let others = other_servers(&lookup.servers, agent);
+    if !is_usable(server) || others.is_empty() {
+        return problem.fix("give containers a name server that forwards the zone (docs/dns.md)");
+    }
+    let servers = [agent].into_iter().chain(others).take(SERVERS_MAX);
+    let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
+    // In all networks but the default one, Docker's own server asks these one after the other.
+    let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
+    let network = (lookup.has_musl && !has_own_server).then_some(NETWORK);
+    let place = network.map_or("", |_| ", outside of the default network");
+    let remedy = format!(
+        "recreate those that need them with --dns {}{place}",
+        servers.join(" --dns ")
+    );
+    let line = client.with_name_servers(&config.docker, &servers, network, ENGINE_WITHIN);
+    let Some(line) = line.await else {
+        return problem.fix(format!("{remedy} (dns: in a Compose file)"));
+    };
+    let creation = network.map(|network| create_network(network, "") + " && ");
+    problem
+        .fix(format!("{remedy}; files outside of volumes are lost"))
+        .run(creation.unwrap_or_default() + &line)
+}
+
+/// Whether `--dns` can name this server.
+fn is_usable(server: SocketAddr) -> bool {
+    server.port() == DNS_PORT && !server.ip().is_loopback() && !server.ip().is_unspecified()
+}
+
+/// The servers for all other names: those of the container, or else those of the host that it can reach.
+fn other_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
+    let of_host = HOST_FILES
+        .iter()
+        .filter_map(|file| name_servers(Path::new(file)));
+    for mut servers in [own.to_vec()].into_iter().chain(of_host) {
+        servers.retain(|ip| !ip.is_loopback() && *ip != agent);
+        if !servers.is_empty() {
+            return servers;
+        }
+    }
+    Vec::new()
+}
+
+fn name_servers(file: &Path) -> Option<Vec<IpAddr>> {
+    let text = fs::read_to_string(file).ok()?;
+    let lines = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("nameserver"));
+    let servers = lines.filter_map(|rest| rest.trim().parse().ok());
+    Some(servers.take(SERVERS_MAX).collect())
+}
+
+/// Asks the name servers of a container, and the `agent`; `None` if this process cannot enter its network. Blocks.
+fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
+    let process = client.process?;
+    let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
+    let servers = name_servers(&client.resolv_conf)?;
+    let mut answers = Vec::new();
+    for server in &servers {
+        answers.push(ask_inside(process, inode, *server)?);
+    }
+    let is_agent_silent = !answers.contains(&LookupOutcome::Found)
+        && is_usable(agent)
+        && ask_inside(process, inode, agent.ip())? == LookupOutcome::None;
+    let loader = format!(
+        "/proc/{process}/root/lib/ld-musl-{}.so.1",
+        std::env::consts::ARCH
+    );
+    Some(Lookup {
+        servers,
+        answers,
+        has_musl: fs::symlink_metadata(loader).is_ok(),
+        is_agent_silent,
+    })
+}
+
+/// Asks one server from the network of a process; `None` if this process cannot enter it.
+fn ask_inside(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
+    let any = match server {
+        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+    };
+    let socket = net::namespace::inside(process, inode, || UdpSocket::bind((any, 0))).ok()?;
+    Some(ask(&socket, server).unwrap_or(LookupOutcome::None))
+}
+
+fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
+    socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+    socket.connect((server, DNS_PORT))?;
+    socket.send(QUERY)?;
+    // The ID, and the flags, which end with the response code.
+    let mut head = [0xff; 4];
+    socket.recv(&mut head)?;
+    Ok(match head[3] & 0x0f {
+        0 => LookupOutcome::Found,
+        3 => LookupOutcome::NoName,
+        _ => LookupOutcome::None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn musl_fails_if_any_server_denies_the_name() {
+        for (answers, expected) in [
+            (
+                &[LookupOutcome::None, LookupOutcome::Found][..],
+                [true, true],
+            ),
+            (
+                &[LookupOutcome::Found, LookupOutcome::NoName],
+                [true, false],
+            ),
+            (
+                &[LookupOutcome::NoName, LookupOutcome::Found],
+                [false, false],
+            ),
+            (&[LookupOutcome::None], [false, false]),
+        ] {
+            let lookups = [false, true].map(|has_musl| Lookup {
+                servers: Vec::new(),
+                answers: answers.to_vec(),
+                has_musl,
+                is_agent_silent: false,
+            });
+            assert_eq!(
+                lookups.map(|lookup| lookup.succeeds()),
+                expected,
+                "{answers:?}"
+            );
+        }
+    }
+}

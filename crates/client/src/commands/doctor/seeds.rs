@@ -1,0 +1,120 @@
+//! Checks of the seeds, for the case that no agent runs: name resolution, connections to the gossip port, and clocks.
+
+use std::time::Duration;
+
+use cluster::{
+    cluster_time::TOLERANCE,
+    join::seeds::{Seed, SeedErrorKind, Seeds},
+};
+use futures_util::future::join_all;
+use jiff::Timestamp;
+use net::{
+    connector::{Address, Deadline, DialError, Dialer},
+    resolver::Resolver,
+};
+use problem::{Finding, Problem};
+use tokio::time::{Instant, timeout};
+
+use crate::api_client::{address::Place, agent::Agent};
+
+pub(super) const NONE: &str = "none are set, so this host waits for others to join it";
+/// Maximum number of seeds to check.
+const SEEDS_MAX: usize = 16;
+/// Timeout for a connection, and for reading a seed's clock.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Clock offset from which it is reported, as timestamps of different hosts become confusing.
+const NOTABLE_OFFSET_SECONDS: f64 = 2.0;
+
+pub(super) async fn look(seeds: &Seeds) -> Vec<Finding> {
+    if seeds.list.is_empty() {
+        return vec![Finding::ok("seeds", NONE)];
+    }
+    let tests = seeds
+        .list
+        .iter()
+        .take(SEEDS_MAX)
+        .map(|seed| test(seeds, seed));
+    let results = join_all(tests).await;
+    let offsets = results.iter().flatten().flatten().copied().collect();
+    // One seed is enough to join.
+    let one_answers = results.iter().any(Result::is_ok);
+    let findings = results
+        .into_iter()
+        .zip(&seeds.list)
+        .map(|(result, seed)| match result {
+            Ok(_) => Finding::ok("seeds", format!("{seed} answers on its gossip port")),
+            Err(problem) if one_answers => problem.demoted().into(),
+            Err(problem) => problem.into(),
+        });
+    findings.chain(clock(offsets)).collect()
+}
+
+/// Connects to a seed. Returns the offset of its clock, if its API answers.
+async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
+    if seeds.has_api_port(seed) {
+        return Err(seeds.problem(seed, SeedErrorKind::UNREACHABLE, ""));
+    }
+    let address = |port| Address {
+        host: seed.host.clone(),
+        port,
+    };
+    let dialer = Dialer::new(Resolver::default());
+    match dialer
+        .connect(&address(seed.port), Deadline::after(TIMEOUT))
+        .await
+    {
+        Ok(_) => {}
+        Err(DialError::Resolve(error)) => {
+            return Err(seeds.problem(seed, SeedErrorKind::Unresolved, error));
+        }
+        Err(error) => return Err(seeds.problem(seed, SeedErrorKind::UNREACHABLE, error)),
+    }
+    let offset = timeout(TIMEOUT, clock_offset(address(seeds.api_port))).await;
+    Ok(offset.ok().flatten())
+}
+
+/// Returns the seconds by which the clock of the agent at this address is ahead of the local one.
+async fn clock_offset(address: Address) -> Option<f64> {
+    let agent = Agent::at(Place::at(address)).ok()?;
+    let (sent, before) = (Instant::now(), Timestamp::now());
+    let overview = agent.overview().await.ok()?;
+    let half = sent.elapsed().as_secs_f64() / 2.0;
+    let theirs: Timestamp = overview.now.parse().ok()?;
+    Some(theirs.duration_since(before).as_secs_f64() - half)
+}
+
+/// Compares the local clock with those of the seeds, by the lower median, as the cluster does.
+fn clock(mut offsets: Vec<f64>) -> Option<Finding> {
+    offsets.sort_by(f64::total_cmp);
+    let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;
+    let (side, seconds) = (
+        if median < 0.0 { "ahead of" } else { "behind" },
+        median.abs(),
+    );
+    let what = format!("this host's clock is {seconds:.1} s {side} the seeds' clocks");
+    Some(match seconds {
+        ..NOTABLE_OFFSET_SECONDS => Finding::ok("clock", what),
+        _ if seconds < TOLERANCE.as_secs_f64() => {
+            cluster::cluster_time::problem(what).demoted().into()
+        }
+        _ => cluster::cluster_time::problem(what).into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use problem::Mark;
+
+    use super::*;
+
+    #[test]
+    fn clock_is_compared_with_the_lower_median() {
+        let state = |offsets: &[f64]| clock(offsets.to_vec()).map(|finding| finding.state);
+        assert_eq!(state(&[]), None);
+        assert_eq!(state(&[900.0, 0.1]), Some(Mark::Ok));
+        assert_eq!(state(&[0.0, 5.0, 6.0]), Some(Mark::Warning));
+        assert_eq!(state(&[-400.0]), Some(Mark::Failed));
+        let summary = clock(vec![-400.0]).unwrap().what;
+        assert!(summary.contains("400.0 s ahead of"), "{summary}");
+    }
+}

@@ -1,0 +1,100 @@
+//! Checks of the discovery sources, for the case that no agent runs: the Docker engine, the Kubernetes API and the static
+//! file, read by the agent's code.
+
+use std::{io, time::Duration};
+
+use config::{Config, Discovery};
+use discovery::{
+    SourceName,
+    docker::{EngineEndpoint, EngineError, ping_engine},
+    kubernetes,
+};
+use host::text::counted;
+use net::resolver::Resolver;
+use problem::{Finding, Problem, shell_word};
+
+use crate::static_check;
+
+/// Timeout for listing the pods of a cluster.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of problems of pods to show.
+const POD_PROBLEMS_MAX: usize = 8;
+/// Timeout for a ping of the engine.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) async fn look(config: &Config) -> Vec<Finding> {
+    let has_file = config.discovery == Discovery::Automatic && config.static_file.exists();
+    let selected = match &config.discovery {
+        Discovery::Chosen(sources) => sources.as_slice(),
+        Discovery::Automatic if has_file => &[SourceName::Docker, SourceName::Static],
+        Discovery::Automatic => &[SourceName::Docker],
+    };
+    let mut findings = Vec::new();
+    if selected.is_empty() {
+        let what =
+            "no discovery source is selected (SIDECAR_DISCOVERY): this host announces no services";
+        findings.push(Finding::ok("sources", what));
+    }
+    for source in selected {
+        let result = match source {
+            SourceName::Docker => engine(&config.docker, has_file).await,
+            SourceName::Kubernetes => pods(config).await,
+            SourceName::Static => static_file(config).await,
+        };
+        findings.extend(result.unwrap_or_else(|problem| vec![problem.into()]));
+    }
+    findings
+}
+
+async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
+    let server = &config.kubernetes.access;
+    let preview = kubernetes::preview(
+        config.kubernetes.clone(),
+        &config.node_name,
+        Resolver::default(),
+    );
+    let what = format!("the API server at {server} lists no pods within {CLUSTER_TIMEOUT:?}");
+    let preview = tokio::time::timeout(CLUSTER_TIMEOUT, preview).await;
+    let (count, problems) = preview.map_err(|_| Problem::failed("pods", what))??;
+    let pods = counted(count, "pod");
+    let what = format!("the API server at {server} lists {pods} to announce");
+    let problems = problems
+        .into_iter()
+        .take(POD_PROBLEMS_MAX)
+        .map(Finding::from);
+    Ok([Finding::ok("pods", what)]
+        .into_iter()
+        .chain(problems)
+        .collect())
+}
+
+async fn engine(endpoint: &EngineEndpoint, is_optional: bool) -> Result<Vec<Finding>, Problem> {
+    let what = match ping_engine(endpoint, &Resolver::default(), ENGINE_TIMEOUT).await {
+        Ok(Some(version)) => format!("the engine at {endpoint} answers, API {version}"),
+        Ok(None) => format!("the engine at {endpoint} answers"),
+        Err(EngineError::Connect(error))
+            if is_optional && error.kind() == io::ErrorKind::NotFound =>
+        {
+            format!("no engine at {endpoint}; the static file is used")
+        }
+        Err(error) => return Err(error.problem(endpoint)),
+    };
+    Ok(vec![Finding::ok("docker", what)])
+}
+
+async fn static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
+    let path = config.static_file.to_string_lossy();
+    let command = format!("sidecar static check {}", shell_word(&path));
+    // The missing usable address has its own finding.
+    let Ok(checked) = static_check::check(config, config.static_file.clone()).await else {
+        return Ok(Vec::new());
+    };
+    let preview = checked.map_err(|error| error.problem(&config.static_file))?;
+    let fact = Finding::ok(
+        "static",
+        format!("{path} has {}", counted(preview.services.len(), "service")),
+    );
+    let remarks = preview.remarks.iter();
+    let remarks = remarks.map(|remark| Problem::warning("static", remark).run(&command).into());
+    Ok([fact].into_iter().chain(remarks).collect())
+}

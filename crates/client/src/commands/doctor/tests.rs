@@ -1,0 +1,192 @@
+//! Tests of the diagnosis, with resources that the tests create and with scripted agents.
+
+use std::net::TcpListener;
+
+use config::testing::{config, resolve};
+
+use super::*;
+use crate::api_client::{
+    scripted::{self, Script},
+    settings,
+};
+
+/// Returns a configuration that needs no resources of the machine, with these variables added.
+fn modest(others: &[(&str, &str)]) -> Config {
+    let variables = [
+        ("SIDECAR_DISCOVERY", ""),
+        ("SIDECAR_BIND_IP", "127.0.0.1"),
+        ("SIDECAR_ADVERTISE_IP", "127.0.0.1"),
+        ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.1"),
+    ];
+    config(&[&variables, others].concat())
+}
+
+fn of<'a>(findings: &'a [Finding], step: &str) -> Vec<&'a Finding> {
+    Vec::from_iter(findings.iter().filter(|finding| finding.step == step))
+}
+
+/// Returns the only finding of a step, which is a failure.
+fn failure<'a>(findings: &'a [Finding], step: &str) -> &'a Finding {
+    assert_eq!(states(findings, step), [Mark::Failed], "{findings:?}");
+    of(findings, step)[0]
+}
+
+fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
+    Vec::from_iter(of(findings, step).iter().map(|finding| finding.state))
+}
+
+#[tokio::test]
+async fn every_invalid_variable_is_reported() {
+    let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
+    let findings = look(None, bad, None).await.unwrap();
+    assert_eq!(states(&findings, "config"), [Mark::Failed; 2]);
+    assert!(findings.iter().all(|finding| finding.fix.is_some()));
+}
+
+#[tokio::test]
+async fn busy_port_is_reported_with_its_owner() {
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port().to_string();
+    let config = modest(&[
+        ("SIDECAR_BIND_PORT", &port),
+        ("SIDECAR_HTTP_BIND", &format!("127.0.0.1:{port}")),
+        ("SIDECAR_DNS_BIND", &format!("127.0.0.1:{port}")),
+    ]);
+    let findings = host::look(&config).await;
+    for step in ["gossip", "api", "dns"] {
+        let finding = failure(&findings, step);
+        let owner = format!("(pid {})", std::process::id());
+        let names_owner = finding.cause.as_ref().unwrap().contains(&owner);
+        assert!(names_owner || !cfg!(target_os = "linux"), "{finding:?}");
+        assert!(finding.command.as_ref().unwrap().starts_with("SIDECAR_"));
+    }
+}
+
+#[tokio::test]
+async fn readable_key_files_are_reported_without_their_keys() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("keys");
+    let key = crate::keygen::generate(32).unwrap();
+    std::fs::write(&path, format!("{}\n", key.as_str())).unwrap();
+    let config = modest(&[("SIDECAR_GOSSIP_KEY_FILE", path.to_str().unwrap())]);
+    for (mode, state) in [(0o600, Mark::Ok), (0o640, Mark::Ok), (0o644, Mark::Failed)] {
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+        let findings = files::look(&config, false).await;
+        assert_eq!(states(&findings, "keys"), [state], "{mode:o}");
+        assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
+    }
+    std::fs::write(&path, format!("{}x\n", key.as_str())).unwrap();
+    let findings = files::look(&config, false).await;
+    assert_eq!(states(&findings, "keys"), [Mark::Failed]);
+    assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
+}
+
+#[tokio::test]
+async fn missing_programs_and_engines_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = format!("unix://{}/docker.sock", dir.path().display());
+    let config = modest(&[
+        ("SIDECAR_PROXY", "haproxy"),
+        ("SIDECAR_HAPROXY_BINARY", "/no/such/haproxy"),
+        ("SIDECAR_DISCOVERY", "docker"),
+        ("DOCKER_URL", &socket),
+    ]);
+    failure(&host::look(&config).await, "haproxy");
+    let findings = sources::look(&config).await;
+    let remedy = failure(&findings, "docker").fix.as_ref().unwrap();
+    assert!(remedy.contains("check that the engine runs"), "{remedy}");
+}
+
+#[tokio::test]
+async fn one_reachable_seed_is_enough() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let good = listener.local_addr().unwrap().to_string();
+    let findings = seeds::look(&modest(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).join_settings()).await;
+    assert_eq!(states(&findings, "seeds"), [Mark::Failed]);
+    let both = format!("127.0.0.1:1,{good}");
+    let findings = seeds::look(&modest(&[("SIDECAR_SEEDS", &both)]).join_settings()).await;
+    assert_eq!(states(&findings, "seeds"), [Mark::Warning, Mark::Ok]);
+}
+
+#[tokio::test]
+async fn reports_only_failures_of_older_agent() {
+    let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":false,"awaited":["checks"],
+        "now":"2026-02-03T12:00:00Z","proxy":{"plane":"builtin","bind_ip":"192.168.168.168"},
+        "trouble":["docker: no answer","port 10080 (web): in use"]}"#;
+    let script = Script::default().v2("overview", overview).v2("local", "{}");
+    let (agent, _heads_rx) = scripted::agent(script).await;
+    let (findings, running) = agent::look(&agent).await;
+    assert!(running.is_some());
+    let failures = findings.iter().filter(|step| step.state == Mark::Failed);
+    let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
+    let expected = "it waits for: checks|docker: no answer|port 10080 (web): in use";
+    assert_eq!(causes.join("|"), expected);
+    assert!(findings.iter().all(|finding| finding.state != Mark::Ok));
+}
+
+/// Returns a healthy agent with these settings and these keys of `/api/v2/local`.
+fn running(settings: &[(&str, &str)], local: &str) -> Script {
+    let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
+        "now":"2026-02-03T12:00:00Z","proxy":{"plane":"none","bind_ip":null},"trouble":[],"problems":0}"#;
+    Script::default()
+        .v2("overview", overview)
+        .v2("local", &format!("{{{local}}}"))
+        .v2("settings", &settings::tests::document(settings))
+}
+
+async fn diagnosis(script: Script, own: &[(&str, &str)]) -> Vec<Finding> {
+    let (agent, _heads_rx) = scripted::agent(script).await;
+    look(Some(agent.place), resolve(own), None).await.unwrap()
+}
+
+#[tokio::test]
+async fn running_agents_report_replaces_local_checks() {
+    let theirs = [
+        ("SIDECAR_PROXY", "none"),
+        ("DOCKER_URL", "unix:///no/such/docker.sock"),
+    ];
+    let source = r#""sources":{"docker":{"state":"following","instances":2}}"#;
+    let findings = diagnosis(running(&theirs, source), &[("SIDECAR_BIND_PORT", "0")]).await;
+    assert_eq!(states(&findings, "config"), [Mark::Ok], "{findings:?}");
+    assert_eq!(states(&findings, "docker"), [Mark::Ok]);
+
+    let problem = Problem::failed("docker", "no access").run("chmod");
+    let local = format!(r#"{source},"problems":{}"#, serde_json::json!([problem]));
+    let findings = diagnosis(running(&theirs, &local), &[]).await;
+    assert_eq!(of(&findings, "docker"), [&Finding::from(problem)]);
+
+    let older = running(&theirs, "").at("/api/v2/settings", 404, "404 page not found\n");
+    let findings = diagnosis(older, &[]).await;
+    assert_eq!(states(&findings, "config"), [Mark::Warning]);
+}
+
+#[tokio::test]
+async fn seed_with_the_api_port_is_corrected() {
+    let config = modest(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
+    let findings = seeds::look(&config.join_settings()).await;
+    let command = failure(&findings, "seeds").command.as_deref();
+    assert_eq!(command, Some("SIDECAR_SEEDS=127.0.0.1:7946"));
+}
+
+#[tokio::test]
+async fn new_key_is_not_proposed_beside_a_key_that_is_meant() {
+    let key = crate::keygen::generate(32).unwrap();
+    let overview = r#"{"hostname":"web-01","ready":true,"encrypted":false,"problems":0}"#;
+    let (misspelt, right) = (
+        [("SIDECAR_GOSIP_KEY", key.as_str())],
+        [("SIDECAR_GOSSIP_KEY", key.as_str())],
+    );
+    for (of_agent, of_shell, command) in [
+        (&[][..], &[][..], Some("sidecar join-token")),
+        (&misspelt, &[], None),
+        (&[], &right, None),
+    ] {
+        let findings = diagnosis(running(of_agent, "").v2("overview", overview), of_shell).await;
+        assert_eq!(
+            of(&findings, "keys")[0].command.as_deref(),
+            command,
+            "{findings:?}"
+        );
+    }
+}

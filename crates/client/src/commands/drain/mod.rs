@@ -1,0 +1,434 @@
+//! `sidecar drain` and `sidecar undrain`: take an instance of the agent's own host out of traffic, or put it back. `host`
+//! does the same for all of them.
+
+mod host;
+
+use std::time::Duration;
+
+use ::host::{
+    text::{some_of, to_millis},
+    values::{parse_duration, print_duration},
+};
+use api::schema::{Applied, Commanded, Instance, InstanceStatus};
+use clap::Args;
+use documents::selection::{PREFIX_CHARS_MIN, by_id, by_name};
+use problem::shell_word;
+
+use crate::{
+    api_client::{
+        address::Connection,
+        agent::Agent,
+        orders::{
+            DrainAction::{self, Drain, Undrain},
+            DrainTimes,
+        },
+        subject::{ONLY_LOCAL_NAMES, Subject},
+    },
+    terminal::{
+        Exit, Failure,
+        output::{Colour, Output, tell},
+        text::printable,
+    },
+};
+
+/// Maximum time to wait for confirmations of hosts.
+const WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// What is to be drained.
+#[derive(Debug, Args)]
+pub struct DrainOptions {
+    /// End the drain after this time; default: when the instance is undrained or replaced.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    timeout: Option<Duration>,
+    /// With --host, also drain the last healthy instances of a service.
+    #[arg(long, requires = "host", conflicts_with = "subject")]
+    force: bool,
+    #[command(flatten)]
+    common: Options,
+}
+
+#[derive(Debug, Default, Args)]
+pub struct Options {
+    /// ID or its beginning (at least 4 characters), or name of a container or of a service with one instance on the host.
+    #[arg(value_name = "ID|NAME", required_unless_present = "host")]
+    subject: Option<String>,
+    /// All instances of the agent's host, also later ones; implies --wait. A name, if given, must be that host's.
+    #[arg(long, value_name = "HOST", num_args = 0..=1, default_missing_value = "", conflicts_with = "subject")]
+    host: Option<String>,
+    /// Wait until every host has confirmed that it applied the command, at most this long.
+    #[arg(
+        long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
+        default_missing_value = "30s", value_parser = |text: &str| duration_up_to(WAIT_MAX, text)
+    )]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    connection: Connection,
+    /// Print the API's JSON response.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
+    parse_duration(text)
+        .filter(|duration| !duration.is_zero())
+        .ok_or_else(|| "expected a duration such as 30s, 10m or 1h30m".to_owned())
+}
+
+pub(super) fn duration_up_to(longest: Duration, text: &str) -> Result<Duration, String> {
+    let allowed = Some(duration(text)?).filter(|duration| *duration <= longest);
+    allowed.ok_or_else(|| format!("expected at most {}", print_duration(longest)))
+}
+
+pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result<Exit, Failure> {
+    let DrainOptions {
+        timeout,
+        force,
+        common,
+    } = options;
+    match &common.subject {
+        Some(subject) => common.run(subject, Drain, *timeout, output).await,
+        None => host::run(common, Drain, *timeout, *force, output).await,
+    }
+}
+
+pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    match &options.subject {
+        Some(subject) => options.run(subject, Undrain, None, output).await,
+        None => host::run(options, Undrain, None, false, output).await,
+    }
+}
+
+impl Options {
+    async fn run(
+        &self,
+        word: &str,
+        action: DrainAction,
+        timeout: Option<Duration>,
+        output: &mut Output,
+    ) -> Result<Exit, Failure> {
+        let agent = Agent::of(&self.connection)?;
+        let overview = agent.overview().await?;
+        let subject = Subject::of(&agent, word).await;
+        let all = agent.instances().await?;
+        let times = DrainTimes {
+            timeout,
+            wait: self.wait,
+            idle: None,
+        };
+        let send = async |id: &str| agent.set_drain(id, action, times).await;
+        let selected = select(subject.selector(), &overview.hostname, &all.instances);
+        let selected = selected.map_err(|failure| with_container(failure, word, &subject));
+        let (instance, response) = match (selected, subject.container_id()) {
+            (Ok(instance), _) if instance.hostname != overview.hostname => {
+                let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
+                let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
+                command.extend(
+                    timeout
+                        .iter()
+                        .map(|timeout| format!(" --timeout {timeout}")),
+                );
+                command.extend(wait.iter().map(|wait| format!(" --wait={wait}")));
+                let (id, name, host) = (&instance.id, &instance.name, &instance.hostname);
+                let what = format!(
+                    "{id} of {name} runs on {host}, not on {}",
+                    overview.hostname
+                );
+                return Err(elsewhere(&agent, host, &what, &command).await);
+            }
+            (Ok(instance), _) => (Some(instance), send(&instance.id).await?),
+            // The agent accepts the command for a job of `docker compose run`.
+            (Err(failure), Some(id)) if failure.exit == Exit::No => {
+                (None, send(id).await.map_err(|_| failure)?)
+            }
+            (Err(failure), _) => return Err(failure),
+        };
+        let commanded = response.read()?;
+        if self.json {
+            output.json(&response.text)?;
+        } else {
+            output.lines(&self.lines(&commanded, output))?;
+        }
+        if let Some(instance) = instance.filter(|_| commanded.status == InstanceStatus::Draining) {
+            tell_of_sessions(instance);
+        }
+        let is_confirmed = match commanded.applied {
+            Some(applied) => is_complete(&applied),
+            // Without a report of the agent, no host counts as confirmed.
+            None => self.wait.is_none(),
+        };
+        Ok(if is_confirmed {
+            Exit::Ok
+        } else {
+            Exit::Unconfirmed
+        })
+    }
+
+    /// Returns the lines with the outcome and the hosts that have confirmed it.
+    fn lines(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
+        let (id, name, host) = (&commanded.id, &commanded.name, &commanded.hostname);
+        if commanded.one_off {
+            let outcome = format!(
+                "{id} of {name} on {host} is a job of docker compose run, and gets no traffic"
+            );
+            return vec![printable(&outcome)];
+        }
+        let mut outcome = format!("{id} of {name} on {host} is {}", commanded.status);
+        let until = commanded.until.map(to_millis);
+        outcome.extend(until.map(|time| format!(" until {time}")));
+        let mut lines = vec![printable(&outcome)];
+        if commanded.host_drained {
+            let hint = "its whole host is drained, until `sidecar undrain --host`";
+            lines.push(output.paint(Colour::Yellow, hint));
+        }
+        if let Some(applied) = &commanded.applied {
+            lines.extend(confirmations(
+                applied,
+                self.wait.unwrap_or_default(),
+                output,
+            ));
+        }
+        lines
+    }
+}
+
+/// Says so if a draining instance still gets requests.
+pub(super) fn tell_of_sessions(instance: &Instance) {
+    if instance.sticky.as_deref() == Some("cookie") {
+        tell(&format!(
+            "{} has Sticky=cookie, and serves its existing sessions until it stops",
+            instance.id
+        ));
+    }
+}
+
+fn is_complete(applied: &Applied) -> bool {
+    applied.unconfirmed.is_empty() && applied.not_asked.is_empty()
+}
+
+/// Returns the lines with the hosts that have confirmed a command within `wait`, and with the others.
+fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<String> {
+    let late = format!("not confirmed within {} by", print_duration(wait));
+    let lines = [
+        output.hosts(Colour::Green, "confirmed by", &applied.confirmed),
+        output.hosts(Colour::Red, &late, &applied.unconfirmed),
+        output.hosts(Colour::Yellow, "cannot confirm:", &applied.not_asked),
+    ];
+    lines.into_iter().flatten().collect()
+}
+
+/// Returns an error with the command for the right host, since only the instance's own host accepts commands for it.
+async fn elsewhere(agent: &Agent, host: &str, what: &str, command: &str) -> Failure {
+    let place = address_of(agent, host).await.map(|ip| agent.place.on(&ip));
+    let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
+    let from_here = from_here.unwrap_or_default();
+    Failure::no(format!("{what}; run {from_here}`{command}` there"))
+}
+
+/// Returns the IP address of a host, as the agent knows it.
+async fn address_of(agent: &Agent, host: &str) -> Option<String> {
+    let hosts = agent.hosts().await.ok()?;
+    let member = hosts.hosts.iter().find(|member| member.name == host)?;
+    Some(member.ip()?.to_string())
+}
+
+/// Adds the container of this name to the failure of a selection.
+fn with_container(failure: Failure, word: &str, subject: &Subject<'_>) -> Failure {
+    match (failure.exit, subject.namesake()) {
+        (_, None) => failure,
+        (Exit::Usage, Some(container)) => Failure::usage(format!(
+            "{failure}; the container of that name is {}",
+            container.id
+        )),
+        (_, Some(container)) => Failure::no(format!(
+            "container {word} ({}) is not announced; see `sidecar explain {}`",
+            container.id,
+            shell_word(word)
+        )),
+    }
+}
+
+/// Selects the only instance that an ID, a service name or the start of an ID matches; those of `host` come first.
+fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Failure> {
+    let mut matching = by_name(word, all);
+    matching.retain(|instance| !instance.is_gone());
+    if matching.is_empty() || all.iter().any(|instance| instance.id == word) {
+        matching = by_id(word, all);
+    }
+    if matching.iter().any(|instance| instance.hostname == host) {
+        matching.retain(|instance| instance.hostname == host);
+    }
+    match matching.as_slice() {
+        [] => {
+            let mut text =
+                format!("no instance has the ID or the name {word:?}; {ONLY_LOCAL_NAMES}");
+            if word.chars().count() < PREFIX_CHARS_MIN {
+                text.push_str("; the beginning of an ID needs at least 4 characters");
+            }
+            Err(Failure::no(text))
+        }
+        [one] => Ok(one),
+        several => {
+            let list = several.iter();
+            let list = list.map(|one| format!("{} ({} on {})", one.id, one.name, one.hostname));
+            let (count, list) = (several.len(), some_of(list, 8));
+            let text = format!("{word:?} matches {count} instances; specify one by its ID: {list}");
+            Err(Failure::usage(text))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::schema::Instances;
+
+    use super::*;
+    use crate::api_client::scripted::{self, Script};
+
+    const INSTANCES: &str = r#"{"version":7,"instances":[
+        {"id":"aaaa1111","name":"web","hostname":"web-01","status":"Alive"},
+        {"id":"aaaa2222","name":"web","hostname":"web-02","status":"Alive"},
+        {"id":"bbbb1111","name":"db","hostname":"web-01","status":"Alive"},
+        {"id":"bbbb2222","name":"db","hostname":"web-01","status":"Alive"},
+        {"id":"cccc1111","name":"cart","hostname":"web-02","status":"Alive"},
+        {"id":"dddd1111","name":"old","hostname":"web-01","status":"Tombstone"}]}"#;
+    const OVERVIEW: &str = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
+        "now":"2026-02-03T12:00:00Z"}"#;
+    const HOSTS: &str = r#"{"version":7,"hosts":[
+        {"name":"web-02","address":"10.0.0.2","state":"alive"}]}"#;
+
+    fn script(response: &str) -> Script {
+        Script::default()
+            .v2("overview", OVERVIEW)
+            .v2("instances", INSTANCES)
+            .v2("hosts", HOSTS)
+            .at("/api/v2/instances/aaaa1111/drain", 202, response)
+            .at("/api/v2/instances/aaaa1111/undrain", 202, response)
+    }
+
+    fn response(applied: &str) -> String {
+        format!(
+            r#"{{"id":"aaaa1111","name":"web","hostname":"web-01","status":"Draining",
+                "until":"2026-02-03T12:10:00Z","applied":{applied}}}"#
+        )
+    }
+
+    async fn drained(
+        agent: &Agent,
+        subject: &str,
+        wait: Option<Duration>,
+        output: &mut Output,
+    ) -> Result<Exit, Failure> {
+        let options = DrainOptions {
+            timeout: Some(Duration::from_secs(600)),
+            force: false,
+            common: Options {
+                subject: Some(subject.to_owned()),
+                wait,
+                connection: scripted::connection(agent),
+                ..Options::default()
+            },
+        };
+        drain(&options, output).await
+    }
+
+    const WAIT: Option<Duration> = Some(Duration::from_secs(30));
+
+    #[tokio::test]
+    async fn confirmations_are_shown_and_determine_the_exit_code() {
+        for (applied, wait, exit, lines) in [
+            ("null", None, Exit::Ok, ""),
+            (
+                r#"{"confirmed":["web-01","web-02"],"unconfirmed":[],"not_asked":[]}"#,
+                WAIT,
+                Exit::Ok,
+                "confirmed by web-01, web-02\n",
+            ),
+            (
+                r#"{"confirmed":["web-01"],"unconfirmed":["web-02","x\u001b[1m"],"not_asked":["go"]}"#,
+                WAIT,
+                Exit::Unconfirmed,
+                "confirmed by web-01\nnot confirmed within 30s by web-02, x\\u{1b}[1m\n\
+                 cannot confirm: go\n",
+            ),
+            ("null", WAIT, Exit::Unconfirmed, ""),
+        ] {
+            let (agent, mut heads_rx) = scripted::agent(script(&response(applied))).await;
+            let mut output = Output::kept();
+            let outcome = drained(&agent, "web", wait, &mut output).await;
+            assert_eq!(outcome, Ok(exit), "{applied}");
+            let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00.000Z\n";
+            assert_eq!(output.text(), format!("{first}{lines}"));
+            let last = std::iter::from_fn(|| heads_rx.try_recv().ok())
+                .last()
+                .unwrap();
+            let waits = if wait.is_some() { "&wait=30s" } else { "" };
+            let line =
+                format!("POST /api/v2/instances/aaaa1111/drain?timeout=10m0s{waits} HTTP/1.1\r\n");
+            assert!(last.starts_with(&line), "{last}");
+        }
+    }
+
+    #[tokio::test]
+    async fn container_that_is_no_instance_fails_unless_the_agent_knows_it_as_a_job() {
+        let job = r#"{"id":"eeee11112222","name":"web","hostname":"web-01","status":"Unknown","until":null,
+            "applied":{},"one_off":true}"#;
+        let script = script("{}").at("/api/v2/instances/eeee11112222/drain", 202, job);
+        let (agent, _heads_rx) = scripted::agent(script).await;
+        let mut output = Output::kept();
+        let outcome = drained(&agent, "eeee11112222", WAIT, &mut output).await;
+        assert_eq!(outcome, Ok(Exit::Ok));
+        assert!(output.text().contains("is a job of docker compose run"));
+        let failure = drained(&agent, "ffff11112222", WAIT, &mut output)
+            .await
+            .unwrap_err();
+        assert_eq!(failure.exit, Exit::No);
+        assert!(
+            failure.to_string().contains("no instance has the ID"),
+            "{failure}"
+        );
+    }
+
+    #[tokio::test]
+    async fn instance_on_another_host_fails_with_the_right_command() {
+        let (agent, _heads_rx) = scripted::agent(script("{}")).await;
+        let failure = drained(&agent, "cart", WAIT, &mut Output::kept()).await;
+        let port = agent.place.address.port;
+        let expected = format!(
+            "cccc1111 of cart runs on web-02, not on web-01; run `sidecar drain cccc1111 --timeout 10m0s --wait=30s --addr \
+             10.0.0.2:{port} --token-file FILE`, or `sidecar drain cccc1111 --timeout 10m0s --wait=30s` there"
+        );
+        assert_eq!(failure, Err(Failure::no(expected)));
+    }
+
+    #[test]
+    fn argument_selects_exactly_one_instance() {
+        let all: Instances = serde_json::from_str(INSTANCES).unwrap();
+        let select = |word| select(word, "web-01", &all.instances);
+        for word in ["aaaa1111", "aaaa1", "web"] {
+            assert_eq!(select(word).unwrap().id, "aaaa1111", "{word}");
+        }
+        // The prefix matches two instances, one of them on this host.
+        assert_eq!(select("aaaa").unwrap().id, "aaaa1111");
+        assert_eq!(select("aaaa2").unwrap().hostname, "web-02");
+        for word in ["db", "bbbb"] {
+            let failure = select(word).unwrap_err();
+            assert_eq!(failure.exit, Exit::Usage);
+            let text = failure.to_string();
+            assert!(text.contains("bbbb1111 (db on web-01), bbbb2222"), "{text}");
+        }
+        for word in ["aaa", "nothing", "old"] {
+            assert_eq!(select(word).unwrap_err().exit, Exit::No, "{word}");
+        }
+    }
+
+    #[test]
+    fn durations_are_validated_by_the_parser() {
+        assert_eq!(duration("10m"), Ok(Duration::from_secs(600)));
+        for text in ["", "0", "-1s", "ten"] {
+            assert!(duration(text).is_err(), "{text}");
+        }
+        assert_eq!(duration_up_to(WAIT_MAX, "5m"), Ok(WAIT_MAX));
+        let error = duration_up_to(WAIT_MAX, "11m").unwrap_err();
+        assert_eq!(error, "expected at most 5m0s");
+    }
+}

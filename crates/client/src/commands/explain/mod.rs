@@ -1,0 +1,239 @@
+//! `sidecar explain`: prints the agent's explanation of why a service is routed on its host or not, and its callers.
+
+mod callers;
+
+use api::{
+    explain::{Engine, World, explain},
+    schema::{Explanation, Services, TrafficSummary, encode},
+};
+use clap::Args;
+use config::{AgentFlags, environment};
+use net::resolver::Resolver;
+use problem::{Finding, Problem, shell_word};
+
+use super::{projects, traffic};
+use crate::{
+    api_client::{address::Connection, agent::Agent, settings::Settings, subject::Subject},
+    terminal::{
+        Exit, Failure, finding,
+        output::{Colour, Output},
+        text::{printable, printable_message},
+    },
+};
+
+/// Hint for a service that is routed on a host with a firewall.
+const FIREWALL: &str = "if containers on this host cannot connect, its firewall may drop their packets → sidecar doctor";
+
+/// What is to be explained.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Name of a service (`shop/db`, or just `db`) or container, ID or its beginning (at least 4 characters), or service port.
+    #[arg(value_name = "NAME|ID|PORT")]
+    subject: String,
+    #[command(flatten)]
+    connection: Connection,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Output of `--json`.
+#[derive(Debug, serde::Serialize)]
+struct WithTraffic<'a> {
+    #[serde(flatten)]
+    explanation: &'a Explanation,
+    /// Calls to the service in the last hour; `None` if the agent is an older one.
+    traffic: Option<TrafficSummary>,
+}
+
+pub(super) async fn run(
+    options: &Options,
+    flags: &AgentFlags,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let agent = Agent::of(&options.connection)?;
+    let subject = Subject::of(&agent, &options.subject).await;
+    let explanation = fetch(&agent, subject.announced_selector(), flags).await?;
+    let service = explanation.service.as_deref();
+    if options.json {
+        let traffic = match service {
+            Some(service) => agent.traffic("1h", Some(service)).await.ok(),
+            None => None,
+        };
+        output.json(&encode(&WithTraffic {
+            explanation: &explanation,
+            traffic,
+        }))?;
+    } else {
+        let mut lines = lines(&explanation, output);
+        if explanation.routed && agent.place.is_this_host() && may_drop_containers() {
+            lines.push(FIREWALL.to_owned());
+        }
+        if explanation.routed && agent.place.is_this_host() {
+            let warnings = super::doctor::gateways::warnings(&agent).await;
+            lines.extend(warnings.iter().map(|step| finding::line(step, output)));
+        }
+        output.lines(&lines)?;
+        // Last, since a host that is down delays them.
+        if let Some(service) = service {
+            output.lines(&http_hint(&agent, service, &explanation).await)?;
+            let lines = calls(&agent, service, output).await;
+            output.lines(&lines)?;
+        }
+    }
+    Ok(if explanation.routed {
+        Exit::Ok
+    } else {
+        Exit::No
+    })
+}
+
+/// Names the option for a service of a project whose errors and latency are unknown, unless a step names the hosts that lack it.
+async fn http_hint(agent: &Agent, name: &str, explanation: &Explanation) -> Option<String> {
+    let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
+    if !name.contains('/') || steps.any(|step| step.step == routes::MODE_PART) {
+        return None;
+    }
+    let Services { services, .. } = agent.services().await.ok()?;
+    let hint = projects::http_hints(&services, &|other| other == name).pop()?;
+    Some(printable_message(&hint.to_string()))
+}
+
+/// Describes the calls to a service: whether they fail now, and who has made them in the last hour.
+async fn calls(agent: &Agent, service: &str, output: &Output) -> Vec<String> {
+    let summaries = tokio::try_join!(
+        agent.traffic(traffic::RECENT, Some(service)),
+        agent.traffic("1h", Some(service)),
+    );
+    let (recent, hour) = match summaries {
+        Ok(summaries) => summaries,
+        Err(failure) => {
+            let text = format!("{service}: its callers are unknown: {failure}");
+            return vec![printable_message(&text)];
+        }
+    };
+    let mut lines = Vec::new();
+    for figures in recent.services.iter().filter(|figures| figures.failing) {
+        let problem = Problem::failed("calls", traffic::failed_calls(figures))
+            .fix("read the logs of its instances, and see what has changed")
+            .run(format!("sidecar history {}", shell_word(service)));
+        lines.push(format!(
+            "{}: failing in the last minute",
+            printable(service)
+        ));
+        let step = finding::line(&Finding::from(problem), output);
+        lines.push(format!("  {step}"));
+    }
+    lines.extend(callers::lines(service, &hour, output.width));
+    lines
+}
+
+/// Returns whether a firewall may drop the packets of this host's containers.
+fn may_drop_containers() -> bool {
+    #[cfg(target_os = "linux")]
+    return super::doctor::firewall::is_possible();
+    #[cfg(not(target_os = "linux"))]
+    return false;
+}
+
+/// Returns the agent's explanation. If it has none, as an older agent, this process makes it from its documents.
+async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Failure> {
+    match agent.explanation(subject).await {
+        Err(failure) if failure.exit == Exit::No => {}
+        explanation => return explanation,
+    }
+    let mut world = World {
+        overview: agent.overview().await?,
+        instances: agent.instances().await?.instances,
+        hosts: agent.hosts().await?.hosts,
+        routes: agent.routes().await?,
+        local: agent.local().await?,
+        proxy: agent.proxy().await?,
+        api_port: agent.place.address.port,
+        is_tls: agent.place.scheme == "https",
+        ..World::default()
+    };
+    world.failures = agent.failures(&world.selected_elsewhere(subject)).await;
+    if world.is_missing(subject)
+        && agent.place.is_this_host()
+        && let Some(engine) = engine(agent, flags).await
+    {
+        world.containers = engine.containers().await;
+    }
+    Ok(explain(subject, &world))
+}
+
+/// Returns the engine that the agent follows. If it does not publish its settings, those of this process are used.
+async fn engine(agent: &Agent, flags: &AgentFlags) -> Option<Engine> {
+    let config = match Settings::of(agent).await {
+        Some(settings) => settings.config(&environment()).ok()?,
+        None => flags.resolve().ok()?,
+    };
+    Some(Engine {
+        endpoint: config.docker,
+        naming: config.docker_naming,
+        resolver: Resolver::default(),
+    })
+}
+
+fn lines(explanation: &Explanation, output: &Output) -> Vec<String> {
+    let (mut lines, host) = (Vec::new(), printable(&explanation.host));
+    for part in &explanation.parts {
+        let verdict = if part.routed {
+            output.paint(Colour::Green, "routed")
+        } else {
+            output.paint(Colour::Red, "not routed")
+        };
+        lines.push(format!("{}: {verdict} on {host}", printable(&part.title)));
+        let steps = part.steps.iter();
+        lines.extend(steps.map(|step| format!("  {}", finding::line(step, output))));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::api_client::scripted::{self, Script};
+
+    async fn printed(script: Script, subject: &str) -> String {
+        let (agent, _heads_rx) = scripted::agent(script).await;
+        let explanation = fetch(&agent, subject, &AgentFlags::default()).await;
+        lines(&explanation.unwrap(), &Output::kept()).join("\n")
+    }
+
+    #[tokio::test]
+    async fn prints_explanation_without_control_characters() {
+        let document = r#"{"subject":"..","host":"web-01","routed":false,"parts":[{"title":"a\u001b[2J",
+            "routed":false,"steps":[{"step":"record","state":"failed","what":"gone\u001b[1m"}]}]}"#;
+        let script = Script::default().v2("explain/%2E%2E", document);
+        expect![[r#"
+            a\u{1b}[2J: not routed on web-01
+              ✗ record   gone\u{1b}[1m"#]]
+        .assert_eq(&printed(script, "..").await);
+    }
+
+    #[tokio::test]
+    async fn explains_from_the_documents_of_an_older_agent() {
+        let overview = r#"{"hostname":"web-01","ready":true,"now":"2026-02-03T12:00:00Z"}"#;
+        let instances = r#"{"instances":[{"id":"aaaa1111","name":"web","hostname":"web-02",
+            "status":"Unhealthy","updated":"2026-02-03T11:59:00Z",
+            "ports":[{"type":"tcp","port":80,"service_port":10080,"ip":"10.0.0.2"}]}]}"#;
+        let hosts = r#"{"hosts":[{"name":"web-02","address":"10.0.0.2:7946","state":"alive"}]}"#;
+        let script = Script::default()
+            .v2("overview", overview)
+            .v2("instances", instances)
+            .v2("instances/web-02/aaaa1111", r#"{"failure":"status 503"}"#)
+            .v2("hosts", hosts)
+            .v2("routes", r#"{"routes":[]}"#)
+            .v2("local", "{}")
+            .v2("proxy", "{}");
+        let printed = printed(script, "web").await;
+        let title = "web aaaa1111 at web-02: not routed on web-01";
+        let step = "its check at web-02 fails: status 503";
+        assert!(printed.starts_with(title), "{printed}");
+        assert!(printed.contains(step), "{printed}");
+    }
+}

@@ -1,0 +1,62 @@
+//! Evidence that this process and the running agent have the same files.
+//!
+//! An agent in a container has a state directory of its own, under the same path as the host's.
+
+use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
+
+use config::Config;
+
+/// Process of the running agent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AgentProcess(u32);
+
+impl AgentProcess {
+    /// Returns the owner of the gossip port; `None` if this user or this container cannot see it.
+    pub(super) fn of(config: &Config) -> Option<Self> {
+        // The proxy may have the TCP port.
+        let owner = net::port_owner::of(catalog::Protocol::Udp, config.gossip_bind)?;
+        Some(Self(owner.pid))
+    }
+
+    /// Returns whether an absolute path leads to the same file here as for the agent; `None` if the agent has none.
+    pub(super) fn shares(self, path: &Path) -> Option<bool> {
+        let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        let of_agent = format!("/proc/{}/root{}", self.0, path.display());
+        Some(Some(identity(of_agent.as_ref())?) == identity(path))
+    }
+
+    /// Returns the start of a command that runs a program in the agent's container, whose ID is part of its control
+    /// group.
+    pub(super) fn exec(self) -> Option<String> {
+        exec_in(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
+    }
+}
+
+fn exec_in(groups: &str) -> Option<String> {
+    let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
+    let id = numbers.find(|number| number.len() == 64)?;
+    let is_podman = groups.contains("libpod");
+    let engine = if is_podman { "podman" } else { "docker" };
+    Some(format!("{engine} exec {}", &id[..12]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_is_named_by_the_control_group() {
+        let id = &"5f0c3a9e1b22".repeat(6)[..64];
+        for (groups, engine) in [
+            (format!("0::/system.slice/docker-{id}.scope\n"), "docker"),
+            (format!("3:cpu:/docker/{id}\n0::/\n"), "docker"),
+            (format!("0::/machine.slice/libpod-{id}.scope\n"), "podman"),
+        ] {
+            assert_eq!(
+                exec_in(&groups),
+                Some(format!("{engine} exec 5f0c3a9e1b22"))
+            );
+        }
+        assert_eq!(exec_in("0::/system.slice/sidecar.service\n"), None);
+    }
+}

@@ -1,0 +1,285 @@
+//! `sidecar invite`: prints a line that admits hosts for a short time or a guest, and has no gossip key.
+//!
+//! An agent that is alone and has no key begins a private cluster first. This command makes the secret. The agent gets only what it needs to recognise it.
+
+use std::{
+    io::{self, IsTerminal as _},
+    time::Duration,
+};
+
+use api::schema::Host;
+use catalog::Scope;
+use clap::Args;
+use config::{AgentFlags, advertise::other_addresses, parse::host_port};
+use host::{json, text::counted, values::print_duration};
+use keys::{
+    commands::{GuestOrder, InvitationOrder, JoinOrder},
+    guest_line::GuestLine,
+    roster::{GUEST_PREFIX, USES_MAX},
+    token::{Invited, JoinToken, Secret, VARIABLE},
+};
+use net::host_key::fingerprint_of;
+use problem::shell_word;
+use zeroize::Zeroizing;
+
+use super::{join::give_line, key_agent::KeyAgent};
+use crate::{
+    api_client::address::Connection,
+    commands::drain::duration_up_to,
+    terminal::{
+        Exit, Failure,
+        output::{Output, tell},
+    },
+};
+
+/// Time for which a line is valid by default: that of a host, and that of a guest.
+const TTL: Duration = Duration::from_secs(600);
+const GUEST_TTL: Duration = Duration::from_secs(8 * 3600);
+/// Maximum length of a guest's name, and maximum number of names in its invitation. All members store them.
+const NAME_BYTES_MAX: usize = 48;
+const ONLY_MAX: usize = 64;
+/// Maximum time for which a line is valid.
+const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Number of hosts that the line admits.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(USES_MAX)))]
+    uses: u32,
+    /// Time for which the line is valid, up to 720h; default: 10m, or 8h for a guest.
+    #[arg(long, value_name = "DURATION", value_parser = |text: &str| duration_up_to(TTL_MAX, text))]
+    ttl: Option<Duration>,
+    /// Print a line for `sidecar connect`, which only uses services.
+    #[arg(long, conflicts_with = "uses")]
+    guest: bool,
+    /// Limit the guest to this service or project; may be repeated.
+    #[arg(long, value_name = "SERVICE|PROJECT", requires = "guest", value_delimiter = ',', value_parser = scope_name)]
+    only: Vec<String>,
+    /// Call the guest guest-NAME; default: a random name.
+    #[arg(long, requires = "guest", value_parser = guest_name)]
+    name: Option<String>,
+    /// Address at which the host or guest reaches this member, if it is not the advertised one; may be repeated.
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = member_address)]
+    via: Vec<String>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+fn scope_name(text: &str) -> Result<String, &'static str> {
+    let name = text.trim().trim_end_matches('/');
+    // An empty list would allow all services.
+    match name.len() {
+        1..=255 => Ok(name.to_owned()),
+        _ => Err("expected the name of a service or project"),
+    }
+}
+
+fn guest_name(text: &str) -> Result<String, String> {
+    let name = text.strip_prefix(GUEST_PREFIX).unwrap_or(text);
+    let is_plain = name
+        .chars()
+        .all(|char| char.is_alphanumeric() || "-_.@".contains(char));
+    match is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) {
+        true => Ok(format!("{GUEST_PREFIX}{name}")),
+        false => Err(format!(
+            "expected 1 to {NAME_BYTES_MAX} letters, digits and -_.@"
+        )),
+    }
+}
+
+fn member_address(text: &str) -> Result<String, &'static str> {
+    let address = host_port(text).map(|_| text.to_owned());
+    address.ok_or("expected HOST, HOST:PORT, IP or [IPv6]:PORT")
+}
+
+fn no_randomness(error: io::Error) -> Failure {
+    Failure::no(format!("no random numbers: {error}"))
+}
+
+pub(crate) async fn run(
+    options: &Options,
+    flags: &AgentFlags,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    if options.only.len() > ONLY_MAX {
+        return Err(Failure::usage(format!(
+            "--only has {} names, expected at most {ONLY_MAX}",
+            options.only.len()
+        )));
+    }
+    let command = if options.guest {
+        "invite --guest"
+    } else {
+        "invite"
+    };
+    let running = KeyAgent::await_start(&options.connection, command).await?;
+    let running = with_key(running, options, flags)
+        .await?
+        .require_join_line()?;
+    crate::commands::open_api::warn(&running.agent).await;
+    match options.guest {
+        true => invite_guest(options, &running, output).await,
+        false => invite_host(options, &running, output).await,
+    }
+}
+
+/// Lets an agent without a key begin a private cluster. While it is alone, `--via` also selects one of its networks.
+async fn with_key(
+    running: KeyAgent,
+    options: &Options,
+    flags: &AgentFlags,
+) -> Result<KeyAgent, Failure> {
+    let via = options.via.first().filter(|_| !options.guest);
+    let address = via.and_then(|address| address.parse().ok());
+    let (had_key, is_alone) = (running.has_key(), running.hosts.len() == 1);
+    if running.exclusion.is_some() || (had_key && !(is_alone && address.is_some())) {
+        return Ok(running);
+    }
+    let order = JoinOrder {
+        line: None,
+        address,
+        may_leave: false,
+    };
+    let (running, joined) = match give_line(running, &options.connection, flags, &order).await {
+        // An earlier version has no stored line, and keeps its address.
+        Err(_) if had_key => return KeyAgent::await_start(&options.connection, "invite").await,
+        outcome => outcome?,
+    };
+    if joined.restarts && !had_key {
+        tell("this host has a key now, and is the first of a private cluster");
+        if address.is_none() {
+            tell_other_address(&running);
+        }
+    }
+    Ok(running)
+}
+
+/// On a host with several networks, the agent cannot know the one in which the next host is.
+fn tell_other_address(running: &KeyAgent) {
+    let Some(address) = running.hosts.first().and_then(Host::ip) else {
+        return;
+    };
+    if let Some(other) = other_addresses(&running.config, address).first() {
+        tell(&format!(
+            "hosts join at {address}; if they do not reach it, run `sidecar invite --via {other}`"
+        ));
+    }
+}
+
+async fn invite_guest(
+    options: &Options,
+    running: &KeyAgent,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let seeds = [options.via.clone(), running.seeds()].concat();
+    let line = GuestLine::new(running.config.cluster_name.clone(), seeds).map_err(no_randomness)?;
+    let (fingerprint, only) = (line.fingerprint(), Scope(options.only.clone()));
+    let random_name = || format!("{GUEST_PREFIX}{}", &fingerprint.short()[..6]);
+    let ttl = options.ttl.unwrap_or(GUEST_TTL);
+    let order = GuestOrder {
+        fingerprint,
+        name: options.name.clone().unwrap_or_else(random_name),
+        key: line.pass_key(),
+        only: only.clone(),
+        ttl,
+    };
+    let known = running.agent.instances().await?;
+    let order = Zeroizing::new(json::encode(&order));
+    let guest = running.agent.invite_guest(running.proof(&order)?).await?;
+    output.write(&format!("{VARIABLE}={}\n", *line.encode()))?;
+    tell(&format!(
+        "with this line, `sidecar connect` reaches {only} for {}; `sidecar expel {}` ends that",
+        in_words(ttl),
+        shell_word(&guest.name)
+    ));
+    for name in only.0 {
+        let one = Scope(vec![name]);
+        if !known
+            .instances
+            .iter()
+            .any(|instance| one.allows_name(&instance.name, instance.project.is_some()))
+        {
+            tell(&format!(
+                "no service or project is called {one} now; `sidecar services` lists them"
+            ));
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+async fn invite_host(
+    options: &Options,
+    running: &KeyAgent,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let (secret, ttl) = (
+        Secret::new().map_err(no_randomness)?,
+        options.ttl.unwrap_or(TTL),
+    );
+    let order = InvitationOrder {
+        id: fingerprint_of(&secret.0),
+        uses: options.uses,
+        ttl,
+    };
+    let order = json::encode(&order);
+    let invitation = running.agent.invite_hosts(running.proof(&order)?).await?;
+    let inviter = invitation.by_fingerprint.parse().map_err(Failure::no)?;
+    let token = JoinToken {
+        key: Invited { secret, inviter }.as_key(),
+        is_invitation: true,
+        // The host gets the protection of gossip with the keys.
+        is_open: false,
+        is_private: running.config.gossip_security.is_private,
+        cluster_name: running.config.cluster_name.clone(),
+        seeds: [options.via.clone(), running.seeds()].concat(),
+    };
+    output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
+    tell(&format!(
+        "this line admits {} within {}, through the agent of {}: give it to `sidecar join` on the new host, or set it \
+         for the agent there",
+        counted(options.uses, "host"),
+        in_words(ttl),
+        invitation.by
+    ));
+    if io::stdout().is_terminal() {
+        // Not as a message, which is broken at the terminal's width.
+        let _ = Output::stderr().write(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
+    }
+    Ok(Exit::Ok)
+}
+
+/// Formats a duration in the largest unit of which it is a whole number: `10 minutes`, `36 hours`.
+fn in_words(duration: Duration) -> String {
+    let units = [
+        (24 * 3600, "day"),
+        (3600, "hour"),
+        (60, "minute"),
+        (1, "second"),
+    ];
+    let seconds = duration.as_secs();
+    let mut units = units.into_iter();
+    match units.find(|(length, _)| seconds >= *length && seconds.is_multiple_of(*length)) {
+        Some((length, unit)) if duration.subsec_nanos() == 0 => counted(seconds / length, unit),
+        _ => print_duration(duration),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_exact_and_in_words() {
+        for (duration, words) in [
+            (TTL, "10 minutes"),
+            (GUEST_TTL, "8 hours"),
+            (TTL_MAX, "30 days"),
+            (Duration::from_secs(3600), "1 hour"),
+            (Duration::from_secs(90), "90 seconds"),
+            (Duration::from_millis(1500), "1.5s"),
+        ] {
+            assert_eq!(in_words(duration), words);
+        }
+    }
+}

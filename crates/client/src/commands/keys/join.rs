@@ -1,0 +1,252 @@
+//! `sidecar join`: gives a join line to the running agent, and waits until the host is a member.
+
+use std::{
+    io::{self, IsTerminal as _, Read as _},
+    time::Duration,
+};
+
+use api::schema::{HostState, Hosts, Joined, Overview};
+use clap::Args;
+use config::AgentFlags;
+use host::{json, task::blocking};
+use keys::{
+    commands::JoinOrder,
+    store::command_proof,
+    token::{JoinToken, PREFIX},
+};
+use problem::Problem;
+use zeroize::Zeroizing;
+
+use super::{
+    join_token::service_with_key,
+    key_agent::{KeyAgent, POLL_INTERVAL, state_directory},
+};
+use crate::{
+    api_client::{address::Connection, agent::Agent, retry::Retry},
+    terminal::{
+        Exit, Failure,
+        output::{Output, tell},
+        table::Table,
+    },
+};
+
+/// Time for the agent to start anew, to join and to route. Its old connections alone may take 7 s to close.
+const JOINING: Retry = Retry {
+    within: Duration::from_secs(20),
+    interval: POLL_INTERVAL,
+};
+/// Maximum length of the standard input.
+const INPUT_BYTES_MAX: u64 = 64 << 10;
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Line of `sidecar invite` or `join-token`; default: standard input, which other users cannot see.
+    line: Option<String>,
+    /// Leave the present cluster, although it has other hosts.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub(crate) async fn run(
+    options: &Options,
+    flags: &AgentFlags,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let text = match options.line.as_deref() {
+        None | Some("-") => read_input()?,
+        Some(line) => Zeroizing::new(line.to_owned()),
+    };
+    let order = JoinOrder {
+        line: Some(line_in(&text)?.encode().to_string()),
+        address: None,
+        may_leave: options.force,
+    };
+    let running = KeyAgent::await_start(&options.connection, "join LINE").await?;
+    let (running, joined) = give_line(running, &options.connection, flags, &order).await?;
+    let overview = await_membership(&running.agent, joined.has_peers).await?;
+    output.table(&hosts_table(running.agent.hosts().await?))?;
+    tell(match (joined.restarts, joined.has_peers) {
+        (true, true) => "this host has joined the cluster",
+        (true, false) => "this host has taken its own line; other hosts can join it now",
+        (false, _) => "this host is a member of that cluster already",
+    });
+    if !overview.status.ready {
+        let awaited = overview.status.awaited.join(", ");
+        tell(&format!(
+            "its agent still waits for: {awaited}; see `sidecar doctor`"
+        ));
+    }
+    if let Some(error) = joined.cannot_connect {
+        let port = running.config.gossip_bind.port();
+        tell(&format!(
+            "warning: a member cannot connect back to this host ({error}), so no other host can use its services; open TCP and \
+             UDP port {port} here, or set SIDECAR_ADVERTISE_IP"
+        ));
+    }
+    Ok(Exit::Ok)
+}
+
+fn read_input() -> Result<Zeroizing<String>, Failure> {
+    let mut text = Zeroizing::new(String::new());
+    let read = if io::stdin().is_terminal() {
+        tell("paste the line of `sidecar invite`:");
+        io::stdin().read_line(&mut text)
+    } else {
+        io::stdin().take(INPUT_BYTES_MAX).read_to_string(&mut text)
+    };
+    read.map_err(|error| {
+        Failure::no(format!("cannot read the line from standard input: {error}"))
+    })?;
+    Ok(text)
+}
+
+/// Returns the line in a text, which may be all that `sidecar invite` has printed.
+fn line_in(text: &str) -> Result<JoinToken, Failure> {
+    let line = text.find(PREFIX).map_or(text, |start| &text[start..]);
+    let is_end = |char: char| char.is_whitespace() || "\"'".contains(char);
+    let line = line.split(is_end).next().unwrap_or_default();
+    JoinToken::parse(line).map_err(|error| {
+        let problem = Problem::failed("join", "this is no join line for a host").because(error);
+        Failure::of(
+            Exit::No,
+            problem.fix("copy the whole line that `sidecar invite` prints on a member"),
+        )
+    })
+}
+
+/// Gives an order to the agent. Returns the agent as it runs afterwards, and its answer.
+pub(super) async fn give_line(
+    running: KeyAgent,
+    connection: &Connection,
+    flags: &AgentFlags,
+    order: &JoinOrder,
+) -> Result<(KeyAgent, Joined), Failure> {
+    if !running.has_key()
+        && (running.settings.0.misnamed_key || service_with_key(flags, true).await?.is_some())
+    {
+        return Err(Failure::no(
+            "the agent's settings have a key that it does not use, and that would take precedence; `sudo sidecar doctor` \
+             shows the correction",
+        ));
+    }
+    // A restart of the agent would break the requests of a second command. Without the lock, the proof fails and says why.
+    let directory = state_directory(&running.config)?.to_owned();
+    let _lock = blocking(move || command_proof::lock(&directory)).await;
+    let before = running.agent.overview().await?;
+    let order = Zeroizing::new(json::encode(order));
+    let joined = match running.agent.join(running.proof(&order)?).await {
+        Err(failure) if failure.is_not_found() => {
+            return Err(Failure::no(format!(
+                "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this program",
+                before.agent_version
+            )));
+        }
+        answer => answer?,
+    };
+    if joined.restarts {
+        poll(&running.agent, |overview| {
+            overview.started != before.started
+        })
+        .await
+        .map_err(|_| {
+            Failure::no(
+                "the line is stored, but the agent has not started anew with it; see its log",
+            )
+        })?;
+    }
+    Ok((
+        KeyAgent::await_start(connection, &running.command).await?,
+        joined,
+    ))
+}
+
+/// Waits until the agent is ready, with peers if it should have some. A member may still wait for a part of its own host.
+async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Failure> {
+    let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
+    match poll(agent, |overview| {
+        is_member(overview) && overview.status.ready
+    })
+    .await
+    {
+        Ok(overview) => return Ok(overview),
+        Err(Some(overview)) if is_member(&overview) => return Ok(*overview),
+        Err(_) => {}
+    }
+    let local = agent.local().await?;
+    let seeds = local.cluster.unwrap_or_default().seeds;
+    let reason = seeds.into_iter().find_map(|seed| seed.reason);
+    let problem = Problem::failed("join", "the cluster has admitted this host, but gossip with it fails")
+        .because(reason.unwrap_or_default())
+        .fix("the agent keeps the line and goes on trying; for the cause, such as a firewall or a small MTU, run this on both hosts")
+        .run("sidecar doctor");
+    Err(Failure::of(Exit::No, problem))
+}
+
+/// Waits for an overview that `is_reached`. The error is the last one that was not.
+async fn poll(
+    agent: &Agent,
+    is_reached: impl Fn(&Overview) -> bool,
+) -> Result<Overview, Option<Box<Overview>>> {
+    let mut last = None;
+    let attempt = async || {
+        // The API is closed while the agent starts anew.
+        let overview = agent.overview().await.map_err(drop)?;
+        if is_reached(&overview) {
+            return Ok(overview);
+        }
+        last = Some(Box::new(overview));
+        Err(())
+    };
+    let reached = JOINING.run(attempt, |()| true).await;
+    reached.map_err(|()| last)
+}
+
+fn hosts_table(hosts: Hosts) -> Table {
+    let mut table = Table::new(vec!["HOST", "STATE", "ADDRESS"]);
+    for host in hosts
+        .hosts
+        .into_iter()
+        .filter(|host| host.state != HostState::Left)
+    {
+        table.row(vec![
+            host.name,
+            host.state.to_string(),
+            host.address.unwrap_or_default(),
+        ]);
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_is_found_as_people_paste_it() {
+        let token = JoinToken {
+            key: memberlist::Key::new(&[1; 32]).unwrap(),
+            is_invitation: true,
+            is_open: false,
+            is_private: false,
+            cluster_name: "lab".to_owned(),
+            seeds: vec!["10.0.0.1".to_owned()],
+        };
+        let line = &*token.encode();
+        for text in [
+            line.clone(),
+            format!("SIDECAR_JOIN={line}\r\n"),
+            format!("export SIDECAR_JOIN=\"{line}\""),
+            format!("  sudo sidecar join {line}\nthis line admits 1 host\n"),
+        ] {
+            assert_eq!(line_in(&text), Ok(token.clone()));
+        }
+        let failure = line_in(&line[..line.len() - 2]).unwrap_err().to_string();
+        assert!(
+            failure.contains("truncated") && !failure.contains(&line[..20]),
+            "{failure}"
+        );
+    }
+}

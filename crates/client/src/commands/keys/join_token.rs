@@ -1,0 +1,543 @@
+//! `sidecar join-token`: prints the line with which hosts join a private cluster, and changes its keys.
+//!
+//! The secret is read from the state directory, and never from the API. The agent changes the keys of the cluster; this
+//! command only asks for it. If an agent with keys runs, the line has a key that this agent accepts, see `keys::join::key_probe`.
+//!
+//! The key may also come from the agent's key file or from the variables of this process. Other users cannot read a key
+//! that this command stores. It stores none if an agent runs whose API does not answer. `--without` refuses an unknown name.
+
+use std::path::Path;
+
+use api::schema::{HostKind, HostProblem};
+use clap::Args;
+use config::{
+    AgentFlags, Config, Purpose, Seed,
+    advertise::{advertise_address, other_addresses},
+    service::RESTART,
+};
+use keys::{
+    join::key_probe::{Receiver, is_accepted},
+    key_document::{KeyDocument, Protection, StoredKeys},
+    key_file::{self, GossipKeys},
+    rotation::new_key,
+    store::{join_line_file::LINE_FILE, state_files},
+    token::{JoinToken, VARIABLE},
+};
+use problem::shell_word;
+
+use super::key_agent::{KeyAgent, OTHER_DIRECTORY, seeds, state_directory, trouble};
+use crate::{
+    api_client::address::{Connection, reachable},
+    packaged::{Packaged, Role},
+    terminal::{
+        Exit, Failure,
+        output::{Output, tell},
+    },
+};
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Print a line with which hosts send all traffic through tunnels, as with SIDECAR_PRIVATE=true.
+    #[arg(long, conflicts_with = "open")]
+    private: bool,
+    /// Give all hosts a new key and encrypt with it; the old one stays valid until --finish.
+    #[arg(long, group = "change")]
+    rotate: bool,
+    /// Retire old keys, and reject gossip in plain text.
+    #[arg(long, group = "change")]
+    finish: bool,
+    /// Return to gossip in plain text.
+    #[arg(long, group = "change")]
+    open: bool,
+    /// Host that may lose contact because of the change; may be repeated.
+    #[arg(long, value_name = "HOST", requires = "change")]
+    without: Vec<String>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub(crate) async fn run(
+    options: &Options,
+    flags: &AgentFlags,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let running = KeyAgent::find(&options.connection, &options.command()).await?;
+    if let Some(change) = options.change() {
+        let text =
+            "no agent runs on this host: start it first, as it changes the keys of all hosts";
+        let running = running
+            .as_ref()
+            .ok_or_else(|| Failure::new(Exit::Unreachable, text))?;
+        let is_complete = options.request(change, running).await?;
+        if !is_complete {
+            return Ok(Exit::No);
+        }
+        if options.open {
+            tell(&format!(
+                "gossip is in plain text; now remove SIDECAR_JOIN on one host after the other, and any {LINE_FILE} in its \
+                 state directory, set SIDECAR_SEEDS, and restart the agent"
+            ));
+            return Ok(Exit::Ok);
+        }
+    }
+    let is_running = running.is_some();
+    let mut token = current_token(running, flags).await?;
+    let becomes_private = options.private && !token.is_private;
+    token.is_private |= options.private;
+    output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
+    if token.is_open && token.is_private {
+        tell(
+            "hosts with this line reach no instances on hosts without a key; to avoid that, convert the cluster with \
+             the line of `sidecar join-token` first",
+        );
+    } else if becomes_private && is_running {
+        tell(
+            "the running agent is not private yet: set this line on one host after the other and restart its agent",
+        );
+    }
+    if token.is_open {
+        tell(
+            "gossip of this cluster is in plain text: set this line on one host after the other and restart its agent, \
+             then run `sidecar join-token --finish`",
+        );
+    }
+    Ok(Exit::Ok)
+}
+
+/// Returns the token of this host's cluster. A key of the running agent comes first, then one that is written in the settings
+/// of the service.
+async fn current_token(
+    running: Option<KeyAgent>,
+    flags: &AgentFlags,
+) -> Result<JoinToken, Failure> {
+    let written = if running.as_ref().is_some_and(KeyAgent::has_key) {
+        None
+    } else {
+        service_with_key(flags, running.is_some()).await?
+    };
+    let own = flags.resolve_for(Purpose::Keyless);
+    if let Some(config) = written {
+        return token_without_agent(&config).await;
+    }
+    if let Some(running) = running {
+        return running.token(own.ok()).await;
+    }
+    match own {
+        Ok(config) => token_without_agent(&config).await,
+        Err(errors) => {
+            let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+            Err(Failure::no(errors.join("; ")))
+        }
+    }
+}
+
+/// Returns the configuration of the service if that has a key which no agent uses yet.
+///
+/// # Errors
+/// If a key is written in its file and has no effect: a new one would begin a second cluster.
+pub(super) async fn service_with_key(
+    flags: &AgentFlags,
+    is_running: bool,
+) -> Result<Option<Config>, Failure> {
+    let Some(packaged) = Packaged::find(flags, is_running).await else {
+        return Ok(None);
+    };
+    let Ok(settings) = &packaged.settings else {
+        return Ok(None);
+    };
+    let Some(place) = settings.written_key() else {
+        return Ok(None);
+    };
+    if matches!(packaged.role, Role::Beside | Role::Other) {
+        tell(&format!(
+            "this line is not made from the key in {place}, which only the service sidecar uses"
+        ));
+        return Ok(None);
+    }
+    let config = packaged
+        .resolve()
+        .ok()
+        .filter(|_| settings.key_in_force().is_some());
+    if config.is_none() {
+        return Err(Failure::no(format!(
+            "{place} has a key that the service cannot use, and a new key would begin a second cluster; `sidecar doctor` \
+             shows the correction. To begin a new cluster, delete that line"
+        )));
+    }
+    if is_running {
+        tell(&format!(
+            "the running agent does not use the key in {place} yet: {RESTART}"
+        ));
+    }
+    Ok(config)
+}
+
+/// Result of the test of a key at the gossip port.
+enum KeyTest {
+    Accepted,
+    Rejected,
+    Unanswered,
+}
+
+impl Options {
+    fn change(&self) -> Option<&'static str> {
+        match (self.rotate, self.finish, self.open) {
+            (true, ..) => Some("rotate"),
+            (_, true, _) => Some("finish"),
+            (.., true) => Some("open"),
+            _ => None,
+        }
+    }
+
+    /// Returns the command with the flags of its change.
+    fn command(&self) -> String {
+        let change = self.change().map(|change| format!(" --{change}"));
+        let without = self
+            .without
+            .iter()
+            .map(|host| format!(" --without {}", shell_word(host)));
+        format!(
+            "join-token{}",
+            String::from_iter(change.into_iter().chain(without))
+        )
+    }
+
+    /// Asks the agent for a change. Returns whether it is complete, and lists the hosts that do not follow it.
+    async fn request(&self, change: &str, running: &KeyAgent) -> Result<bool, Failure> {
+        let (agent, proof) = (&running.agent, running.proof(&[])?);
+        let report = agent.change_keys(change, &self.without, proof).await?;
+        for HostProblem { name, problem } in &report.hosts {
+            tell(&format!("{name} {problem}"));
+        }
+        for name in &self.without {
+            let is_alive = running.hosts.iter().any(|host| host.name == *name);
+            let has_followed = report.hosts.iter().all(|host| host.name != *name);
+            if is_alive && has_followed && !self.open {
+                tell(&format!(
+                    "{name} is not locked out: it is a live member, and gets each new key; to remove it, run \
+                     `sidecar expel {}`",
+                    shell_word(name)
+                ));
+            }
+        }
+        if !report.done {
+            tell(
+                "the change is not complete, and no host has lost contact: solve this and repeat the command, or accept \
+                 the loss of a host with --without HOST",
+            );
+        } else if self.rotate {
+            tell(
+                "gossip is encrypted with a new key; the old one is valid until you run `sidecar join-token --finish`",
+            );
+        }
+        Ok(report.done)
+    }
+}
+
+impl KeyAgent {
+    /// Returns the token of the agent's cluster. `own` is the configuration of this process.
+    async fn token(&self, own: Option<Config>) -> Result<JoinToken, Failure> {
+        // The agent hides its secrets, but this process may have the same variables.
+        let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
+        let (of_agent, path) = match &self.config.gossip_security.keys {
+            keys @ GossipKeys::File(path) => (configured(keys, None).await, Some(&**path)),
+            _ if self.has_secret("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
+            _ if self.has_secret(VARIABLE) => {
+                let directory = self.config.state_dir.as_deref();
+                (
+                    stored(directory).map(|keys| keys.map(|keys| keys.document)),
+                    directory,
+                )
+            }
+            _ => return Ok(self.with_key(&self.first_keys()?)),
+        };
+        let own = configured(&own, None).await.ok().flatten();
+        let is_shared = path.and_then(|path| self.shares(path));
+        let mut reason = "this shell has neither the key file nor the variable with the key of the running agent";
+        let candidates = [(of_agent.clone().ok().flatten(), is_shared), (own, None)];
+        for (keys, is_shared) in candidates {
+            let Some(keys) = keys else { continue };
+            reason = match self.test_key(&keys).await {
+                KeyTest::Accepted => return Ok(self.with_key(&keys)),
+                // SIDECAR_GOSSIP_ALLOW may exclude this host itself, but the key is from the agent's own file.
+                KeyTest::Unanswered if is_shared == Some(true) => return Ok(self.with_key(&keys)),
+                KeyTest::Unanswered => {
+                    "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
+                }
+                KeyTest::Rejected => {
+                    "the running agent uses a different key from the one that this shell finds"
+                }
+            };
+        }
+        Err(match of_agent {
+            Err(unreadable) if is_shared != Some(false) => unreadable,
+            _ => self.refusal(reason),
+        })
+    }
+
+    /// Tests a key at the bound gossip address, or at the announced one if only that answers.
+    async fn test_key(&self, keys: &KeyDocument) -> KeyTest {
+        let own = self.hosts.first();
+        let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
+        let bound = reachable(self.config.gossip_bind);
+        // A list of allowed networks seldom has the loopback address.
+        let mut addresses = [Some(bound), announced];
+        if !self.config.gossip_security.allow_from.is_empty() {
+            addresses.reverse();
+        }
+        for address in addresses.into_iter().flatten() {
+            let receiver = Receiver {
+                address,
+                name: &self.config.node_name,
+                cluster: &self.config.cluster_name,
+                label: &self.config.gossip_security.label,
+            };
+            match is_accepted(Some(keys.primary()), receiver).await {
+                Some(true) => return KeyTest::Accepted,
+                Some(false) => return KeyTest::Rejected,
+                None => {}
+            }
+        }
+        KeyTest::Unanswered
+    }
+
+    /// Returns the keys with which an agent that gossips in plain text is to be restarted.
+    fn first_keys(&self) -> Result<KeyDocument, Failure> {
+        let directory = state_directory(&self.config)?;
+        if self.shares(directory) == Some(false) || self.settings.is_of_another_network() {
+            return Err(self.refusal(OTHER_DIRECTORY));
+        }
+        let lost = self
+            .hosts
+            .iter()
+            .filter(|host| host.kind != HostKind::Sidecar);
+        let lost = Vec::from_iter(lost.map(|host| format!("{} ({})", host.name, host.kind)));
+        if !lost.is_empty() {
+            let lost = lost.join(", ");
+            tell(&format!(
+                "these hosts cannot read encrypted gossip and would be lost: {lost}"
+            ));
+        } else if self.hosts.len() <= 1 {
+            tell(
+                "the running agent has no key yet: restart it with this line, or give the line to `sidecar join`",
+            );
+        }
+        stored_or_new(directory, self.hosts.len() > 1)
+    }
+
+    fn with_key(&self, keys: &KeyDocument) -> JoinToken {
+        token(keys, &self.config, self.seeds())
+    }
+}
+
+/// Returns the token of a host whose agent does not run, with a new key if there is none yet.
+async fn token_without_agent(config: &Config) -> Result<JoinToken, Failure> {
+    let keys = &config.gossip_security.keys;
+    let keys = match configured(keys, config.state_dir.as_deref()).await? {
+        Some(keys) => keys,
+        None => stored_or_new(state_directory(config)?, false)?,
+    };
+    let address = advertise_address(config).map_err(|error| {
+        Failure::no(format!(
+            "{error:#}; set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
+        ))
+    })?;
+    if let Some(other) = other_addresses(config, address).first() {
+        tell(&format!(
+            "hosts join at {address}; if they do not reach it, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
+        ));
+    }
+    let own = Seed {
+        host: address.to_string(),
+        port: config.gossip_bind.port(),
+    };
+    let others = config.seeds.iter().filter(|seed| **seed != own);
+    let addresses = [&own].into_iter().chain(others).map(Seed::to_string);
+    Ok(token(&keys, config, seeds(addresses)))
+}
+
+fn token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinToken {
+    JoinToken {
+        key: keys.primary().clone(),
+        is_invitation: false,
+        is_open: keys.protection != Protection::Private,
+        is_private: config.gossip_security.is_private,
+        cluster_name: config.cluster_name.clone(),
+        seeds,
+    }
+}
+
+/// Returns the keys with which an agent with this setting and state directory would start.
+async fn configured(
+    keys: &GossipKeys,
+    directory: Option<&Path>,
+) -> Result<Option<KeyDocument>, Failure> {
+    if let GossipKeys::Token(token) = keys {
+        let keys = KeyDocument::resumed(stored(directory)?.as_ref(), token);
+        if token.is_invitation && *keys.primary() == token.key {
+            let text = "this host has no key yet, since its invitation has not admitted it: run the command on a member";
+            return Err(Failure::no(text));
+        }
+        return Ok(Some(keys));
+    }
+    let keyring = key_file::load(keys).await;
+    let keyring = keyring.map_err(|error| Failure::no(error.to_string()))?;
+    Ok(keyring.map(|keyring| KeyDocument::new(keyring.primary().clone(), false)))
+}
+
+fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Failure> {
+    let Some(directory) = directory else {
+        return Ok(None);
+    };
+    state_files::read(directory).map_err(|error| trouble(directory, &error))
+}
+
+/// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
+fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Failure> {
+    let keys = stored(Some(directory))?.map(|stored| stored.document);
+    // Private keys beside hosts in plain text are left from an earlier time: an agent that started with them would lose
+    // contact, and other hosts may have newer ones.
+    if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == Protection::Open) {
+        return Ok(keys);
+    }
+    let key = new_key().map_err(|error| Failure::no(error.to_string()))?;
+    let keys = KeyDocument::new(key, is_open);
+    state_files::begin(directory, keys.clone()).map_err(|error| trouble(directory, &error))?;
+    Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use config::testing::config;
+    use keys::store::{KeyStore, startup::HostSettings};
+    use serde_json::json;
+
+    use super::*;
+
+    /// A host with a state directory.
+    struct OwnHost(tempfile::TempDir);
+
+    impl OwnHost {
+        fn new() -> Self {
+            Self(tempfile::tempdir().unwrap())
+        }
+
+        fn config(&self, more: &[(&str, &str)]) -> Config {
+            let directory = self.0.path().to_str().unwrap();
+            let own = [
+                ("SIDECAR_STATE_DIR", directory),
+                ("SIDECAR_ADVERTISE_IP", "10.77.0.1"),
+            ];
+            config(&[&own, more].concat())
+        }
+
+        async fn token(&self) -> JoinToken {
+            token_without_agent(&self.config(&[])).await.unwrap()
+        }
+
+        /// The token beside an agent in plain text that knows three hosts.
+        async fn token_in_plain_text(&self) -> JoinToken {
+            let host = |name: &str| json!({ "name": name, "state": "alive", "kind": "sidecar" });
+            let hosts = serde_json::from_value(json!([host("h1"), host("h2"), host("h3")]));
+            let running = KeyAgent::scripted(self.config(&[]), hosts.unwrap());
+            running.token(None).await.unwrap()
+        }
+
+        /// Keys that the agent has stored.
+        fn keys(&self) -> Option<String> {
+            fs::read_to_string(self.0.path().join(state_files::KEYS_FILE)).ok()
+        }
+
+        /// Stores keys as an agent does that starts with this token.
+        fn start(&self, token: &JoinToken) -> KeyDocument {
+            let directory = host::state_file::StateDirectory::open(self.0.path(), true);
+            let host = HostSettings {
+                name: "h1",
+                ip: [10, 77, 0, 1].into(),
+                cluster: "default",
+                label: "",
+            };
+            KeyStore::open(directory, token, host).unwrap().0.document()
+        }
+
+        fn store(&self, document: KeyDocument) {
+            state_files::begin(self.0.path(), document).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn printing_the_line_changes_no_keys() {
+        let host = OwnHost::new();
+        let open = host.token_in_plain_text().await;
+        assert!(open.is_open);
+        host.start(&open);
+        let before = host.keys();
+        let stopped = host.token().await;
+        assert!(stopped.is_open && stopped.key == open.key);
+        assert_eq!(host.keys(), before);
+        let private = KeyDocument::of(&open).protected(Protection::Private);
+        host.store(private);
+        let before = host.keys();
+        assert!(!host.token().await.is_open);
+        assert_eq!(host.keys(), before);
+    }
+
+    #[tokio::test]
+    async fn conversion_ignores_keys_of_earlier_private_cluster() {
+        let host = OwnHost::new();
+        let earlier = host.token().await;
+        assert!(!earlier.is_open);
+        let now = host.token_in_plain_text().await;
+        assert!(now.is_open && now.key != earlier.key);
+        // Another host has stored the earlier keys.
+        let other = OwnHost::new();
+        other.start(&earlier);
+        assert_eq!(other.start(&now).protection, Protection::Open);
+    }
+
+    #[tokio::test]
+    async fn stored_keys_take_precedence_over_an_older_line() {
+        let host = OwnHost::new();
+        let older = host.token().await;
+        let document = KeyDocument::of(&older);
+        let document = document.with_next(new_key().unwrap()).unwrap();
+        let document = document.with_next_in_use();
+        host.store(document.clone());
+        let config = host.config(&[(VARIABLE, &older.encode())]);
+        let printed = token_without_agent(&config).await.unwrap();
+        assert_eq!(printed.key, *document.primary());
+    }
+
+    #[tokio::test]
+    async fn private_token_applies_unless_variable_overrides() {
+        let host = OwnHost::new();
+        let mut token = host.token().await;
+        assert!(!token.is_private);
+        token.is_private = true;
+        let line = token.encode();
+        let private = host.config(&[(VARIABLE, &line)]);
+        let setting = "  * SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)".to_owned();
+        assert!(private.lines().contains(&setting) && private.warnings.is_empty());
+        assert_eq!(token_without_agent(&private).await.unwrap(), token);
+
+        let overridden = host.config(&[(VARIABLE, &line), ("SIDECAR_PRIVATE", "false")]);
+        assert!(overridden.warnings[0].starts_with("SIDECAR_PRIVATE=false overrides"));
+        assert!(!token_without_agent(&overridden).await.unwrap().is_private);
+    }
+
+    #[tokio::test]
+    async fn token_has_all_seeds_with_their_ports() {
+        let host = OwnHost::new();
+        let config = host.config(&[("SIDECAR_SEEDS", "10.77.0.10,10.77.0.1,10.77.0.2:7950")]);
+        let printed = token_without_agent(&config).await.unwrap();
+        assert_eq!(printed.seeds, ["10.77.0.1", "10.77.0.10", "10.77.0.2:7950"]);
+        let line = printed.encode();
+        let reader = host.config(&[(VARIABLE, &line), ("SIDECAR_BIND_PORT", "7950")]);
+        let seeds: Vec<String> = reader.seeds.iter().map(ToString::to_string).collect();
+        let expected = ["10.77.0.1:7946", "10.77.0.10:7946", "10.77.0.2:7950"];
+        assert_eq!(seeds, expected);
+    }
+}

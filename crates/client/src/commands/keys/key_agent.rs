@@ -1,0 +1,251 @@
+//! The running agent of this host, for the commands that need its state directory: `join`, `join-token`, `invite` and `expel`.
+
+use std::{io, path::Path, time::Duration};
+
+use api::schema::{Host, HostKind, HostState};
+use config::{Config, HIDDEN, environment};
+use keys::{
+    key_file::GossipKeys,
+    store::{command_proof::Proof, state_files::KEYS_FILE},
+    token::{SEED_PORT, VARIABLE},
+};
+use net::api_beacon;
+
+use super::agent_process::AgentProcess;
+use crate::{
+    api_client::{address::Connection, agent::Agent, retry::Retry, settings::Settings},
+    terminal::{Exit, Failure},
+};
+
+/// Maximum number of hosts in a line: one that answers is enough.
+const SEEDS_MAX: usize = 3;
+/// The wait for an agent that has just been started.
+const START: Retry = Retry {
+    within: Duration::from_secs(3),
+    interval: POLL_INTERVAL,
+};
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Reason of a refusal.
+pub(super) const OTHER_DIRECTORY: &str =
+    "the running agent does not use the state directory of this shell";
+
+/// The running agent of this host.
+pub(super) struct KeyAgent {
+    pub(super) agent: Agent,
+    pub(super) settings: Settings,
+    pub(super) config: Config,
+    /// Its live members, itself first.
+    pub(super) hosts: Vec<Host>,
+    /// Reason why it does not have the keys of its cluster.
+    pub(super) exclusion: Option<String>,
+    process: Option<AgentProcess>,
+    /// The user's command after the program's name, for remedies.
+    pub(super) command: String,
+}
+
+impl KeyAgent {
+    /// Returns `None` if no agent runs on this host. Fails if its cluster keeps it out.
+    pub(super) async fn find(
+        connection: &Connection,
+        command: &str,
+    ) -> Result<Option<Self>, Failure> {
+        let running = Self::find_any(connection, command).await?;
+        running.map(Self::admitted).transpose()
+    }
+
+    /// Returns the agent, which may be starting or restarting. Its cluster may keep it out.
+    pub(super) async fn await_start(
+        connection: &Connection,
+        command: &str,
+    ) -> Result<Self, Failure> {
+        let find = async || {
+            Self::find_any(connection, command)
+                .await?
+                .ok_or_else(no_agent)
+        };
+        START
+            .run(find, |failure| failure.exit == Exit::Unreachable)
+            .await
+    }
+
+    fn admitted(self) -> Result<Self, Failure> {
+        match &self.exclusion {
+            Some(reason) => Err(Failure::no(reason)),
+            None => Ok(self),
+        }
+    }
+
+    async fn find_any(connection: &Connection, command: &str) -> Result<Option<Self>, Failure> {
+        let agent = Agent::of(connection)?;
+        if !agent.place.is_this_host() {
+            let name = command.split(' ').next().unwrap_or_default();
+            let text =
+                format!("{name} uses the state directory of this host: run it on the host itself");
+            return Err(Failure::usage(text));
+        }
+        let port = agent.place.address.port;
+        let failure = match Self::of(agent, command).await {
+            Ok(running) => return Ok(Some(running)),
+            Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
+            Err(failure) => failure,
+        };
+        // An agent that does not answer this process, for example without its TLS certificate, runs nevertheless.
+        if !api_beacon::published().iter().any(|api| api.port() == port) {
+            return Ok(None);
+        }
+        let remedy = in_container(None, command);
+        let text = format!("an agent runs on this host, but {failure}; {remedy}");
+        Err(Failure::new(Exit::Unreachable, text))
+    }
+
+    /// Returns the agent, which has to run with a join line.
+    pub(super) async fn with_join_line(
+        connection: &Connection,
+        command: &str,
+    ) -> Result<Self, Failure> {
+        let running = Self::find_any(connection, command).await?;
+        running.ok_or_else(no_agent)?.require_join_line()
+    }
+
+    /// Checks that the agent has a join line, and that its cluster does not keep it out.
+    pub(super) fn require_join_line(self) -> Result<Self, Failure> {
+        let running = self.admitted()?;
+        if running.has_secret(VARIABLE) {
+            return Ok(running);
+        }
+        Err(Failure::no(match running.has_key() {
+            true => {
+                "this agent has no join line, but keys that you manage: give all hosts the line of `sidecar join-token` in \
+                     their place first"
+            }
+            false => {
+                "this agent has no join line: restart it with the line of `sidecar join-token` first"
+            }
+        }))
+    }
+
+    async fn of(agent: Agent, command: &str) -> Result<Self, Failure> {
+        let settings = Settings(agent.settings().await?);
+        let unknown = "the running agent has settings that this version does not know";
+        let config = settings.config(&environment());
+        let config = config.map_err(|_| Failure::no(unknown))?;
+        // Older agents lack this document.
+        let admissions = agent.admissions().await.unwrap_or_default();
+        let mut hosts = agent.hosts().await?.hosts;
+        hosts.retain(|host| host.state == HostState::Alive);
+        hosts.sort_by_key(|host| !host.own);
+        // In another network, the port belongs to the forwarder of the container engine.
+        let process = AgentProcess::of(&config).filter(|_| !settings.is_of_another_network());
+        Ok(Self {
+            agent,
+            settings,
+            config,
+            hosts,
+            exclusion: admissions.exclusion,
+            process,
+            command: command.to_owned(),
+        })
+    }
+
+    pub(super) fn has_key(&self) -> bool {
+        self.config.gossip_security.keys != GossipKeys::None
+            || self.has_secret(VARIABLE)
+            || self.has_secret("SIDECAR_GOSSIP_KEY")
+    }
+
+    /// Whether a secret variable is set. The agent reports only that, and not the value.
+    pub(super) fn has_secret(&self, name: &str) -> bool {
+        self.settings.value(name) == Some(HIDDEN)
+    }
+
+    /// Returns the addresses for a line, this host's first.
+    pub(super) fn seeds(&self) -> Vec<String> {
+        let agents = self
+            .hosts
+            .iter()
+            .filter(|host| host.kind == HostKind::Sidecar);
+        seeds(agents.filter_map(|host| host.address.clone()))
+    }
+
+    /// Whether a path leads to the same file here as for the agent; `None` if its process is unknown or has no such file.
+    pub(super) fn shares(&self, path: &Path) -> Option<bool> {
+        self.process?.shares(path)
+    }
+
+    /// Returns the failure of a command that does not have the agent's files and variables.
+    pub(super) fn refusal(&self, reason: &str) -> Failure {
+        let remedy = in_container(self.process, &self.command);
+        Failure::no(format!("{reason}; {remedy}"))
+    }
+
+    /// Returns the proof for one order to the agent, with this `content`.
+    pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Failure> {
+        let directory = state_directory(&self.config)?;
+        if self.shares(directory) == Some(false) {
+            return Err(self.refusal(OTHER_DIRECTORY));
+        }
+        match Proof::create(directory, content) {
+            Ok(proof) => Ok(Some(proof)),
+            // The agent takes no proofs, and says why.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(trouble(directory, &error)),
+        }
+    }
+
+    /// Returns an agent that was not asked.
+    #[cfg(test)]
+    pub(super) fn scripted(config: Config, hosts: Vec<Host>) -> Self {
+        Self {
+            agent: Agent::of(&Connection::default()).unwrap(),
+            settings: serde_json::from_str(r#"{"settings":[]}"#).unwrap(),
+            config,
+            hosts,
+            exclusion: None,
+            process: None,
+            command: String::new(),
+        }
+    }
+}
+
+fn no_agent() -> Failure {
+    let text =
+        "no agent runs on this host: start it, for example with `sudo systemctl start sidecar`";
+    Failure::new(Exit::Unreachable, text)
+}
+
+fn in_container(process: Option<AgentProcess>, command: &str) -> String {
+    let exec = process.and_then(AgentProcess::exec);
+    let exec = exec.as_deref().unwrap_or("docker exec sidecar");
+    format!(
+        "run the command with the agent's variables, or in its container: `{exec} sidecar {command}`"
+    )
+}
+
+/// Returns the first addresses in the form that a line has.
+pub(super) fn seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
+    let without_default_port = |seed: String| match seed.strip_suffix(&format!(":{SEED_PORT}")) {
+        Some(host) => host.trim_matches(['[', ']']).to_owned(),
+        None => seed,
+    };
+    addresses
+        .take(SEEDS_MAX)
+        .map(without_default_port)
+        .collect()
+}
+
+pub(super) fn state_directory(config: &Config) -> Result<&Path, Failure> {
+    let text = "SIDECAR_STATE_DIR is empty: this host cannot store the key of the cluster";
+    config.state_dir.as_deref().ok_or_else(|| Failure::no(text))
+}
+
+pub(super) fn trouble(directory: &Path, error: &io::Error) -> Failure {
+    let remedy = match error.kind() {
+        io::ErrorKind::PermissionDenied => "; run the command as root",
+        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::StorageFull => {
+            "; make its directory writable, or run the command on another member"
+        }
+        _ => "",
+    };
+    let file = directory.join(KEYS_FILE);
+    Failure::no(format!("cannot use {}: {error}{remedy}", file.display()))
+}

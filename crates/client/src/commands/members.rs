@@ -1,0 +1,272 @@
+//! `sidecar members`: hosts of the cluster as one agent sees them.
+
+use std::slice::from_ref;
+
+use api::schema::{
+    Admissions, Counts, ForgottenHost, GuestState, Host, HostState, InvitationState,
+};
+use clap::Args;
+use keys::trust::to_seconds;
+
+use super::traffic::Failing;
+use crate::{
+    api_client::{address::Connection, agent::Agent, staleness},
+    terminal::{
+        Exit, Failure,
+        output::Output,
+        table::Table,
+        text::{age, short_fingerprints},
+    },
+};
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Make all agents forget this dead host and its instances.
+    #[arg(long, value_name = "HOST")]
+    forget: Option<String>,
+    #[command(flatten)]
+    connection: Connection,
+    /// Print the API's JSON document.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let agent = Agent::of(&options.connection)?;
+    if let Some(host) = &options.forget {
+        return forget(&agent, host, options, output).await;
+    }
+    let document = agent.hosts_document().await?;
+    let mut hosts = document.read()?;
+    // Ages are relative to the agent's clock, which wrote the times.
+    let overview = agent.overview().await?;
+    if options.json {
+        output.json(&staleness::marked(&document.text, &overview))?;
+        staleness::warn(&overview);
+        return Ok(Exit::Ok);
+    }
+    let failing = Failing::glance(&agent).await;
+    // Older agents lack this document.
+    let admissions = agent.admissions().await.unwrap_or_default();
+    // An expelled host stands in the table of expulsions alone.
+    let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
+    hosts
+        .hosts
+        .retain(|host| host.state != HostState::Left || !is_expelled(&host.name));
+    output.table(&table(&hosts.hosts, &overview.now, &failing))?;
+    for table in admission_tables(&admissions) {
+        output.write("\n")?;
+        output.table(&table)?;
+    }
+    failing.tell_gap();
+    staleness::warn(&overview);
+    Ok(Exit::Ok)
+}
+
+async fn forget(
+    agent: &Agent,
+    host: &str,
+    options: &Options,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let document = agent.forget_host(host).await?;
+    let ForgottenHost { name, unconfirmed } = document.read()?;
+    if options.json {
+        output.json(&document.text)?;
+        return Ok(Exit::Ok);
+    }
+    let mut lines = vec![format!(
+        "{name} and its instances are forgotten; it is a member again if it returns, unless it was expelled"
+    )];
+    if !unconfirmed.is_empty() {
+        let hosts = unconfirmed.join(", ");
+        lines.push(format!(
+            "not confirmed by {hosts}: agents of this version learn it from the others"
+        ));
+    }
+    output.lines(&lines)?;
+    Ok(Exit::Ok)
+}
+
+/// Formats the time since the last contact with a host.
+fn heard(host: &Host, now: &str) -> String {
+    match &host.last_heard {
+        _ if host.own => "itself".to_owned(),
+        Some(time) => age(time, now),
+        // Only other hosts announce its instances.
+        None if host.state == HostState::Alive && host.address.is_none() => "never".to_owned(),
+        None if host.state == HostState::Alive => "now".to_owned(),
+        None => "unknown".to_owned(),
+    }
+}
+
+/// Says what the counts of a host's instances do not show.
+fn trouble(host: &Host, failing: &Failing) -> String {
+    match host.instances.down {
+        0 => failing.at_host(&host.name).unwrap_or_default(),
+        down => format!("{down} down"),
+    }
+}
+
+fn place(host: &Host) -> String {
+    let place = format!("{}/{}", host.region, host.zone);
+    place.trim_matches('/').to_owned()
+}
+
+/// Formats the version as one word, with the commit if other hosts run another build of the same number.
+fn version(host: &Host, all: &[Host]) -> String {
+    let (number, commit) = (&host.agent_version, &host.agent_commit);
+    let mut namesakes = all.iter().filter(|other| other.agent_version == *number);
+    if commit.is_empty() || namesakes.all(|other| other.agent_commit == *commit) {
+        return number.clone();
+    }
+    format!("{number}+{commit}")
+}
+
+fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
+    let troubles = Vec::from_iter(hosts.iter().map(|host| trouble(host, failing)));
+    // Most clusters have neither.
+    let has_trouble = troubles.iter().any(|trouble| !trouble.is_empty());
+    let has_keys = hosts.iter().any(|host| !host.fingerprint.is_empty());
+    let has_places = hosts.iter().any(|host| !place(host).is_empty());
+
+    let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
+    headings.extend(has_places.then_some("PLACE"));
+    headings.extend(Counts::HEADINGS);
+    // Scripts read the columns before this one by their position.
+    headings.push("VERSION");
+    headings.extend(has_keys.then_some("FINGERPRINT"));
+    headings.extend(has_trouble.then_some("TROUBLE"));
+    let mut table = Table::new(headings);
+    table.prefer(&["HOST", "STATE", "ADDRESS", "VERSION"]);
+    for (host, trouble) in hosts.iter().zip(troubles) {
+        let mut cells = vec![
+            host.name.clone(),
+            host.state.to_string(),
+            host.kind.to_string(),
+            host.address.clone().unwrap_or_default(),
+            heard(host, now),
+        ];
+        cells.extend(has_places.then(|| place(host)));
+        cells.extend(host.instances.cells());
+        cells.push(version(host, hosts));
+        cells.extend(has_keys.then(|| short_fingerprints(from_ref(&host.fingerprint))));
+        cells.extend(has_trouble.then_some(trouble));
+        table.row(cells);
+    }
+    table
+}
+
+/// Returns a table each of the guests, the open invitations and the expulsions, if there are any.
+fn admission_tables(admissions: &Admissions) -> Vec<Table> {
+    let mut guests = Table::new(["GUEST", "UNTIL", "SERVICES", "BY", "FINGERPRINT"]);
+    for guest in admissions
+        .guests
+        .iter()
+        .filter(|guest| guest.state == GuestState::Valid)
+    {
+        let only = Some(guest.only.join(",")).filter(|only| !only.is_empty());
+        guests.row([
+            guest.name.clone(),
+            to_seconds(guest.until).to_string(),
+            only.unwrap_or_else(|| "all".to_owned()),
+            guest.by.clone(),
+            short_fingerprints(from_ref(&guest.fingerprint)),
+        ]);
+    }
+    let mut tables = Vec::from_iter(Some(guests).filter(Table::has_rows));
+    let open = admissions.invitations.iter();
+    let open = Vec::from_iter(open.filter(|invitation| invitation.state == InvitationState::Open));
+    if !open.is_empty() {
+        let mut table = Table::new(["INVITER", "UNTIL", "USED", "ADMITTED"]);
+        for invitation in open {
+            let admitted = Vec::from_iter(invitation.admitted.iter().map(|host| &*host.name));
+            let used = format!("{}/{}", admitted.len(), invitation.uses);
+            let until = to_seconds(invitation.until).to_string();
+            table.row([invitation.by.clone(), until, used, admitted.join(",")]);
+        }
+        tables.push(table);
+    }
+    if !admissions.expulsions.is_empty() {
+        let mut table = Table::new(["EXPELLED", "FINGERPRINT", "BY", "AT"]);
+        for expulsion in &admissions.expulsions {
+            let keys = short_fingerprints(&expulsion.fingerprints);
+            let at = to_seconds(expulsion.at).to_string();
+            table.row([expulsion.name.clone(), keys, expulsion.by.clone(), at]);
+        }
+        tables.push(table);
+    }
+    tables
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::api_client::scripted::{self, Script};
+
+    const HOSTS: &str = r#"{"version":7,"hosts":[
+        {"name":"web-01","address":"10.0.0.1","own":true,"state":"alive","kind":"sidecar",
+         "agent_version":"0.4.0","agent_commit":"364ea732",
+         "last_updated":"2026-02-03T12:00:00Z","last_changed":null,
+         "instances":{"alive":2,"unhealthy":1,"unknown":0,"draining":0,"tombstone":3}},
+        {"name":"old-01","address":"10.0.0.2","own":false,"state":"dead","kind":"go-sidecar",
+         "last_updated":"2026-01-01T00:00:00Z","last_heard":"2026-02-03T11:59:30Z",
+         "instances":{"tombstone":3,"down":2}},
+        {"name":"quiet-01","address":"10.0.0.3","own":false,"state":"alive","kind":"sidecar",
+         "agent_version":"0.3.0","last_updated":"2026-01-01T00:00:00Z"},
+        {"name":"evil\u001b[2J","address":null,"own":false,"state":"suspect","kind":"foreign",
+         "last_updated":null}]}"#;
+    const OVERVIEW: &str = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
+        "now":"2026-02-03T12:00:10Z","proxy":{"plane":"none","bind_ip":null}}"#;
+
+    const TRAFFIC: &str = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
+        "hosts":[],"services":[{"name":"shop","failing":true,
+            "instances":[{"host":"web-01"},{"host":"quiet-01","failing":true}]}]}"#;
+
+    #[test]
+    fn builds_of_one_version_are_told_apart_by_their_commits() {
+        let builds = [
+            ("0.4.0", "aa"),
+            ("0.4.0", "bb"),
+            ("0.4.0", ""),
+            ("0.5.0", "cc"),
+        ];
+        let hosts = builds.map(|(number, commit)| Host {
+            agent_version: number.to_owned(),
+            agent_commit: commit.to_owned(),
+            ..Host::default()
+        });
+        let versions = hosts.each_ref().map(|host| version(host, &hosts));
+        assert_eq!(versions, ["0.4.0+aa", "0.4.0+bb", "0.4.0", "0.5.0"]);
+    }
+
+    #[tokio::test]
+    async fn hosts_are_printed_as_a_table_or_as_json() {
+        let script = Script::default()
+            .v2("hosts", HOSTS)
+            .v2("overview", OVERVIEW)
+            .v2("traffic", TRAFFIC);
+        let (agent, _heads_rx) = scripted::agent(script).await;
+        let mut options = Options {
+            connection: scripted::connection(&agent),
+            forget: None,
+            json: false,
+        };
+        let mut output = Output::kept();
+        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
+        expect![[r#"
+            HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  VERSION  TROUBLE
+            web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         3     0.4.0    -
+            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         3     -        2 down
+            quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0.3.0    calls to shop fail
+            evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -        -
+        "#]].assert_eq(&output.text());
+        let mut output = Output::kept();
+        options.json = true;
+        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
+        assert_eq!(output.text().trim_end(), HOSTS);
+    }
+}

@@ -1,0 +1,142 @@
+//! The operator's commands: they read the API of a running agent and print tables for people or JSON for programs.
+//!
+//! One file per command. Each fetches documents (`api_client`), formats them in a pure function and writes the
+//! text once (`terminal`).
+
+mod completions;
+#[cfg(target_os = "linux")]
+mod compose;
+mod config;
+#[cfg(target_os = "linux")]
+mod deploy;
+mod doctor;
+mod drain;
+mod explain;
+mod history;
+mod home;
+mod keys;
+mod members;
+mod open_api;
+mod preview;
+mod projects;
+mod services;
+mod services_file;
+mod status;
+mod top;
+mod traffic;
+mod wait;
+mod watch;
+
+use ::config::AgentFlags;
+use clap::Subcommand;
+pub use preview::preview_lines;
+
+pub use self::config::print_config;
+use self::keys::{expel, invite, join, join_token};
+use crate::{
+    connect,
+    terminal::{Exit, Failure, Output},
+};
+
+/// Commands for operators.
+#[derive(Debug, Subcommand)]
+pub enum ClientCommand {
+    /// Show this host, the cluster, its projects and worst problems.
+    Status(status::Options),
+    /// Show the hosts of the cluster, their state and last contact.
+    Members(members::Options),
+    /// Show services with their health, or the instances of one.
+    Services(services::Options),
+    /// Show rate, errors and latency of services over all hosts.
+    Top(top::Options),
+    /// Show every change of an instance as it happens.
+    Watch(watch::Options),
+    /// Spread a Compose project: run these services on this host.
+    #[cfg(target_os = "linux")]
+    Compose(compose::Options),
+    /// Release a Compose project on this host without an outage.
+    #[cfg(target_os = "linux")]
+    Deploy(Box<deploy::Options>),
+    /// Show or name the host that has the data of a service.
+    Home(home::Options),
+    /// Use services at localhost, as a guest or on a member.
+    Connect(connect::Options),
+    /// Take an instance or a whole host out of rotation.
+    Drain(drain::DrainOptions),
+    /// Put a drained instance or host back into rotation.
+    Undrain(drain::Options),
+    /// Wait until all hosts route to instances, or no longer do.
+    Wait(wait::Options),
+    /// Show the last 24 hours of a service or of the cluster.
+    History(history::Options),
+    /// Print the line to join a private cluster, or change its keys.
+    JoinToken(join_token::Options),
+    /// Print a line that admits a host or guest, without the key.
+    Invite(invite::Options),
+    /// Join the cluster whose `sidecar invite` has printed a line.
+    Join(join::Options),
+    /// Remove a host or guest for good; change the key.
+    Expel(expel::Options),
+    /// Explain why a service is or isn't routed; list its callers.
+    Explain(explain::Options),
+    /// Diagnose this host, with or without a running agent.
+    Doctor(doctor::Options),
+    /// Print or write the services' ports as lines of /etc/services.
+    ServicesFile(services_file::Options),
+    /// Print a shell completion script.
+    Completions(completions::Options),
+    /// Print the candidates for a word; completion scripts call it.
+    #[command(hide = true)]
+    Complete(completions::Line),
+}
+
+/// Runs an endless command until Ctrl-C.
+async fn until_interrupted(
+    task: impl Future<Output = Result<Exit, Failure>>,
+) -> Result<Exit, Failure> {
+    tokio::select! {
+        outcome = task => outcome,
+        interrupted = tokio::signal::ctrl_c() => match interrupted {
+            Ok(()) => Ok(Exit::Ok),
+            Err(error) => Err(Failure::no(format!("cannot listen for signals: {error}"))),
+        }
+    }
+}
+
+/// Runs a command to its end. `whole` returns the command line of the program.
+///
+/// # Errors
+/// If the command fails.
+pub async fn run(
+    command: &ClientCommand,
+    agent: &AgentFlags,
+    whole: fn() -> clap::Command,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    match command {
+        ClientCommand::Status(options) => status::run(options, output).await,
+        ClientCommand::Members(options) => members::run(options, output).await,
+        ClientCommand::Services(options) => services::run(options, output).await,
+        ClientCommand::Top(options) => top::run(options, output).await,
+        ClientCommand::Watch(options) => watch::run(options, output).await,
+        #[cfg(target_os = "linux")]
+        ClientCommand::Compose(options) => compose::run(options, output).await,
+        #[cfg(target_os = "linux")]
+        ClientCommand::Deploy(options) => deploy::run(options, output).await,
+        ClientCommand::Home(options) => home::run(options, output).await,
+        ClientCommand::Connect(options) => connect::run(options, output).await,
+        ClientCommand::Drain(options) => drain::drain(options, output).await,
+        ClientCommand::Undrain(options) => drain::undrain(options, output).await,
+        ClientCommand::Wait(options) => wait::run(options, output).await,
+        ClientCommand::History(options) => history::run(options, output).await,
+        ClientCommand::JoinToken(options) => join_token::run(options, agent, output).await,
+        ClientCommand::Invite(options) => invite::run(options, agent, output).await,
+        ClientCommand::Join(options) => join::run(options, agent, output).await,
+        ClientCommand::Expel(options) => expel::run(options, output).await,
+        ClientCommand::Explain(options) => explain::run(options, agent, output).await,
+        ClientCommand::Doctor(options) => doctor::run(options, agent, output).await,
+        ClientCommand::ServicesFile(options) => services_file::run(options, output).await,
+        ClientCommand::Completions(options) => completions::print_script(options, output),
+        ClientCommand::Complete(line) => completions::complete(line, whole(), output).await,
+    }
+}

@@ -1,0 +1,136 @@
+//! Names for the well-known ports of services. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::schema::{Instances, RouteObstacle, Routes};
+use catalog::{Protocol, Timestamp};
+use dns::names::named;
+
+/// Ports by name and protocol (`tcp` or `udp`).
+pub(super) type Ports = BTreeMap<(String, &'static str), u16>;
+
+/// Ports with their names, and one sentence for each omitted service with the reason.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Entries {
+    pub(super) ports: Ports,
+    pub(super) left_out: BTreeSet<String>,
+}
+
+/// Returns names for all services with a ServicePort, healthy or not: a service keeps its port while it exists. If
+/// several services claim a port, the one that the agent routes gets it, or without a route the oldest claim that
+/// is not left out for another service.
+pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
+    let mut entries = Entries::default();
+    add(&mut entries, Protocol::Tcp, instances, routes);
+    add(&mut entries, Protocol::Udp, instances, routes);
+    entries
+}
+
+fn add(entries: &mut Entries, protocol: Protocol, instances: &Instances, routing: &Routes) {
+    let routes = match protocol {
+        Protocol::Tcp => &routing.routes,
+        Protocol::Udp => &routing.udp_routes,
+    };
+    let protocol = protocol.as_str();
+    let excluded = routing.excluded.iter();
+    let lost = excluded.filter(|claim| {
+        claim.reason == RouteObstacle::PortOwned && claim.protocol.as_str() == protocol
+    });
+    let lost = BTreeSet::from_iter(lost.map(|claim| (&claim.service, claim.service_port)));
+    let never = Timestamp::from_unix_nanos(i128::from(i64::MAX));
+    let mut oldest: BTreeMap<&str, Timestamp> = BTreeMap::new();
+    let mut owners: BTreeMap<u16, (Timestamp, &str)> = BTreeMap::new();
+    let instances = instances.instances.iter();
+    for instance in instances.filter(|instance| !instance.is_gone()) {
+        let claim = (instance.created.parse().unwrap_or(never), &*instance.name);
+        let ports = instance.ports.iter();
+        for port in ports.filter(|port| {
+            port.service_port > 0 && port.kind.as_str().eq_ignore_ascii_case(protocol)
+        }) {
+            if lost.contains(&(&instance.name, port.service_port)) {
+                continue;
+            }
+            let since = oldest.entry(&instance.name).or_insert(never);
+            *since = claim.0.min(*since);
+            let owner = owners.entry(port.service_port).or_insert(claim);
+            *owner = claim.min(*owner);
+        }
+    }
+    for route in routes {
+        if let Some((_, owner)) = owners.get_mut(&route.service_port) {
+            *owner = &route.service;
+        }
+    }
+    let mut ports_of: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
+    for (port, (_, owner)) in owners {
+        ports_of.entry(owner).or_default().push(port);
+    }
+    let age = |name: &str| oldest.get(name).copied().unwrap_or(never);
+    let named = named(ports_of.keys().copied(), age);
+    let ports = &mut entries.ports;
+    for (label, service) in &named.by_label {
+        let owned = &ports_of[service];
+        ports.insert((label.clone(), protocol), owned[0]);
+        // A service with several ports also gets the name `SERVICE-PORT` for each of them, unless a service has that
+        // name.
+        for port in owned.iter().filter(|_| owned.len() > 1) {
+            ports
+                .entry((format!("{label}-{port}"), protocol))
+                .or_insert(*port);
+        }
+    }
+    entries.left_out.extend(named.nameless);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn instance(name: &str, status: &str, second: u8, ports: &[(&str, u16)]) -> Value {
+        let port = |(kind, port): &(&str, u16)| json!({ "type": kind, "service_port": port });
+        json!({
+            "id": "1", "hostname": "h", "name": name, "status": status,
+            "created": format!("2026-02-03T12:00:{second:02}Z"),
+            "ports": Vec::from_iter(ports.iter().map(port)),
+        })
+    }
+
+    #[test]
+    fn ports_are_named_after_their_owners() {
+        let web_ports = [("tcp", 10080), ("tcp", 10443), ("udp", 10053)];
+        let instances = [
+            instance("web", "Alive", 5, &web_ports),
+            instance("web", "Unhealthy", 1, &[("tcp", 10080)]),
+            // The oldest claim, but the port is routed to the other service.
+            instance("old_web", "Unhealthy", 0, &[("tcp", 10080)]),
+            instance("Orders.DB", "Unhealthy", 2, &[("tcp", 10432)]),
+            instance("newer", "Unhealthy", 3, &[("tcp", 10432)]),
+            instance("waiting", "Alive", 0, &[("tcp", 10432)]),
+            instance("orders_db", "Alive", 9, &[("tcp", 10433)]),
+            instance("web-10443", "Alive", 1, &[("tcp", 10500)]),
+            instance("gone", "Tombstone", 1, &[("tcp", 10600)]),
+            instance("no-port", "Alive", 1, &[("tcp", 0)]),
+        ];
+        let route =
+            json!({ "service_port": 10080, "service": "web", "mode": "http", "endpoints": [] });
+        let waiting = json!({ "service_port": 10432, "protocol": "tcp", "service": "waiting", "reason": "port-owned" });
+        let instances = from_value(json!({ "instances": instances })).unwrap();
+        let named = entries(
+            &instances,
+            &from_value(json!({ "routes": [route], "excluded": [waiting] })).unwrap(),
+        );
+        let ports = [
+            ("orders-db", "tcp", 10432),
+            ("web", "tcp", 10080),
+            ("web", "udp", 10053),
+            ("web-10080", "tcp", 10080),
+            ("web-10443", "tcp", 10500),
+        ];
+        let ports = ports.map(|(name, protocol, port)| ((name.to_owned(), protocol), port));
+        assert_eq!(named.ports, ports.into());
+        let [reason] = Vec::from_iter(named.left_out).try_into().unwrap();
+        assert!(reason.starts_with("orders_db has no name: orders-db"));
+    }
+}

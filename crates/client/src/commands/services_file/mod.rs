@@ -1,0 +1,258 @@
+//! `sidecar services-file`: names for the well-known ports of services, as lines of `/etc/services`.
+//!
+//! - `entries`: names and their ports
+//! - `block`: separates the lines of sidecar from all others
+//! - `replace`: replaces the content of a file
+//!
+//! Go without cgo reads the file only once, and finds names of up to 25 characters.
+
+mod block;
+mod entries;
+mod replace;
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use block::{Others, block};
+use clap::Args;
+use entries::{Entries, entries};
+use replace::{Replaced, replace};
+use tokio::time::timeout;
+
+use super::until_interrupted;
+use crate::{
+    api_client::{address::Connection, agent::Agent, events::Subscription},
+    terminal::{
+        Exit, Failure,
+        output::{Notices, Output, tell},
+    },
+};
+
+/// Maximum length of the file. A file with all registered ports has a quarter of it.
+const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Maximum number of attempts while other programs write to the file.
+const ATTEMPTS: usize = 5;
+/// Minimum interval between requests to the agent. Changes within it are written together.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+/// Maximum interval between checks of the file, since a system package may have replaced it.
+const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(10);
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Write the lines to this file, such as /etc/services, instead of printing them. Its other lines do not
+    /// change.
+    file: Option<PathBuf>,
+    /// Update the file after each change until interrupted.
+    #[arg(long, requires = "file")]
+    watch: bool,
+    /// Overwrite the file in place. Otherwise a new file replaces it, which containers that mount the file do not
+    /// see.
+    #[arg(long, requires = "file")]
+    in_place: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let agent = Agent::of(&options.connection)?;
+    let Some(path) = &options.file else {
+        let entries = ask(&agent).await?;
+        entries.left_out.iter().for_each(|why| tell(why));
+        output.write(&block(&entries.ports))?;
+        return Ok(Exit::Ok);
+    };
+    let mut file = ServicesFile {
+        path,
+        in_place: options.in_place,
+        notices: Notices::default(),
+    };
+    if !options.watch {
+        file.update(&ask(&agent).await?)?;
+        return Ok(Exit::Ok);
+    }
+    until_interrupted(watch(&agent, &mut file)).await
+}
+
+async fn ask(agent: &Agent) -> Result<Entries, Failure> {
+    let overview = agent.overview().await?;
+    let routes = agent.routes().await?;
+    if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
+        // An empty result would look as if there were no services.
+        let awaited = overview.status.awaited.join(", ");
+        return Err(Failure::no(format!(
+            "the agent at {} does not know the cluster yet; it waits for: {awaited}",
+            agent.place
+        )));
+    }
+    let instances = agent.instances().await?;
+    Ok(entries(&instances, &routes))
+}
+
+/// Runs until the file cannot be written, or the agent rejects the request for good.
+async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Failure> {
+    let mut changes = None;
+    let mut trouble = Notices::default();
+    loop {
+        match ask(agent).await {
+            Ok(entries) => {
+                file.update(&entries)?;
+                trouble.set([]);
+            }
+            Err(failure) if matches!(failure.exit, Exit::Usage | Exit::Refused) => {
+                return Err(failure);
+            }
+            // Until the agent responds again, the content of the file is the best one available.
+            Err(failure) => trouble.set([format!("{failure}; the file is not changed")]),
+        }
+        tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+        // Check the file after the timeout, even without a change event.
+        let _ = timeout(LOOK_AT_LEAST_EVERY, next_change(agent, &mut changes)).await;
+    }
+}
+
+/// Returns when the services may have changed.
+async fn next_change(agent: &Agent, changes: &mut Option<Subscription>) {
+    let Some(subscription) = changes else {
+        // Changes before the subscription are unknown, so update now.
+        *changes = agent.changes(None).await.ok();
+        return;
+    };
+    while let Ok(events) = subscription.next().await {
+        if events.iter().any(|event| event.name != "hello") {
+            return;
+        }
+    }
+    *changes = None;
+}
+
+/// A file with a block of lines that sidecar maintains.
+struct ServicesFile<'a> {
+    path: &'a Path,
+    in_place: bool,
+    notices: Notices,
+}
+
+impl ServicesFile<'_> {
+    fn update(&mut self, entries: &Entries) -> Result<(), Failure> {
+        let path = self.path.display().to_string();
+        let failed = |error: io::Error| Failure::no(format!("cannot write {path}: {error}"));
+        for _ in 0..ATTEMPTS {
+            let old = read(self.path).map_err(|error| Failure::no(format!("{path}: {error}")))?;
+            let others = Others::of(&old).map_err(|bad| Failure::no(format!("{path}: {bad}")))?;
+            let (mut ports, mut left_out) = (entries.ports.clone(), entries.left_out.clone());
+            for protocol in ["tcp", "udp"] {
+                for name in others.names(protocol) {
+                    if ports.remove(&(name.clone(), protocol)).is_some() {
+                        left_out.insert(format!(
+                            "{path} already has the name {name} outside the lines of sidecar"
+                        ));
+                    }
+                }
+            }
+            self.notices.set(left_out);
+            let new = others.with(&block(&ports));
+            if new == old {
+                return Ok(());
+            }
+            if replace(self.path, &old, &new, self.in_place).map_err(failed)? == Replaced::Done {
+                return Ok(());
+            }
+        }
+        Err(Failure::no(format!(
+            "cannot update {path}: other programs keep changing it"
+        )))
+    }
+}
+
+/// Reads the file, and creates an empty one if it is missing.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    if !path.try_exists()? {
+        fs::write(path, "")?;
+    }
+    let file = File::open(path)?;
+    let mut content = Vec::new();
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
+    if content.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!(
+            "it is longer than {FILE_BYTES_MAX} bytes, so it is not a file of port names"
+        )));
+    }
+    Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api_client::scripted::{self, Script};
+
+    const OVERVIEW: &str = r#"{"hostname":"h","now":"","ready":false,"awaited":["join"]}"#;
+    const ROUTES: &str = r#"{"routes":[
+        {"service_port":10080,"service":"web","mode":"http","endpoints":[]}]}"#;
+    const INSTANCES: &str = r#"{"instances":[
+        {"id":"1","name":"web","hostname":"h","status":"Alive","ports":[{"type":"tcp","service_port":10080}]},
+        {"id":"2","name":"ntp","hostname":"h","status":"Alive","ports":[{"type":"tcp","service_port":10123},{"type":"udp","service_port":10124}]}]}"#;
+
+    fn script(routes: &str) -> Script {
+        Script::default()
+            .v2("overview", OVERVIEW)
+            .v2("routes", routes)
+            .v2("instances", INSTANCES)
+    }
+
+    #[tokio::test]
+    async fn names_are_printed_and_written_next_to_other_lines() {
+        let (agent, _heads_rx) = scripted::agent(script(ROUTES)).await;
+        let mut output = Output::kept();
+        let options = Options {
+            file: None,
+            watch: false,
+            in_place: false,
+            connection: scripted::connection(&agent),
+        };
+        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
+        let printed = output.text();
+        let lines = "\nntp                     10123/tcp\nntp                     10124/udp\nweb ";
+        assert!(printed.contains(lines), "{printed}");
+
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("services");
+        let theirs = "ntp 123/tcp\n";
+        fs::write(&path, theirs).unwrap();
+        let mut file = ServicesFile {
+            path: &path,
+            in_place: false,
+            notices: Notices::default(),
+        };
+        file.update(&ask(&agent).await.unwrap()).unwrap();
+        let written = fs::read_to_string(&path).unwrap();
+        assert!(written.starts_with(theirs) && written.contains("\nweb "));
+        assert!(!written.contains("10123"), "{written}");
+        assert!(written.contains(" 10124/udp\n"), "{written}");
+        assert_eq!(file.notices.0.len(), 1);
+        fs::remove_file(&path).unwrap();
+        file.update(&ask(&agent).await.unwrap()).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), printed);
+    }
+
+    #[tokio::test]
+    async fn unready_agent_leaves_the_file_unchanged() {
+        let (agent, _heads_rx) = scripted::agent(script(r#"{"routes":[]}"#)).await;
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "ntp 123/tcp\n").unwrap();
+        let options = Options {
+            file: Some(file.path().into()),
+            watch: false,
+            in_place: false,
+            connection: scripted::connection(&agent),
+        };
+        let outcome = run(&options, &mut Output::kept()).await;
+        let failure = outcome.unwrap_err().to_string();
+        assert!(failure.ends_with("it waits for: join"), "{failure}");
+        assert_eq!(fs::read_to_string(&file).unwrap(), "ntp 123/tcp\n");
+    }
+}

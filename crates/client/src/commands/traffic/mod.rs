@@ -1,0 +1,160 @@
+//! The calls that fail in the cluster, and the words for them.
+
+pub(super) mod coverage;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use api::schema::{ServiceSummary, ServiceTraffic, TrafficSummary};
+use tokio::time::timeout;
+
+use self::coverage::is_complete;
+use crate::{
+    api_client::agent::Agent,
+    terminal::{
+        Exit,
+        output::tell,
+        text::{figure, some_of},
+    },
+};
+
+/// Time for which a command waits whose subject is not traffic. The agent waits longer for a silent host, and lists of
+/// hosts and services are needed most when there is one.
+const GLANCE: Duration = Duration::from_secs(1);
+/// Window in which failing calls are a present fault.
+pub(super) const RECENT: &str = "1m";
+
+/// The calls of the last minute, of which commands show those that fail.
+#[derive(Debug, Default)]
+pub(super) struct Failing {
+    services: Vec<ServiceTraffic>,
+    /// Message about the calls that are unknown.
+    gap: Option<String>,
+}
+
+impl Failing {
+    /// Asks the agent, but not for long.
+    pub(super) async fn glance(agent: &Agent) -> Self {
+        let reason = match timeout(GLANCE, agent.traffic(RECENT, None)).await {
+            Ok(Ok(summary)) => return Self::of(summary),
+            // The agent is an older one, which does not count calls.
+            Ok(Err(failure)) if failure.exit == Exit::No => return Self::default(),
+            Ok(Err(failure)) => failure.to_string(),
+            Err(_) => "not all hosts have answered in time; `sidecar top` waits longer".to_owned(),
+        };
+        Self {
+            services: Vec::new(),
+            gap: Some(format!("traffic figures are missing: {reason}")),
+        }
+    }
+
+    fn of(summary: TrafficSummary) -> Self {
+        let hosts = summary.hosts.into_iter().filter(|host| !is_complete(host));
+        let hosts = some_of(&Vec::from_iter(hosts.map(|host| host.name)));
+        let gap = format!("traffic figures of {hosts} are missing; `sidecar top` says why");
+        Self {
+            services: summary.services,
+            gap: (!hosts.is_empty()).then_some(gap),
+        }
+    }
+
+    /// Prints on standard error which calls are unknown, if any are.
+    pub(super) fn tell_gap(&self) {
+        if let Some(gap) = &self.gap {
+            tell(gap);
+        }
+    }
+
+    /// Returns the message about the calls that are unknown, if any are.
+    pub(super) fn gap(&self) -> Option<&str> {
+        self.gap.as_deref()
+    }
+
+    fn failing(&self) -> impl Iterator<Item = &ServiceTraffic> {
+        self.services.iter().filter(|service| service.failing)
+    }
+
+    /// Whether a service has calls, failing or not.
+    pub(super) fn has_calls(&self, name: &str) -> bool {
+        self.services.iter().any(|service| service.name == name)
+    }
+
+    /// See [`down`].
+    pub(super) fn down(&self, services: &[ServiceSummary]) -> Vec<String> {
+        down(services, &self.services)
+    }
+
+    /// Describes the calls of a service, if they fail.
+    pub(super) fn of_service(&self, name: &str) -> Option<String> {
+        let service = self.failing().find(|service| service.name == name);
+        service.map(failed_calls)
+    }
+
+    /// Describes the calls of an instance, if they fail.
+    pub(super) fn of_instance(&self, host: &str, id: &str) -> Option<String> {
+        let mut instances = self.failing().flat_map(|service| &service.instances);
+        let instance = instances.find(|instance| instance.host == host && instance.id == id)?;
+        let share = percent(instance.error_share);
+        instance.failing.then(|| format!("{share} of calls fail"))
+    }
+
+    /// Names the services whose calls fail at a host.
+    pub(super) fn at_host(&self, host: &str) -> Option<String> {
+        let mut names = Vec::new();
+        for service in self.failing() {
+            let mut instances = service.instances.iter();
+            if instances.any(|instance| instance.failing && instance.host == host) {
+                names.push(service.name.clone());
+            }
+        }
+        (!names.is_empty()).then(|| format!("calls to {} fail", some_of(&names)))
+    }
+}
+
+/// Names the services that the agent reports as down, by their instances or by their calls.
+pub(super) fn down(services: &[ServiceSummary], calls: &[ServiceTraffic]) -> Vec<String> {
+    let listed = services.iter().filter(|service| service.is_down());
+    let called = calls.iter().filter(|figures| figures.down);
+    let names = listed.map(|service| &service.name);
+    let names = BTreeSet::from_iter(names.chain(called.map(|figures| &figures.name)));
+    names.into_iter().cloned().collect()
+}
+
+/// Describes the failing calls of a service, with the hosts of the failing instances if others work.
+pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
+    let mut text = format!("{} of calls fail", percent(service.error_share));
+    let mut hosts = Vec::new();
+    for instance in service.instances.iter().filter(|instance| instance.failing) {
+        if !hosts.contains(&instance.host) {
+            hosts.push(instance.host.clone());
+        }
+    }
+    if !hosts.is_empty() && service.instances.iter().any(|instance| !instance.failing) {
+        text.push_str(&format!(", at {}", some_of(&hosts)));
+    }
+    text
+}
+
+/// Formats a share; an unknown one is empty.
+pub(super) fn percent(share: Option<f64>) -> String {
+    share.map_or_else(String::new, |share| format!("{} %", figure(share * 100.0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_calls_to_removed_and_unknown_services_are_named() {
+        let summary = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
+            "hosts":[{"name":"a"},{"name":"b","missing":"it is dead"}],
+            "services":[{"name":"calm"},{"name":"forgotten","failing":true,"down":true},
+                {"name":"old","failing":true,"down":true},{"name":"web","failing":true,"error_share":0.3}]}"#;
+        let services = r#"[{"name":"old","instances":{"tombstone":1}},{"name":"web","instances":{"alive":1}}]"#;
+        let services: Vec<ServiceSummary> = serde_json::from_str(services).unwrap();
+        let failing = Failing::of(serde_json::from_str(summary).unwrap());
+        assert_eq!(failing.down(&services), ["forgotten", "old"]);
+        assert_eq!(failing.of_service("calm"), None);
+        assert_eq!(failing.of_service("web").unwrap(), "30 % of calls fail");
+        assert!(failing.gap.unwrap().contains("of b are missing"));
+    }
+}

@@ -1,0 +1,293 @@
+//! `sidecar wait`: returns once instances are healthy and every host routes to them, or once no host does.
+
+use std::time::Duration;
+
+use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
+use clap::Args;
+use host::values::print_duration;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    drain::{duration_up_to, tell_of_sessions},
+    projects,
+};
+use crate::{
+    api_client::{
+        address::Connection,
+        agent::Agent,
+        queries::Goal,
+        subject::{ONLY_LOCAL_NAMES, Subject},
+    },
+    terminal::{
+        Exit, Failure,
+        output::{Colour, Output, tell},
+        text::{millis, printable, some_of},
+    },
+};
+
+/// Longest wait, as in the API.
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// Pause between two searches for a container that does not exist yet.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Name of a service or container, or ID or its beginning (at least 4 characters).
+    #[arg(value_name = "NAME|ID")]
+    subject: String,
+    /// Only instances of this version, the tag of their image.
+    #[arg(long, value_name = "VERSION")]
+    version: Option<String>,
+    /// Number of healthy instances, up to 256; default: 1.
+    #[arg(long, value_name = "NUMBER", conflicts_with = "gone", value_parser = clap::value_parser!(u16).range(1..=256))]
+    count: Option<u16>,
+    /// Wait until no host routes to any of them.
+    #[arg(long)]
+    gone: bool,
+    /// Wait at most this long, up to 1h.
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = |text: &str| duration_up_to(TIMEOUT_MAX, text))]
+    timeout: Duration,
+    #[command(flatten)]
+    connection: Connection,
+    /// Print the API's JSON document.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let agent = Agent::of(&options.connection)?;
+    let subject = Subject::of(&agent, &options.subject).await;
+    let until = Instant::now() + options.timeout;
+    let removed = subject.removed().filter(|_| options.gone);
+    let selector = removed.map_or_else(|| subject.selector(), |container| &container.id);
+    if subject.is_unknown_name() && removed.is_none() {
+        tell_of_full_names(&agent, &options.subject).await;
+    }
+    let document = tokio::select! {
+        document = agent.wait(selector, options.goal(), options.timeout) => document,
+        id = await_container(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
+            agent.wait(&id, options.goal(), until.saturating_duration_since(Instant::now())).await
+        }
+    }?;
+    let waited = document.read()?;
+    if let Some(notice) = options.notice(&subject, &waited) {
+        tell(&notice);
+    }
+    if options.json {
+        output.json(&document.text)?;
+    } else {
+        output.lines(&options.lines(&waited, output))?;
+    }
+    for WaitedInstance { instance, .. } in &waited.instances {
+        if options.gone && instance.is_draining() {
+            tell_of_sessions(instance);
+        }
+    }
+    Ok(match waited.outcome {
+        WaitOutcome::Confirmed => Exit::Ok,
+        WaitOutcome::Unconfirmed => Exit::Unrouted,
+        WaitOutcome::Unhealthy => Exit::Unhealthy,
+        _ => Exit::No,
+    })
+}
+
+/// Names the services of projects that the user may mean. The wait is for the exact name, whose service may be about to start.
+async fn tell_of_full_names(agent: &Agent, word: &str) {
+    let Ok(Services { services, .. }) = agent.services().await else {
+        return;
+    };
+    let mut names = projects::select(word, &services);
+    names.retain(|name| *name != word);
+    if !names.is_empty() {
+        let names = some_of(&Vec::from_iter(names.into_iter().map(str::to_owned)));
+        tell(&format!(
+            "waiting for exactly the name {word:?}; a service of a project needs its full name: {names}"
+        ));
+    }
+}
+
+/// Returns the ID of the container with this name, once there is one: Compose may still be pulling its image.
+async fn await_container(agent: &Agent, name: &str) -> String {
+    loop {
+        sleep(SEARCH_INTERVAL).await;
+        if let Some(container) = Subject::look_up(agent, name).await.container() {
+            return container.id.clone();
+        }
+    }
+}
+
+impl Options {
+    fn goal(&self) -> Goal<'_> {
+        Goal {
+            version: self.version.as_deref(),
+            count: self.count,
+            is_gone: self.gone,
+        }
+    }
+
+    /// Returns a message if the user may have meant a container that the outcome is not about.
+    fn notice(&self, subject: &Subject<'_>, waited: &Waited) -> Option<String> {
+        if waited.instances.is_empty() && subject.is_unknown_name() {
+            return Some(ONLY_LOCAL_NAMES.to_owned());
+        }
+        let (name, container) = (&self.subject, subject.namesake()?);
+        let mut instances = waited.instances.iter().map(|waited| &waited.instance);
+        let is_healthy =
+            instances.any(|instance| instance.id == container.id && instance.is_alive());
+        let is_passed_over = container.service == *name
+            && !self.gone
+            && waited.outcome == WaitOutcome::Confirmed
+            && !is_healthy;
+        is_passed_over.then(|| {
+            format!(
+                "{name:?} is ambiguous, and means the service; the container of that name is not among its healthy \
+                 instances; its ID is {}",
+                container.id
+            )
+        })
+    }
+
+    fn lines(&self, waited: &Waited, output: &Output) -> Vec<String> {
+        // The instances as users name them: `orders 1.4.2`.
+        let mut subject = self.subject.clone();
+        subject.extend(self.version.iter().map(|version| format!(" {version}")));
+        let (subject, timeout) = (printable(&subject), print_duration(self.timeout));
+        let mut lines = Vec::new();
+        let instances = waited.instances.iter();
+        let mut alive = instances.filter(|waited| waited.instance.is_alive());
+        match waited.outcome {
+            WaitOutcome::Confirmed | WaitOutcome::Unconfirmed if self.gone => {
+                lines.push(format!("{subject}: no instance is healthy"));
+            }
+            WaitOutcome::Confirmed | WaitOutcome::Unconfirmed => {
+                let names = Vec::from_iter(alive.clone().map(name_and_role));
+                let names = printable(&names.join(", "));
+                lines.push(format!("{subject}: healthy instances: {names}"));
+            }
+            _ => {
+                let wanted = match (self.gone, self.count.unwrap_or(1)) {
+                    (true, _) => "not gone".to_owned(),
+                    (false, 1) => "no healthy instance that is routed".to_owned(),
+                    (false, count) => format!("fewer than {count} healthy instances"),
+                };
+                let text = match waited.instances.as_slice() {
+                    [] => format!("{subject}: there is no such instance"),
+                    _ => format!("{subject}: {wanted} within {timeout}"),
+                };
+                lines.push(output.paint(Colour::Red, &text));
+                lines.extend(waited.instances.iter().map(line));
+            }
+        }
+        let (routed, not_routed) = if self.gone {
+            ("out of traffic on", "not confirmed to be out of traffic by")
+        } else if alive.all(|waited| waited.standby) {
+            ("known as a standby by", "not confirmed as a standby by")
+        } else {
+            ("routed by", "not confirmed to be routed by")
+        };
+        let hosts = waited.hosts.iter();
+        let hosts = hosts.map(|host| format!("{} after {}", host.name, millis(host.after_ms)));
+        lines.extend(output.hosts(Colour::Green, routed, &Vec::from_iter(hosts)));
+        lines.extend(output.hosts(Colour::Red, not_routed, &waited.unconfirmed));
+        let mut instances = waited.instances.iter().map(|waited| &waited.instance);
+        if !self.gone && !waited.unconfirmed.is_empty() && instances.any(Instance::lacks_tunnel) {
+            lines.push("without a gossip key there is no tunnel to an unpublished port: see `sidecar join-token`".to_owned());
+        }
+        lines.extend(output.hosts(Colour::Yellow, "cannot confirm:", &waited.not_asked));
+        lines
+    }
+}
+
+fn name_and_role(waited: &WaitedInstance) -> String {
+    let (id, host) = (&waited.instance.id, &waited.instance.hostname);
+    let role = if waited.standby { " (standby)" } else { "" };
+    format!("{id} on {host}{role}")
+}
+
+fn line(waited: &WaitedInstance) -> String {
+    let (id, host) = (&waited.instance.id, &waited.instance.hostname);
+    let mut line = format!("  {id} on {host} is {}", waited.instance.shown_status());
+    line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));
+    printable(&line)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use expect_test::expect;
+
+    use super::*;
+    use crate::api_client::scripted::{self, Script};
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        options: Options,
+    }
+
+    fn options(arguments: &str) -> Options {
+        Line::parse_from(format!("wait {arguments}").split(' ')).options
+    }
+
+    /// Returns the request line, the output and the exit code.
+    async fn transcript(arguments: &str, outcome: &str, rest: &str) -> String {
+        let document = format!(
+            r#"{{"outcome":"{outcome}","instances":[
+                {{"id":"aaaa1111","name":"web","hostname":"web-01","status":"Alive","reason":null}},
+                {{"id":"aaaa2222","name":"web","hostname":"web-02","status":"Unhealthy",
+                  "reason":"status 503: busy\u001b[2J"}}],{rest}}}"#
+        );
+        let (agent, mut heads_rx) = scripted::agent(Script::json(&document)).await;
+        let mut options = options(arguments);
+        options.connection.addr = Some(agent.place.address.to_string());
+        let mut output = Output::kept();
+        let exit = run(&options, &mut output).await.unwrap();
+        let heads = std::iter::from_fn(|| heads_rx.try_recv().ok());
+        let head = heads.last().unwrap();
+        let line = head.lines().next().unwrap_or_default();
+        format!("{line}\n{}exit: {exit:?}\n", output.text())
+    }
+
+    #[tokio::test]
+    async fn outcomes_are_printed_with_the_time_of_each_host() {
+        let hosts = r#""hosts":[{"name":"web-01","after_ms":3.2},{"name":"web-02","after_ms":12}]"#;
+        let all = format!("{hosts},\"unconfirmed\":[],\"not_asked\":[]");
+        let some = format!("{hosts},\"unconfirmed\":[\"web-03\"],\"not_asked\":[\"old\"]");
+        let none = r#""hosts":[],"unconfirmed":[],"not_asked":[]"#;
+        let versioned = "web --version 1.4/2 --count 1 --timeout 30s";
+        let transcripts = [
+            transcript(versioned, "confirmed", &all).await,
+            transcript("web --gone", "unconfirmed", &some).await,
+            transcript("web --count 2", "unhealthy", none).await,
+        ];
+        expect![[r#"
+            GET /api/v2/wait/web?timeout=30s&version=1.4%2F2&count=1 HTTP/1.1
+            web 1.4/2: healthy instances: aaaa1111 on web-01
+            routed by web-01 after 3 ms, web-02 after 12 ms
+            exit: Ok
+
+            GET /api/v2/wait/web?timeout=1m0s&gone=true HTTP/1.1
+            web: no instance is healthy
+            out of traffic on web-01 after 3 ms, web-02 after 12 ms
+            not confirmed to be out of traffic by web-03
+            cannot confirm: old
+            exit: Unrouted
+
+            GET /api/v2/wait/web?timeout=1m0s&count=2 HTTP/1.1
+            web: fewer than 2 healthy instances within 1m0s
+              aaaa1111 on web-01 is Alive
+              aaaa2222 on web-02 is Unhealthy: status 503: busy\u{1b}[2J
+            exit: Unhealthy
+        "#]]
+        .assert_eq(&transcripts.join("\n"));
+    }
+
+    #[test]
+    fn timeouts_are_limited() {
+        assert_eq!(options("web --timeout 1h").timeout, TIMEOUT_MAX);
+        for timeout in ["2h", "soon"] {
+            assert!(Line::try_parse_from(["wait", "web", "--timeout", timeout]).is_err());
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! `sidecar watch`: prints every change as it happens, and reconnects after connection loss.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use api::schema::{Change, Hosts, InstanceStatus};
+use clap::Args;
+use host::backoff::Backoff;
+use tokio::time::{Instant, sleep};
+
+use super::until_interrupted;
+use crate::{
+    api_client::{
+        address::Connection,
+        agent::Agent,
+        events::{Event, Subscription},
+    },
+    terminal::{
+        Exit, Failure,
+        output::{Colour, Notices, Output, stdout_closed, tell},
+        text::{millis, printable, to_millis},
+        wrap::columns,
+    },
+};
+
+/// First and longest delay between attempts to reconnect.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+/// Message for the event `reset`.
+const MISSED: &str =
+    "some changes are missing: the agent restarted, or there were too many at once";
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Show changes of this service only.
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+    #[command(flatten)]
+    connection: Connection,
+    /// Print the API's changes, one JSON object per line.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let agent = Agent::of(&options.connection)?;
+    tokio::select! {
+        outcome = until_interrupted(options.watch(&agent, output)) => outcome,
+        () = stdout_closed() => Ok(Exit::Ok),
+    }
+}
+
+impl Options {
+    /// Fails if the first connection fails, or if the agent rejects a later one.
+    async fn watch(&self, agent: &Agent, output: &mut Output) -> Result<Exit, Failure> {
+        let mut changes = agent.changes(None).await?;
+        // A new connection resumes after the last received event.
+        let mut last_id = None;
+        let mut backoff = BACKOFF;
+        let mut down = DownInstances::default();
+        loop {
+            match changes.next().await {
+                Ok(events) => {
+                    backoff.reset();
+                    for event in events {
+                        self.show(&event, agent, &mut down, output).await?;
+                        last_id = Some(event.id).filter(|id| !id.is_empty()).or(last_id);
+                    }
+                }
+                Err(cause) => {
+                    changes = reconnect(agent, &cause, last_id.as_deref(), &mut backoff).await?;
+                }
+            }
+        }
+    }
+
+    async fn show(
+        &self,
+        event: &Event,
+        agent: &Agent,
+        down: &mut DownInstances,
+        output: &mut Output,
+    ) -> Result<(), Failure> {
+        let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
+        match event.name.as_str() {
+            "reset" => tell(MISSED),
+            "change" => match serde_json::from_str::<Change>(&event.data) {
+                Ok(change) if !is_wanted(&change.instance.name) => {}
+                // Line ends in JSON can only occur between tokens.
+                Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,
+                Ok(mut change) => {
+                    let was_down = down.follow(&mut change, agent).await;
+                    output.lines(&[line(&change, was_down, output)])?;
+                }
+                Err(error) => tell(&format!("cannot read a change: {error}")),
+            },
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Hosts and IDs of the instances of dead hosts. Events do not tell them from those of a host that has left.
+#[derive(Debug, Default)]
+struct DownInstances(BTreeSet<(String, String)>);
+
+impl DownInstances {
+    /// Marks the instance of a change if it is down now. Returns whether it was down before, if it was a tombstone.
+    async fn follow(&mut self, change: &mut Change, agent: &Agent) -> bool {
+        let instance = &mut change.instance;
+        let key = (instance.hostname.clone(), instance.id.clone());
+        if !(change.derived && instance.is_gone()) {
+            return self.0.remove(&key) || change.derived;
+        }
+        if !self.0.contains(&key) {
+            let Hosts { hosts, .. } = agent.hosts().await.unwrap_or_default();
+            self.0.clear();
+            for host in hosts {
+                self.0.extend(
+                    host.down_instances
+                        .into_iter()
+                        .map(|id| (host.name.clone(), id)),
+                );
+            }
+        }
+        instance.down = self.0.contains(&key);
+        false
+    }
+}
+
+async fn reconnect(
+    agent: &Agent,
+    cause: &str,
+    last_id: Option<&str>,
+    backoff: &mut Backoff,
+) -> Result<Subscription, Failure> {
+    let (lost, place) = (Instant::now(), &agent.place);
+    tell(&format!(
+        "lost the connection to {place}: {cause}; reconnecting"
+    ));
+    let mut notices = Notices::default();
+    loop {
+        sleep(backoff.next_pause()).await;
+        match agent.changes(last_id).await {
+            Ok(changes) => {
+                let away = millis(lost.elapsed().as_secs_f64() * 1000.0);
+                tell(&format!("reconnected after {away}"));
+                return Ok(changes);
+            }
+            // A rejected client stays rejected, so do not retry.
+            Err(failure) if failure.exit == Exit::Refused => return Err(failure),
+            Err(failure) => notices.set([failure.to_string()]),
+        }
+    }
+}
+
+/// Formats a change: time, service, instance, host, old and new status, and propagation delay. On a narrow terminal,
+/// the status starts a second line.
+fn line(change: &Change, was_down: bool, output: &Output) -> String {
+    let instance = &change.instance;
+    let [name, id, host] =
+        [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
+    let status = printable(output.status(&instance.status, instance.down));
+    let colour = match instance.status {
+        InstanceStatus::Alive => Colour::Green,
+        InstanceStatus::Unhealthy | InstanceStatus::Tombstone => Colour::Red,
+        _ => Colour::Yellow,
+    };
+    let previous = change.previous.as_ref();
+    let previous = printable(previous.map_or("new", |status| output.status(status, was_down)));
+    let taken = match change.latency_ms {
+        Some(latency) => format!("after {}", millis(latency.max(0.0))),
+        None if change.derived => "inferred by this agent".to_owned(),
+        None => String::new(),
+    };
+    let at = printable(&to_millis(&change.at));
+    let status = output.paint(colour, &status);
+    let transition = format!("{previous} → {status}  {taken}");
+    // The widths are fixed, since later lines are not known yet.
+    let line = format!("{at}  {name:20}  {id:14}  {host:16}  {transition}");
+    match columns(&line) <= output.width {
+        true => line.trim_end().to_owned(),
+        false => format!("{at}  {name} {id} on {host}\n{}", transition.trim_end()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::api_client::scripted::{self, Script};
+
+    const CHANGES: &str = "id: 1f-4\nevent: hello\ndata: {}\n\n\
+        id: 1f-5\nevent: change\ndata: {\"id\":\"1f-5\",\"at\":\"2026-02-03T12:00:00.123456Z\",\
+        \"latency_ms\":12,\"derived\":false,\"previous\":\"Unknown\",\"instance\":{\"id\":\"0123456789ab\",\
+        \"name\":\"web\",\"hostname\":\"web-01\",\"status\":\"Alive\"}}\n\n\
+        id: 1f-6\nevent: change\ndata: {\"id\":\"1f-6\",\"at\":\"2026-02-03T12:00:01Z\",\
+        \"latency_ms\":null,\"derived\":true,\"previous\":null,\"instance\":{\"id\":\"x\\u001b[2J\",\
+        \"name\":\"db\",\"hostname\":\"web-02\",\"status\":\"Tombstone\"}}\n\n";
+
+    /// Watches until the second subscription. Returns the output, and the head of that request.
+    async fn watched(json: bool, service: Option<&str>) -> (Output, String) {
+        let response =
+            format!("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n{CHANGES}");
+        let hosts = r#"{"hosts":[{"name":"web-02","down_instances":["x\u001b[2J"]}]}"#;
+        let (agent, mut heads_rx) =
+            scripted::agent(Script::raw(&response).v2("hosts", hosts)).await;
+        let options = Options {
+            service: service.map(str::to_owned),
+            connection: Connection::default(),
+            json,
+        };
+        let mut output = Output::kept();
+        output.width = 200;
+        let second = async {
+            heads_rx.recv().await.unwrap();
+            loop {
+                let head = heads_rx.recv().await.unwrap();
+                if head.contains("/events") {
+                    return head;
+                }
+            }
+        };
+        let head = tokio::select! {
+            biased;
+            head = second => head,
+            outcome = options.watch(&agent, &mut output) => panic!("{outcome:?}"),
+        };
+        (output, head)
+    }
+
+    #[tokio::test]
+    async fn changes_are_printed_and_a_new_connection_resumes() {
+        let (output, head) = watched(false, None).await;
+        assert!(head.contains("last-event-id: 1f-6\r\n"), "{head}");
+        expect![[r#"
+            2026-02-03T12:00:00.123Z  web                   0123456789ab    web-01            Unknown → Alive  after 12 ms
+            2026-02-03T12:00:01.000Z  db                    x\u{1b}[2J      web-02            new → Down  inferred by this agent
+        "#]].assert_eq(&output.text());
+    }
+
+    #[tokio::test]
+    async fn changes_are_filtered_by_service_and_printed_as_json_lines() {
+        let (output, _) = watched(true, Some("web")).await;
+        let text = output.text();
+        let lines: Vec<&str> = text.lines().collect();
+        let [line] = lines.as_slice() else {
+            panic!("{text}");
+        };
+        let change: serde_json::Value = serde_json::from_str(line).unwrap();
+        assert_eq!(change["instance"]["name"], "web");
+    }
+}

@@ -1,0 +1,130 @@
+//! The API of a guest: that of an agent without sources, gossip and commands, for programs on this machine.
+
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use api::{
+    http::{self, Access, Api, EventLog, Hosts, Role},
+    local_status::LocalStatus,
+    schema::{Plane, StandInDirectory},
+};
+use cluster::{
+    route_ack::{Applied, Confirmation},
+    writer::RoutingRequest,
+};
+use config::Config;
+use guest::{Outputs, Serving, StatusReader};
+use host::journal::Cursor;
+use net::{api_beacon, api_entrance::ApiEntrance};
+use proxy::plane::Reports;
+use tokio::{net::TcpListener, sync::mpsc};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use traffic::{ClusterTraffic, HostTraffic};
+
+/// An API that is not served yet.
+#[derive(Debug)]
+pub(super) struct LocalApi {
+    api: Api,
+    routing_rx: mpsc::Receiver<RoutingRequest>,
+}
+
+impl LocalApi {
+    pub(super) fn new(
+        config: &Config,
+        outputs: &Outputs,
+        status_reader: StatusReader,
+        (planes, calls): (Reports, HostTraffic),
+        stand_in_directory: Option<PathBuf>,
+    ) -> Self {
+        let views_rx = outputs.views_tx.subscribe();
+        let event_log = Arc::new(EventLog::starting_now());
+        host::task::spawn(event_log.clone().run(Cursor::new(&outputs.changes)));
+        let (routing_tx, routing_rx) = mpsc::channel(1);
+        let api = Api {
+            hosts: Arc::new(Hosts::new(views_rx.clone(), outputs.members_tx.subscribe())),
+            views_rx,
+            local: LocalStatus {
+                problems: problem::current,
+                planes,
+                calls: calls.clone(),
+                ..LocalStatus::idle()
+            },
+            envoy_v1: http::EnvoyV1 {
+                bind: Serving::BIND,
+                use_hostnames: false,
+                entrance: ApiEntrance::new(config.http_bind, 0),
+            },
+            routing_tx,
+            history: Default::default(),
+            traffic: ClusterTraffic {
+                own: calls,
+                gossip: None,
+            },
+            access: Arc::new(Access::new(None, false, vec!["localhost".to_owned()])),
+            tls: None,
+            metrics: Arc::new(String::new),
+            ready_rx: outputs.awaited_tx.subscribe(),
+            event_log,
+            proxy: Plane {
+                plane: control::kinds::Kind::Builtin.name().into(),
+                bind_ip: Some(Serving::BIND),
+                stand_ins: stand_in_directory.map(|directory| StandInDirectory {
+                    path: directory.display().to_string(),
+                    container: host::container::own_id(),
+                    locks: false,
+                }),
+            },
+            engine: None,
+            page: Arc::new(http::Page::load(None)),
+            profiler: None,
+            settings: config::print::document(config).into(),
+            encrypted: Arc::new(|| true),
+            role: Role::Guest(status_reader),
+        };
+        Self { api, routing_rx }
+    }
+
+    /// Name of the guest, once a member has answered.
+    pub(super) fn name(&self) -> String {
+        self.api.views_rx.borrow().catalog.hostname.to_string()
+    }
+
+    /// Serves the API at `wanted`, or else at any free port: an agent or another guest may run on this machine.
+    pub(super) async fn start(self, wanted: SocketAddr) {
+        let bound = match TcpListener::bind(wanted).await {
+            Ok(listener) => Ok(listener),
+            Err(_) => TcpListener::bind((Serving::BIND, 0)).await,
+        };
+        let (listener, address) =
+            match bound.and_then(|listener| Ok((listener.local_addr()?, listener))) {
+                Ok((address, listener)) => (listener, address),
+                Err(error) => return warn!(%error, "other commands cannot ask this guest"),
+            };
+        if address != wanted {
+            tracing::info!(
+                "{wanted} is taken: other commands reach this guest with --addr {address}"
+            );
+        }
+        host::task::spawn(confirm_routes(self.name(), self.routing_rx));
+        host::task::spawn(http::poll_status(self.api.clone()));
+        host::task::spawn(async move {
+            let _beacon = api_beacon::publish(address);
+            http::serve(vec![listener], self.api, CancellationToken::new()).await;
+        });
+    }
+}
+
+/// Answers `sidecar wait`, which asks once the guest's own routes are as it wants them. A guest asks no other host.
+async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<RoutingRequest>) {
+    while let Some(request) = routing_rx.recv().await {
+        let own = Confirmation {
+            host: host.clone(),
+            after: Duration::ZERO,
+        };
+        // The client may have left.
+        let _ = request.applied_tx.send(Applied {
+            confirmed: vec![own],
+            ..Applied::default()
+        });
+    }
+}

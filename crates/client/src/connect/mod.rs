@@ -1,0 +1,284 @@
+//! `sidecar connect`: runs a guest in this process, with the built-in proxy at 127.0.0.1 and ::1, and an API for the other commands.
+//! Without a line, the same ports lead to the proxy of a [`member`].
+//!
+//! A guest needs no privilege, and nothing that only Linux has. Stand-ins are the exception, and optional.
+
+#[cfg(target_os = "linux")]
+mod loan;
+mod local_api;
+mod member;
+mod program;
+mod report;
+mod settings;
+
+use std::{ffi::OsString, pin::Pin, time::Duration};
+
+use api::http::CHANGES_MAX;
+use clap::Args;
+use guest::{
+    GuestPort, GuestStatus, Outputs, PortForward, PortState, Search, Serving, StatusReader,
+    Subscriber,
+};
+use host::process::raise_descriptor_limit;
+use keys::{guest_connection::GuestHost, trust::Refusal};
+use net::{connector::Dialer, resolver::Resolver};
+use problem::Problem;
+use proxy::{
+    builtin::{self, BuiltinPlane},
+    plane::Planes,
+};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinHandle,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+use traffic::{HostTraffic, Recorder};
+
+use self::{local_api::LocalApi, member::Member, program::Stops, settings::GuestSettings};
+use crate::terminal::{Exit, Failure, Output, output::tell};
+
+/// Time for which a program waits for the first member. Without a program, the guest waits until it is stopped.
+const PROGRAM_PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum number of readings of the proxy that wait for a member.
+const READINGS_MAX: usize = 16;
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Ports to serve, such as shop/db:5432 or 15432:mail; default: all service ports.
+    #[arg(value_name = "[LOCAL:]SERVICE[:PORT]")]
+    forwards: Vec<PortForward>,
+    /// Run this program once the ports are open, and end with it.
+    #[arg(last = true, value_name = "PROGRAM")]
+    program: Vec<OsString>,
+}
+
+pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let mut stops = Stops::listen()
+        .map_err(|error| Failure::no(format!("cannot listen for signals: {error}")))?;
+    let member = match GuestSettings::are_given() {
+        true => None,
+        false => Member::find().await?,
+    };
+    raise_descriptor_limit();
+    let (forwards, proxy_shutdown) = (options.forwards.clone(), CancellationToken::new());
+    let (session, proxy) = match member {
+        Some(member) => start_on_member(member, forwards, proxy_shutdown.clone()),
+        None => {
+            let settings = GuestSettings::read(!options.program.is_empty())?;
+            logging::start(settings.config.log_level, settings.config.log_format);
+            start_guest(settings, forwards, proxy_shutdown.clone())?
+        }
+    };
+    let end = connect(options, session, &mut stops, output).await;
+    // The proxy resets its connections. The end of the process would close them, as if their data were complete.
+    proxy_shutdown.cancel();
+    let _ = proxy.await;
+    logging::flush();
+    match end? {
+        End::Stopped(exit) => Ok(exit),
+        End::OfProgram(code) => std::process::exit(code),
+    }
+}
+
+/// The end of a session that has not failed.
+enum End {
+    /// By a signal.
+    Stopped(Exit),
+    /// With its program, which has this exit code.
+    OfProgram(i32),
+}
+
+/// A run of the command, whose proxy has started.
+struct Session {
+    /// Publishes the ports, until it fails.
+    following: Pin<Box<dyn Future<Output = Failure> + Send>>,
+    status_reader: StatusReader,
+    role: Role,
+}
+
+enum Role {
+    /// With its API, and the settings, which hold the directory for stand-ins.
+    Guest(Box<(LocalApi, GuestSettings)>),
+    /// With the name of this host.
+    Member(String),
+}
+
+async fn connect(
+    options: &Options,
+    session: Session,
+    stops: &mut Stops,
+    output: &mut Output,
+) -> Result<End, Failure> {
+    let Session {
+        mut following,
+        mut status_reader,
+        role,
+    } = session;
+    let has_program = !options.program.is_empty();
+    let patience = if has_program {
+        PROGRAM_PATIENCE
+    } else {
+        Duration::MAX
+    };
+    let first = tokio::select! {
+        first = timeout(patience, status_reader.next()) => first.map_err(|_| Failure::new(Exit::Unreachable, "no member has answered"))?,
+        failure = &mut following => return Err(failure),
+        _ = stops.next() => return Ok(End::Stopped(Exit::No)),
+    };
+    require_ports(&first.ports, options)?;
+    // The standard output is the program's.
+    let mut errors = Output::stderr();
+    let output = if has_program { &mut errors } else { output };
+    let (heading, _held) = match role {
+        Role::Guest(guest) => {
+            let (local_api, settings) = *guest;
+            let heading = report::heading(&local_api.name(), &first);
+            local_api.start(settings.config.http_bind).await;
+            (heading, settings.stand_ins)
+        }
+        Role::Member(name) => (report::heading_of_member(&name, &first), None),
+    };
+    logging::flush();
+    output.lines(&[heading])?;
+    output.table(&report::table(&first.ports))?;
+    if has_program {
+        host::task::spawn(async move { tell(&following.await.to_string()) });
+        return Ok(End::OfProgram(program::run(&options.program, stops).await));
+    }
+    tokio::select! {
+        never = print_changes(status_reader, first, output) => match never {},
+        failure = following => Err(failure),
+        _ = stops.next() => Ok(End::Stopped(Exit::Ok)),
+    }
+}
+
+/// Returns the proxy for the local ports, and its inputs.
+fn local_proxy(
+    mut options: builtin::Options,
+    outputs: &Outputs,
+    shutdown: CancellationToken,
+) -> (BuiltinPlane, Planes) {
+    options.limits.drain_deadline = Duration::ZERO;
+    let planes = Planes {
+        // Their remedies are those for a host. The table has those for this command.
+        reports_problems: false,
+        ..Planes::new(outputs.plane_views_tx.subscribe(), shutdown)
+    };
+    let plane = BuiltinPlane::new(&options, Serving::BIND, None);
+    (plane.also_at(Serving::TWIN_BIND), planes)
+}
+
+/// Starts the proxy. Returns the session, and the task of its proxy.
+fn start_on_member(
+    member: Member,
+    forwards: Vec<PortForward>,
+    proxy_shutdown: CancellationToken,
+) -> (Session, JoinHandle<()>) {
+    let outputs = Outputs::new(CHANGES_MAX);
+    let (plane, planes) = local_proxy(builtin::Options::default(), &outputs, proxy_shutdown);
+    let session = Session {
+        status_reader: outputs.status_reader(plane.status()),
+        role: Role::Member(member.hostname.clone()),
+        following: Box::pin(member.follow(forwards, outputs)),
+    };
+    (session, host::task::spawn(planes.drive(plane)))
+}
+
+/// Starts the proxy and the recorder of its calls. Returns the session, and the task of its proxy.
+fn start_guest(
+    settings: GuestSettings,
+    forwards: Vec<PortForward>,
+    proxy_shutdown: CancellationToken,
+) -> Result<(Session, JoinHandle<()>), Failure> {
+    let outputs = Outputs::new(CHANGES_MAX);
+    let stand_in_directory = settings
+        .stand_ins
+        .as_ref()
+        .map(|stand_ins| stand_ins.directory.clone());
+    let plane_options = builtin::Options {
+        limits: builtin::Limits {
+            response_timeout: settings.config.proxy_response_timeout,
+            ..builtin::Limits::default()
+        },
+        stand_in_directory: stand_in_directory.clone(),
+        ..builtin::Options::default()
+    };
+    let (plane, planes) = local_proxy(plane_options, &outputs, proxy_shutdown);
+    let (paths, plane_rx) = (plane.paths(), plane.status());
+    let proxy = host::task::spawn(planes.drive(plane));
+
+    let (traffic, (member_tx, calls_rx)) = (HostTraffic::default(), mpsc::channel(READINGS_MAX));
+    let recorder = Recorder {
+        views_rx: planes.views_rx.clone(),
+        sources_rx: watch::channel(Default::default()).1,
+        planes: planes.reports.clone(),
+        member_tx: Some(member_tx),
+    };
+    host::task::spawn(recorder.run(traffic.clone()));
+
+    let status_reader = outputs.status_reader(plane_rx);
+    let local_api = LocalApi::new(
+        &settings.config,
+        &outputs,
+        status_reader.clone(),
+        (planes.reports, traffic.clone()),
+        stand_in_directory,
+    );
+    let guest = GuestHost::new(&settings.line).map_err(|error| Failure::no(error.to_string()))?;
+    let subscriber = Subscriber {
+        search: Search::new(guest, Dialer::new(Resolver::default()), settings.seeds()),
+        serving: Serving::new(&settings.line, forwards, outputs),
+        paths,
+        traffic,
+        calls_rx,
+    };
+    let session = Session {
+        following: Box::pin(async { ended(subscriber.run().await) }),
+        status_reader,
+        role: Role::Guest(Box::new((local_api, settings))),
+    };
+    Ok((session, proxy))
+}
+
+fn ended(refusal: Refusal) -> Failure {
+    let problem = Problem::failed("guest", refusal.to_string()).fix("for a new line, on a member");
+    Failure::of(Exit::Refused, problem.run("sudo sidecar invite --guest"))
+}
+
+/// Fails for a port of the command line that will not work by itself. With a program, any port of another program is a failure
+/// too: it would reach that in place of the service.
+fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Failure> {
+    let has_program = !options.program.is_empty();
+    // A service that loses its port to another one is at that number on no host.
+    let is_foreign = |port: &GuestPort| {
+        let mut same = ports
+            .iter()
+            .filter(|other| (other.local_port, other.udp) == (port.local_port, port.udp));
+        same.all(|other| other.state == PortState::Taken)
+    };
+    let mut required = ports
+        .iter()
+        .filter(|port| match options.forwards.is_empty() {
+            true => has_program && port.state == PortState::Taken && is_foreign(port),
+            false => has_program || port.state.needs_user(),
+        });
+    match required.find_map(|port| port.problem()) {
+        Some(problem) => Err(Failure::of(Exit::No, problem)),
+        None => Ok(()),
+    }
+}
+
+async fn print_changes(
+    mut status_reader: StatusReader,
+    mut before: GuestStatus,
+    output: &mut Output,
+) -> std::convert::Infallible {
+    loop {
+        let after = status_reader.next().await;
+        // The ports stay open for a reader that has seen enough.
+        let _ = output.lines(&report::changes(&before.ports, &after.ports));
+        before = after;
+    }
+}

@@ -1,0 +1,124 @@
+//! The settings of a guest. It shares a few variables with the agent, and has defaults of its own for them.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::PathBuf,
+};
+
+use config::{Config, Flags, Purpose, environment, unusable};
+use keys::{
+    guest_line::GuestLine,
+    token::{JoinToken, VARIABLE},
+};
+use net::connector::Address;
+
+use crate::terminal::Failure;
+
+const SEEDS: &str = "SIDECAR_SEEDS";
+const STATE_DIR: &str = "SIDECAR_STATE_DIR";
+const HTTP_BIND: &str = "SIDECAR_HTTP_BIND";
+const LEVEL: &str = "SIDECAR_LOGGING_LEVEL";
+const SHARED: [&str; 6] = [
+    SEEDS,
+    STATE_DIR,
+    HTTP_BIND,
+    LEVEL,
+    "SIDECAR_LOGGING_FORMAT",
+    "SIDECAR_PROXY_RESPONSE_TIMEOUT",
+];
+/// Directory of the socket for stand-ins, below the state directory. It is not that of an agent with the same state directory.
+const STAND_INS: &str = "guest";
+
+#[derive(Debug)]
+pub(super) struct GuestSettings {
+    pub(super) line: GuestLine,
+    pub(super) config: Config,
+    /// `None` if this guest serves no stand-ins.
+    pub(super) stand_ins: Option<HeldDirectory>,
+}
+
+/// A directory that no other guest uses while this one runs.
+#[derive(Debug)]
+pub(super) struct HeldDirectory {
+    pub(super) directory: PathBuf,
+    _lock: File,
+}
+
+impl GuestSettings {
+    /// Whether the user has given a line, other than that of a host. The container of an agent has that one in its variables.
+    pub(super) fn are_given() -> bool {
+        let all = environment();
+        all.get(VARIABLE)
+            .is_some_and(|text| !text.is_empty() && JoinToken::parse(text).is_err())
+    }
+
+    /// Reads the variables. A guest that runs a program logs only warnings.
+    pub(super) fn read(has_program: bool) -> Result<Self, Failure> {
+        let all = environment();
+        let expected = "expected the line that `sidecar invite --guest` prints on a member";
+        let text = all.get(VARIABLE).filter(|text| !text.is_empty());
+        let text = text.ok_or_else(|| {
+            Failure::usage(format!(
+                "{VARIABLE} is not set, and no agent runs on this host: {expected}"
+            ))
+        })?;
+        let line = GuestLine::parse(text).map_err(|error| {
+            Failure::usage(format!("{VARIABLE} is not usable: {error}; {expected}"))
+        })?;
+
+        let mut variables = all.clone();
+        variables.retain(|name, value| SHARED.contains(&name.as_str()) && !value.is_empty());
+        let level = if has_program { "warn" } else { "info" };
+        for (name, default) in [
+            (STATE_DIR, user_directory(&all).unwrap_or_default()),
+            (HTTP_BIND, "127.0.0.1:7777".to_owned()),
+            (LEVEL, level.to_owned()),
+        ] {
+            variables.entry(name.to_owned()).or_insert(default);
+        }
+        // The user's come first, and those of the line stay for other networks.
+        let seeds = variables.get(SEEDS).into_iter().chain(&line.seeds);
+        let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
+        variables.insert(SEEDS.to_owned(), seeds);
+        let config = Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, "guest");
+        let config = config.map_err(|errors| Failure::usage(unusable(&errors).to_string()))?;
+        let directory = config
+            .state_dir
+            .as_ref()
+            .filter(|_| cfg!(target_os = "linux"));
+        Ok(Self {
+            stand_ins: directory.and_then(|directory| hold(directory.join(STAND_INS))),
+            line,
+            config,
+        })
+    }
+
+    pub(super) fn seeds(&self) -> Vec<Address> {
+        let seeds = self.config.seeds.iter().map(|seed| Address {
+            host: seed.host.clone(),
+            port: seed.port,
+        });
+        seeds.collect()
+    }
+}
+
+/// Returns the user's directory for the state of this program, by the XDG specification.
+fn user_directory(environment: &BTreeMap<String, String>) -> Option<String> {
+    let absolute = |name: &str| environment.get(name).filter(|path| path.starts_with('/'));
+    match absolute("XDG_STATE_HOME") {
+        Some(base) => Some(format!("{base}/sidecar")),
+        None => Some(format!("{}/.local/state/sidecar", absolute("HOME")?)),
+    }
+}
+
+/// Returns `None` if the user cannot write there, or another guest runs. `sidecar compose` reports that.
+fn hold(directory: PathBuf) -> Option<HeldDirectory> {
+    fs::create_dir_all(&directory).ok()?;
+    let lock = File::open(&directory).ok()?;
+    lock.try_lock().ok()?;
+    Some(HeldDirectory {
+        directory,
+        _lock: lock,
+    })
+}

@@ -1,0 +1,199 @@
+//! The agent of the package: the service `sidecar`, whose settings are in a file that no shell reads.
+//!
+//! The same host may run an agent by hand or in a container, so each command first finds the [`Role`] of the service.
+
+mod unit;
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    path::Path,
+};
+
+use config::{
+    AgentFlags, Config, ConfigError, hostname,
+    service::{PART, RESTART, ServiceSettings},
+};
+use net::api_beacon;
+use problem::{Finding, Problem};
+
+use self::unit::{State, Unit};
+
+/// Variables of the agent, as the package and its unit name it.
+pub(crate) const SETTINGS_FILE: &str = "/etc/default/sidecar";
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// What the service is to a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// It is the running agent.
+    Running,
+    /// No agent runs, and the shell has no settings for one: the service is the agent that is meant.
+    Next,
+    /// No agent runs, and the user is about to start one with the settings of the shell.
+    Beside,
+    /// The running agent is another one.
+    Other,
+}
+
+/// The service and its settings.
+#[derive(Debug)]
+pub(crate) struct Packaged {
+    pub(crate) role: Role,
+    /// Whether the shell has no settings, so that those of the service take their place.
+    replaces_shell: bool,
+    is_failing: bool,
+    /// The error is that of a file that cannot be read.
+    pub(crate) settings: Result<ServiceSettings, Problem>,
+    /// Changes that wait for a restart.
+    restart: Option<Problem>,
+}
+
+impl Packaged {
+    /// Returns `None` on a host without the file, or with a unit that reads none. `has_answered` says that the command
+    /// has reached an agent.
+    pub(crate) async fn find(flags: &AgentFlags, has_answered: bool) -> Option<Self> {
+        Path::new(SETTINGS_FILE).exists().then_some(())?;
+        let unit = Unit::load().await;
+        unit.files.first()?;
+        let (agents, is_bare) = (api_beacon::published().len(), !flags.has_settings());
+        let role = match unit.state {
+            State::Running if agents <= 1 || is_bare => Role::Running,
+            _ if has_answered || agents > 0 => Role::Other,
+            State::Stopped | State::Failing if is_bare => Role::Next,
+            _ => Role::Beside,
+        };
+        let settings = read(&unit);
+        Some(Self {
+            role,
+            replaces_shell: is_bare && matches!(role, Role::Running | Role::Next),
+            is_failing: unit.state == State::Failing,
+            restart: restart(&unit, settings.as_ref().ok()).filter(|_| role == Role::Running),
+            settings,
+        })
+    }
+
+    /// Whether a command is about the settings of the service, and not those of its shell.
+    pub(crate) fn replaces_shell(&self) -> bool {
+        self.replaces_shell
+    }
+
+    /// Returns the configuration of the service. A file that cannot be read is a failure without errors.
+    pub(crate) fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
+        match &self.settings {
+            Ok(settings) => settings.resolve(&hostname(), &keys::store::join_line_file::read),
+            Err(_) => Err(Vec::new()),
+        }
+    }
+
+    /// Returns what the user of `sidecar COMMAND` has to know about the service.
+    pub(crate) fn findings(&self, command: &str) -> Vec<Finding> {
+        let errors = self.resolve().err().unwrap_or_default();
+        let mut problems = match &self.settings {
+            Ok(settings) => settings.problems(&errors),
+            Err(unreadable) => vec![
+                unreadable
+                    .clone()
+                    .fix("run the command as root")
+                    .run(format!("sudo sidecar {command}")),
+            ],
+        };
+        if matches!(self.role, Role::Beside | Role::Other) {
+            if !self.is_failing {
+                return Vec::from_iter(self.note());
+            }
+            problems = problems.into_iter().map(Problem::demoted).collect();
+        }
+        if self.is_failing && errors.is_empty() {
+            let failing =
+                Problem::warning("service", "the agent of the service sidecar has failed")
+                    .fix("its log has the reason")
+                    .run("sudo journalctl --unit sidecar --lines 20 --no-pager");
+            problems.push(failing);
+        }
+        // A restart with invalid settings would end the running agent.
+        problems.extend(self.restart.clone().filter(|_| errors.is_empty()));
+        if problems.is_empty() {
+            return vec![Finding::ok(
+                PART,
+                format!("the service has valid settings in {SETTINGS_FILE}"),
+            )];
+        }
+        let note = self.note().into_iter();
+        note.chain(problems.into_iter().map(Finding::from))
+            .collect()
+    }
+
+    /// Returns the findings for `doctor`. The package lets only root read the file, so it is no fault that others cannot.
+    pub(crate) fn diagnosis(&self) -> Vec<Finding> {
+        let unreadable = self
+            .settings
+            .as_ref()
+            .err()
+            .filter(|_| !rustix::process::geteuid().is_root());
+        let excused = |finding: Finding| match unreadable {
+            Some(problem) if problem.what == finding.what => finding.passed(),
+            _ => finding,
+        };
+        self.findings("doctor").into_iter().map(excused).collect()
+    }
+
+    /// Says that the lines of the file do not apply.
+    fn note(&self) -> Option<Finding> {
+        let whose = match self.role {
+            Role::Running | Role::Next => return None,
+            Role::Beside => "an agent that is started from this shell",
+            Role::Other => "the running agent",
+        };
+        let has_lines = self
+            .settings
+            .as_ref()
+            .map_or(true, ServiceSettings::has_lines);
+        let text = format!("{SETTINGS_FILE} applies only to the service sidecar, not to {whose}");
+        has_lines.then(|| Finding::ok(PART, text))
+    }
+}
+
+fn read(unit: &Unit) -> Result<ServiceSettings, Problem> {
+    let mut settings = ServiceSettings::of_unit(unit.variables.clone());
+    for path in &unit.files {
+        let mut content = Vec::new();
+        let file = File::open(path);
+        match file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut content)) {
+            Ok(_) => settings.add_file(path, &content),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                let what =
+                    format!("cannot read {path}, so the settings of the service are not checked");
+                return Err(Problem::warning(PART, what).because(error));
+            }
+        }
+    }
+    Ok(settings)
+}
+
+/// Returns the problem of files that differ from the settings of the running agent.
+fn restart(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
+    let modified = unit
+        .files
+        .iter()
+        .filter_map(|path| fs::metadata(path).ok()?.modified().ok());
+    let is_modified = unit.started.is_some() && modified.max() > unit.started;
+    let cause = match settings.zip(unit.running_variables()) {
+        Some((settings, running)) => {
+            let changes = settings.changes(&running, is_modified);
+            changes.first()?;
+            format!(
+                "the running agent does not have the changes of {}",
+                changes.join(", ")
+            )
+        }
+        None if is_modified => format!("{} was modified after its start", unit.files.join(" or ")),
+        None => return None,
+    };
+    let problem = Problem::warning(
+        PART,
+        "the service was not restarted after a change of its settings",
+    );
+    Some(problem.because(cause).run(RESTART))
+}

@@ -1,0 +1,152 @@
+//! `sidecar static check`: preview of the services, checks and routes of a static file.
+//!
+//! The static source reads the file, `health` plans the checks and `routes` derives the routes, all with the
+//! configuration that an agent has in this environment, so the preview matches the agent. Services of other hosts are
+//! unknown here; one of them may own a ServicePort.
+
+use std::{
+    collections::BTreeSet,
+    path::PathBuf,
+    time::{Instant, SystemTime},
+};
+
+use api::http::routes_document;
+use catalog::{Author, Now, Port, Protocol, Service, State, Status, json::encode_service};
+use config::{Config, advertise::advertise_address, checks::health_config};
+use discovery::{
+    Instance,
+    static_file::{self, StaticConfig, StaticError, StaticServices},
+};
+use health::CheckStatus;
+use routes::Routes;
+use tokio::sync::watch;
+
+/// Services, checks and routes that an agent would derive from a file.
+#[derive(Debug)]
+pub struct Preview {
+    pub(crate) path: PathBuf,
+    pub(crate) services: Vec<(Service, CheckStatus)>,
+    /// Routes if all checks pass, without the services of other hosts.
+    pub(crate) routes: Routes,
+    /// Remarks on questionable settings of the services.
+    pub(crate) remarks: Vec<String>,
+}
+
+/// Reads `file` as an agent with this configuration would. The inner error is about the file.
+///
+/// # Errors
+/// If no network interface has an address that other hosts can reach.
+pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Preview, StaticError>> {
+    let advertise_ip = advertise_address(config)?;
+    let source = StaticConfig {
+        path: file,
+        hostname: config.node_name.clone(),
+        advertise_ip,
+    };
+    let StaticServices { instances, remarks } = match static_file::read(&source).await {
+        Ok(instances) => instances,
+        Err(error) => return Ok(Err(error)),
+    };
+    let (_, advertise_rx) = watch::channel(advertise_ip);
+    let health = health_config(config, advertise_rx, watch::Sender::default());
+    let now = Now {
+        wall: SystemTime::now().into(),
+        monotonic: Instant::now(),
+    };
+    let mut state = State::new(&config.node_name, &config.cluster_name);
+    let mut preview = Preview {
+        path: source.path,
+        services: Vec::new(),
+        routes: Routes::default(),
+        remarks: remarks.iter().map(ToString::to_string).collect(),
+    };
+    let free = free_service_port(&instances);
+    for instance in instances {
+        let remarks = &mut preview.remarks;
+        remarks.extend(unrouted(&instance.service, free));
+        let check = health::preview(&health, &instance);
+        let name = &instance.service.name;
+        let notices = check.notices.iter();
+        let notices = notices.map(|notice| format!("static service {name:?}: {notice}"));
+        preview.remarks.extend(notices);
+        let service = Service {
+            status: Status::Alive,
+            updated: now.wall,
+            ..instance.service
+        };
+        state.apply(service.clone(), Author::Own, now)?;
+        preview.services.push((service, check));
+    }
+    preview.routes = Routes::of(state.snapshot());
+    Ok(Ok(preview))
+}
+
+/// Returns the first ServicePort from 10080 on that no service of the file uses.
+fn free_service_port(instances: &[Instance]) -> u16 {
+    let services = instances.iter().map(|instance| &instance.service);
+    let ports = services.flat_map(Service::port_list);
+    let taken: BTreeSet<u16> = ports.map(|port| port.service_port).collect();
+    let mut ports = 10080..=u16::MAX;
+    ports.find(|port| !taken.contains(port)).unwrap_or(10080)
+}
+
+/// Returns the remark on a service without a ServicePort; `free` is a port to suggest.
+fn unrouted(service: &Service, free: u16) -> Option<String> {
+    let tcp = |port: &&Port| port.protocol() == Some(Protocol::Tcp);
+    let mut ports = service.port_list().iter().filter(tcp);
+    if ports.clone().any(|port| port.service_port != 0) {
+        return None;
+    }
+    let name = &service.name;
+    let remedy = match ports.next() {
+        Some(port) => format!("add \"ServicePort\": {free} to its port {}", port.port),
+        None => format!(
+            "give it the TCP port at which it answers, such as \"Ports\": [{{ \"Port\": 8080, \
+             \"ServicePort\": {free} }}]"
+        ),
+    };
+    Some(format!(
+        "static service {name:?}: it has no ServicePort for TCP, so no route leads to it; {remedy}"
+    ))
+}
+
+/// Returns the result as JSON: `valid`, and with it the announced services and routes, or the `error`.
+///
+/// # Errors
+/// None in practice: encoding plain values does not fail.
+pub fn json(outcome: &Result<Preview, StaticError>) -> Result<String, serde_json::Error> {
+    let document = match outcome {
+        Ok(preview) => {
+            let services = preview.services.iter().map(|(service, check)| {
+                let record: serde_json::Value = serde_json::from_str(&encode_service(service))?;
+                let check = serde_json::json!({
+                    "kind": check.kind, "args": check.args,
+                    "interval_ms": check.interval_ms, "timeout_ms": check.timeout_ms,
+                    "rise": check.rise, "fall": check.fall,
+                });
+                Ok(serde_json::json!({ "record": record, "check": check }))
+            });
+            serde_json::json!({
+                "valid": true,
+                "file": preview.path.display().to_string(),
+                "services": services.collect::<Result<Vec<_>, serde_json::Error>>()?,
+                "routing": routes_document::document(&preview.routes),
+                "remarks": preview.remarks,
+            })
+        }
+        Err(error) => {
+            let (line, column) = match error {
+                StaticError::Invalid { line, column, .. } => (Some(line), Some(column)),
+                _ => (None, None),
+            };
+            serde_json::json!({
+                "valid": false,
+                "error": { "line": line, "column": column, "message": error.to_string() },
+            })
+        }
+    };
+    serde_json::to_string_pretty(&document)
+}
+
+#[cfg(test)]
+mod tests;

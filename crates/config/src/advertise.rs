@@ -1,0 +1,155 @@
+//! The address that an agent with these settings advertises on this host.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use net::{
+    advertise::{Advertised, Rule, SeedRoute, choose, equally_good},
+    interfaces::{interfaces, source_towards},
+    resolver::Resolver,
+};
+use problem::Problem;
+use tokio::time::Instant;
+
+use super::{Config, Seed};
+
+/// Interval between DNS lookups of the seeds.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Timeout of the DNS lookups of one check, for all seeds together.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Selects the advertised address according to the agent's settings.
+#[derive(Debug)]
+pub struct AddressSelector {
+    /// Address from the settings; `None` to choose one.
+    pub configured: Option<Advertised>,
+    seeds: Vec<Seed>,
+    /// Addresses of the seeds, and the time of their lookup.
+    resolved: Vec<IpAddr>,
+    resolved_at: Option<Instant>,
+    resolver: Resolver,
+    exclude: Vec<IpAddr>,
+    /// Whether gossip is bound to IPv4 alone.
+    pub is_v4_only: bool,
+}
+
+impl AddressSelector {
+    pub fn new(config: &Config, resolver: Resolver) -> Self {
+        let bound = config.gossip_bind.ip();
+        let bound = Some(bound).filter(|ip| !ip.is_unspecified());
+        let by = |rule| move |ip| Advertised { ip, rule };
+        let configured = config.advertise_ip.map(by(Rule::Configured));
+        let mut exclude = config.exclude_ips.clone();
+        // The bind address of services is the same on every host.
+        exclude.push(config.bind_ip);
+        Self {
+            configured: configured.or_else(|| bound.map(by(Rule::Bound))),
+            seeds: config.seeds.clone(),
+            resolved: Vec::new(),
+            resolved_at: None,
+            resolver,
+            exclude,
+            is_v4_only: false,
+        }
+    }
+
+    /// Returns the best address now; keeps `current` unless another one is better.
+    pub async fn choose(&mut self, current: Option<IpAddr>) -> Advertised {
+        if let Some(configured) = self.configured {
+            return configured;
+        }
+        self.resolve().await;
+        let seeds = self.resolved.iter().copied();
+        self.best_address(seeds, current)
+            .unwrap_or_else(|| Advertised {
+                ip: Ipv4Addr::LOCALHOST.into(),
+                rule: Rule::Nothing,
+            })
+    }
+
+    fn best_address(
+        &self,
+        seeds: impl Iterator<Item = IpAddr>,
+        current: Option<IpAddr>,
+    ) -> Option<Advertised> {
+        let fits = |ip: &IpAddr| ip.is_ipv4() || !self.is_v4_only;
+        let routes = seeds.filter(fits).map(|seed| SeedRoute {
+            seed,
+            source: source_towards(seed),
+        });
+        let mut interfaces = interfaces();
+        for interface in &mut interfaces {
+            interface.addresses.retain(fits);
+        }
+        choose(&interfaces, &Vec::from_iter(routes), &self.exclude, current)
+    }
+
+    /// Resolves the seeds every [`RESOLVE_INTERVAL`], and on each call while a lookup fails.
+    async fn resolve(&mut self) {
+        if self
+            .resolved_at
+            .is_some_and(|at| at.elapsed() < RESOLVE_INTERVAL)
+        {
+            return;
+        }
+        let mut addresses = Vec::new();
+        let mut is_complete = true;
+        let deadline = Instant::now() + RESOLVE_TIMEOUT;
+        for seed in &self.seeds {
+            let lookup = self.resolver.endpoints(&seed.host, seed.port);
+            match tokio::time::timeout_at(deadline, lookup).await {
+                Ok(Ok(ips)) => {
+                    let mut ips: Vec<IpAddr> = ips.iter().map(SocketAddr::ip).collect();
+                    // Name servers rotate their answers; the order has no meaning here.
+                    ips.sort_unstable();
+                    addresses.extend(ips);
+                }
+                Ok(Err(_)) | Err(_) => is_complete = false,
+            }
+        }
+        // An unreachable name server leaves the known addresses in place.
+        if is_complete || self.resolved.is_empty() {
+            self.resolved = addresses;
+        }
+        self.resolved_at = is_complete.then(Instant::now);
+    }
+}
+
+/// Returns the address that an agent with this configuration would advertise, as far as it is known without DNS
+/// lookups.
+///
+/// # Errors
+/// No network interface has a suitable address.
+pub fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
+    Ok(advertised(config)?.ip)
+}
+
+/// Returns the other addresses of this host that are as suitable as `chosen`; none if the settings have decided.
+pub fn other_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
+    if !advertised(config).is_ok_and(|address| address.rule == Rule::Interface) {
+        return Vec::new();
+    }
+    let exclude = AddressSelector::new(config, Resolver::default()).exclude;
+    let mut others = equally_good(&interfaces(), &exclude);
+    others.retain(|ip| *ip != chosen);
+    others
+}
+
+fn advertised(config: &Config) -> Result<Advertised, Problem> {
+    let selector = AddressSelector::new(config, Resolver::default());
+    let seeds = config.seeds.iter();
+    let seeds = seeds.filter_map(|seed| seed.host.parse().ok());
+    let best = || selector.best_address(seeds, None);
+    selector.configured.or_else(best).ok_or_else(no_address)
+}
+
+/// Returns the problem of a host that other hosts cannot join.
+pub fn no_address() -> Problem {
+    Problem::failed(
+        "address",
+        "no network interface has an address that other hosts can reach",
+    )
+    .fix("connect this host to a network, or set SIDECAR_ADVERTISE_IP")
+}

@@ -1,0 +1,31 @@
+//! The settings of health checks.
+
+use std::{net::IpAddr, time::Duration};
+
+use discovery::Listeners;
+use health::{Checks, HealthConfig};
+use tokio::sync::watch;
+
+use super::Config;
+
+/// Interval and timeout of the checks of one instance, as in the original.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(2_999);
+
+/// Health check settings for the instances of this host.
+pub fn health_config(
+    config: &Config,
+    advertise_rx: watch::Receiver<IpAddr>,
+    checks_tx: watch::Sender<Checks>,
+) -> HealthConfig {
+    HealthConfig {
+        advertise_rx,
+        bind_ip: config.bind_ip,
+        default_endpoint: config.default_check_endpoint.clone(),
+        interval: CHECK_INTERVAL,
+        timeout: CHECK_TIMEOUT,
+        status_tx: checks_tx,
+        host_tx: watch::Sender::default(),
+        listeners_tx: watch::channel(Listeners::new()).0,
+    }
+}

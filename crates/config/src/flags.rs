@@ -1,0 +1,208 @@
+//! Command line flags of the agent, and the environment of this process.
+
+use std::collections::BTreeMap;
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
+use host::invisible::is_invisible;
+use keys::store::join_line_file;
+
+use super::{
+    Config, ConfigError, Flags, PREFIX, Purpose,
+    row::Argument,
+    stored_line::ReadLine,
+    variables::{COMMAND_ADDRESS, VARIABLES, is_setting},
+};
+
+/// Flags of the agent.
+#[derive(Debug, Default, Args)]
+pub struct AgentFlags {
+    #[command(flatten)]
+    settings: SettingFlags,
+    /// Stop when the parent process ends (Linux); the demo starts its agents with it.
+    #[arg(long, hide = true, global = true)]
+    pub with_parent: bool,
+}
+
+/// Given flags of the table of settings. They do not read variables themselves: `Reader` does, and knows where each value
+/// came from.
+#[derive(Debug, Default)]
+struct SettingFlags(Flags);
+
+impl Args for SettingFlags {
+    fn augment_args(command: Command) -> Command {
+        let mut flags = Vec::from_iter(VARIABLES.iter().filter_map(|variable| variable.flag));
+        flags.sort_by_key(|flag| flag.position);
+        command.args(flags.into_iter().map(|flag| {
+            let arg = Arg::new(flag.long).long(flag.long).short(flag.short);
+            let arg = match flag.argument {
+                Argument::Nothing => arg.action(ArgAction::SetTrue),
+                Argument::One(name) => arg.value_name(name),
+                Argument::Many(name) => arg.value_name(name).action(ArgAction::Append),
+            };
+            arg.help(flag.help)
+        }))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for SettingFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let given = VARIABLES.iter().filter_map(|variable| {
+            let name = variable.flag?.long;
+            (matches.value_source(name)? == ValueSource::CommandLine).then_some(())?;
+            let values = matches.get_raw(name)?.filter_map(|value| value.to_str());
+            let values = Vec::from_iter(values.map(without_invisible_edges).map(str::to_owned));
+            // An empty flag does not override the variable, as in the original.
+            (!values.concat().is_empty()).then_some((name, values))
+        });
+        Ok(Self(given.collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|flags| self.0.extend(flags.0))
+    }
+}
+
+impl AgentFlags {
+    /// Resolves the configuration from these flags, the environment of this process, and the stored join line.
+    ///
+    /// # Errors
+    /// Returns all errors at once.
+    pub fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
+        self.resolve_for(Purpose::Agent)
+    }
+
+    /// Whether these flags or the environment of this process have a setting for an agent.
+    pub fn has_settings(&self) -> bool {
+        // Users of Docker have its own variables in every shell.
+        let is_dockers = |name: &str| name.starts_with("DOCKER_") && name != "DOCKER_URL";
+        let is_ours = |name: &String| {
+            (is_setting(name) && !is_dockers(name))
+                || (name.starts_with(PREFIX) && name != COMMAND_ADDRESS)
+        };
+        !self.settings.0.is_empty() || environment().keys().any(is_ours)
+    }
+
+    /// Like [`Self::resolve`], with the requirements of a purpose.
+    pub fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
+        self.resolve_with_line(purpose, &join_line_file::read)
+    }
+
+    /// The same with another stored join line than the one on disk.
+    pub fn resolve_with_line(
+        &self,
+        purpose: Purpose,
+        read_line: ReadLine<'_>,
+    ) -> Result<Config, Vec<ConfigError>> {
+        let mut config = Config::resolve_with_line(
+            purpose,
+            &self.settings.0,
+            &environment(),
+            &hostname(),
+            read_line,
+        )?;
+        // An absolute path is clear in the log without the working directory of this process.
+        config.static_file = std::path::absolute(&config.static_file).unwrap_or(config.static_file);
+        Ok(config)
+    }
+}
+
+/// Returns the environment variables of this process. U+FFFD stands for bytes that are not UTF-8, so that
+/// [`ConfigError::of_odd_character`] finds them.
+///
+/// Container engines and systemd pass the values of environment files with their quotes, so these are removed, as are
+/// invisible characters at the edges.
+pub fn environment() -> BTreeMap<String, String> {
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    normalised(
+        std::env::vars_os()
+            .map(|(name, value)| (text(name), text(value)))
+            .collect(),
+    )
+}
+
+/// Returns variables as [`environment`] does.
+pub(super) fn normalised(variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let commands = VARIABLES.iter().filter(|variable| variable.is_command);
+    let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.companion]));
+    let variables = variables.into_iter().map(|(name, value)| {
+        let mut value = without_invisible_edges(&value);
+        if !commands.contains(&Some(&name)) {
+            value = without_invisible_edges(unquoted(value));
+        }
+        (name, value.to_owned())
+    });
+    variables.collect()
+}
+
+/// Removes invisible characters at both edges. A value that has no others stays, as an empty one has another meaning.
+fn without_invisible_edges(value: &str) -> &str {
+    match value.trim_matches(is_invisible) {
+        "" => value,
+        visible => visible,
+    }
+}
+
+/// Removes one pair of quotes around the whole value, unless the value has more of them.
+fn unquoted(value: &str) -> &str {
+    let inner = |quote: char| {
+        let inner = value.strip_prefix(quote)?.strip_suffix(quote)?;
+        (!inner.contains(quote)).then_some(inner)
+    };
+    inner('"').or_else(|| inner('\'')).unwrap_or(value)
+}
+
+/// Returns the hostname of the system.
+pub fn hostname() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn go_sidecars_flags_are_supported() {
+        let line =
+            "sidecar -a 10.0.0.1 -c a -c b:7000 -n prod -d docker -d static -l debug -p --bind-ip=";
+        let program = AgentFlags::augment_args(Command::new("sidecar"));
+        let matches = program.get_matches_from(line.split(' '));
+        let flags = AgentFlags::from_arg_matches(&matches).unwrap().settings;
+        let expected = r#"{"advertise-ip": ["10.0.0.1"], "cluster-ip": ["a", "b:7000"], "cluster-name": ["prod"], "cpuprofile": ["true"], "discover": ["docker", "static"], "logging-level": ["debug"]}"#;
+        assert_eq!(format!("{:?}", flags.0), expected);
+    }
+
+    #[test]
+    fn invisible_characters_are_removed_at_the_edges_of_a_value() {
+        for (value, used) in [
+            ("\u{feff}10.0.0.1\u{a0}", "10.0.0.1"),
+            ("a\u{200b}b", "a\u{200b}b"),
+            ("\u{200b}", "\u{200b}"),
+            (" a ", " a "),
+            ("", ""),
+        ] {
+            assert_eq!(without_invisible_edges(value), used, "{value:?}");
+        }
+    }
+
+    #[test]
+    fn quotes_of_environment_files_are_removed() {
+        for (value, used) in [
+            ("\"web-01\"", "web-01"),
+            ("'a b'", "a b"),
+            ("\"\"", ""),
+            ("\"it's\"", "it's"),
+            ("\"a\" \"b\"", "\"a\" \"b\""),
+            ("\"a", "\"a"),
+            ("\"", "\""),
+            ("\"a'", "\"a'"),
+            ("plain", "plain"),
+        ] {
+            assert_eq!(unquoted(value), used, "{value}");
+        }
+    }
+}

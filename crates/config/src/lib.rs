@@ -1,0 +1,442 @@
+//! Configuration: parses flags and variables into validated values.
+//!
+//! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a row. Rules between settings
+//! are in `security`, `planes` and `sources`. `service` has the settings of the systemd service, for commands.
+//! `stored_line` adds the join line in the state directory. `advertise` and `checks` derive what the agent uses and commands
+//! predict.
+//!
+//! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and the expected
+//! format, before any file or socket is opened.
+
+pub mod advertise;
+pub mod checks;
+mod environment_file;
+mod flags;
+pub mod parse;
+mod planes;
+pub mod print;
+mod reader;
+pub mod row;
+mod security;
+pub mod service;
+mod sources;
+pub mod stored_line;
+pub mod variables;
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    num::NonZeroUsize,
+    path::PathBuf,
+    time::Duration,
+};
+
+use catalog::Locality;
+use cluster::join::seeds::LineSource;
+pub use cluster::join::seeds::Seed;
+use discovery::{
+    docker::{EngineEndpoint, Naming},
+    kubernetes::KubernetesConfig,
+};
+pub use host::log_format::LogFormat;
+use host::{invisible, suggest::Vocabulary};
+use keys::{
+    key_file::GossipKeys,
+    token::{JoinToken, SEED_PORT},
+};
+use net::http_client::without_credentials;
+pub use print::unusable;
+use serde::Serialize;
+
+use self::variables::*;
+pub use self::{
+    flags::{AgentFlags, environment, hostname},
+    parse::HIDDEN,
+    planes::EnvoyConfig,
+    reader::Reader,
+    security::{ApiConfig, GossipSecurity},
+    sources::Discovery,
+};
+
+/// Prefix of the variables of this program.
+const PREFIX: &str = "SIDECAR_";
+
+/// Settings of the DNS server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnsConfig {
+    /// `SIDECAR_DNS_BIND`; `None` disables the server.
+    pub bind: Option<SocketAddr>,
+    /// `SIDECAR_DNS_TTL`, in seconds.
+    pub ttl: u32,
+}
+
+/// Configuration of the agent. Fields carry the meaning of the variable they are named after; see
+/// [`variables`].
+#[derive(Clone)]
+pub struct Config {
+    /// `SIDECAR_SEEDS`.
+    pub seeds: Vec<Seed>,
+    /// `SIDECAR_CLUSTER_NAME`.
+    pub cluster_name: String,
+    /// `SIDECAR_NODE_NAME`, or the hostname.
+    pub node_name: String,
+    /// `SIDECAR_ZONE` and `SIDECAR_REGION`.
+    pub locality: Locality,
+    /// `SIDECAR_ADVERTISE_IP`; `None` to choose an address automatically.
+    pub advertise_ip: Option<IpAddr>,
+    /// `SIDECAR_EXCLUDE_IPS`.
+    pub exclude_ips: Vec<IpAddr>,
+    /// `SIDECAR_GOSSIP_BIND_IP` and `SIDECAR_BIND_PORT`.
+    pub gossip_bind: SocketAddr,
+    /// `SIDECAR_HTTP_BIND`.
+    pub http_bind: SocketAddr,
+    /// `SIDECAR_API_TOKEN` and related variables.
+    pub api: ApiConfig,
+    /// `SIDECAR_STATE_DIR`; `None` to keep no state on disk.
+    pub state_dir: Option<PathBuf>,
+    /// `SIDECAR_BIND_IP`.
+    pub bind_ip: IpAddr,
+    /// `SIDECAR_PROXY`.
+    pub proxy: control::kinds::Kind,
+    /// `SIDECAR_CGROUP`; `None` for the root.
+    pub control_group: Option<PathBuf>,
+    /// `SIDECAR_PROXY_THREADS`; `None` for one per processor.
+    pub proxy_threads: Option<NonZeroUsize>,
+    /// `SIDECAR_PROXY_RESPONSE_TIMEOUT`; zero disables it.
+    pub proxy_response_timeout: Duration,
+    /// `SIDECAR_PROXY_ACCESS_LOG`.
+    pub proxy_access_log: Option<PathBuf>,
+    /// `SIDECAR_PRIVATE_CLIENTS`.
+    pub private_clients: Vec<proxy::client_acl::NamedClient>,
+    /// `HAPROXY_CONFIG_FILE` and related variables.
+    pub haproxy: control::haproxy::HaproxyConfig,
+    /// `ENVOY_USE_GRPC_API` and related variables.
+    pub envoy: EnvoyConfig,
+    /// `SIDECAR_DNS_BIND` and related variables.
+    pub dns: DnsConfig,
+    /// `SIDECAR_DISCOVERY`.
+    pub discovery: Discovery,
+    /// `DOCKER_URL`.
+    pub docker: EngineEndpoint,
+    /// `SERVICES_NAMER` and related variables.
+    pub docker_naming: Naming,
+    /// `SIDECAR_DOCKER_HOLD`; `None` for no limit.
+    pub docker_hold: Option<Duration>,
+    /// `K8S_KUBE_API_IP` and related variables.
+    pub kubernetes: KubernetesConfig,
+    /// `STATIC_CONFIG_FILE`.
+    pub static_file: PathBuf,
+    /// `LISTENERS_URLS`.
+    pub listeners: Vec<String>,
+    /// `SIDECAR_LEAVE_ON_STOP`.
+    pub leave_on_stop: bool,
+    /// `SIDECAR_DEFAULT_CHECK_ENDPOINT`.
+    pub default_check_endpoint: String,
+    /// `SIDECAR_GOSSIP_INTERVAL`.
+    pub gossip_interval: Duration,
+    /// `SIDECAR_GOSSIP_MESSAGES`.
+    pub gossip_messages: usize,
+    /// `SIDECAR_PUSH_PULL_INTERVAL`.
+    pub push_pull_interval: Duration,
+    /// `SIDECAR_HANDOFF_QUEUE_DEPTH`.
+    pub handoff_queue_depth: usize,
+    /// `SIDECAR_GOSSIP_DELEGATE_VERSIONS`.
+    pub delegate_versions: [u8; 3],
+    /// `SIDECAR_GOSSIP_KEY` and related variables.
+    pub gossip_security: GossipSecurity,
+    /// `SIDECAR_STATS_ADDR`: host and port.
+    pub stats: Option<(String, u16)>,
+    /// `SIDECAR_LOGGING_LEVEL`.
+    pub log_level: tracing::Level,
+    /// `SIDECAR_LOGGING_FORMAT`.
+    pub log_format: LogFormat,
+    /// All settings as given, with their origins, for printing.
+    pub settings: Vec<Setting>,
+    /// Warnings to log at the start.
+    pub warnings: Vec<String>,
+    /// Whether a variable with an unknown name was meant to hold the key.
+    pub has_misnamed_key: bool,
+    /// Whether `sidecar join` or `invite` has stored a join line, even if a key in the settings takes precedence.
+    pub has_stored_line: bool,
+}
+
+/// One setting as it was given.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Setting {
+    /// Name of the variable.
+    pub name: &'static str,
+    /// Effective value.
+    pub value: String,
+    /// Origin of the value.
+    pub origin: ValueOrigin,
+}
+
+/// Origin of a setting's value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ValueOrigin {
+    /// The built-in default.
+    Default,
+    /// A variable, by its name.
+    Variable(String),
+    /// A flag, by its name.
+    Flag(&'static str),
+    /// A file and its line, or the unit, of the systemd service.
+    Service(String),
+    /// The file with the stored join line, by its path.
+    StoredLine(String),
+}
+
+/// An invalid setting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[error("{name}={value:?} is not usable: expected {expected}")]
+pub struct ConfigError {
+    /// Variable or flag that holds the value.
+    pub name: String,
+    /// The value.
+    pub value: String,
+    /// Expected format.
+    pub expected: String,
+}
+
+impl ConfigError {
+    fn new(name: &str, value: &str, expected: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            expected: expected.to_owned(),
+        }
+    }
+
+    /// Returns the error of a value with an invisible character or with U+FFFD, which stands for bytes that are not
+    /// UTF-8. It does not repeat the value, which may be a secret.
+    pub fn of_odd_character(name: &str, value: &str) -> Option<Self> {
+        let replaced = value.chars().position(|char| char == '\u{fffd}');
+        let problem = match replaced {
+            Some(index) => format!("character {} is not UTF-8", index + 1),
+            None => invisible::find(value)?.to_string(),
+        };
+        let expected = format!("visible text in UTF-8; {problem}");
+        Some(Self::new(name, HIDDEN, &expected))
+    }
+}
+
+/// Use of a configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// To start an agent.
+    Agent,
+    /// For a command that does not have the gossip key, or is about to make it.
+    Keyless,
+}
+
+/// Values of flags by flag name; a repeated flag has several.
+pub type Flags = BTreeMap<&'static str, Vec<String>>;
+
+impl Config {
+    /// Returns the seeds, with the settings that their problems refer to.
+    pub fn join_settings(&self) -> cluster::join::seeds::Seeds {
+        cluster::join::seeds::Seeds {
+            list: self.seeds.clone(),
+            line: self.line_source(),
+            cluster_name: self.cluster_name.clone(),
+            gossip_port: self.gossip_bind.port(),
+            api_port: self.http_bind.port(),
+        }
+    }
+
+    /// Returns the source of the join line, if there is one.
+    pub fn line_source(&self) -> Option<LineSource> {
+        match (
+            &self.gossip_security.keys,
+            &self.setting(JOIN.name())?.origin,
+        ) {
+            (GossipKeys::Token(_), ValueOrigin::StoredLine(_)) => Some(LineSource::Stored),
+            (GossipKeys::Token(_), _) => Some(LineSource::Setting),
+            _ => None,
+        }
+    }
+
+    /// Parses the settings. Flags take precedence over variables, and variables over defaults.
+    ///
+    /// `environment` holds the process's variables; `hostname` is the name of the machine.
+    ///
+    /// # Errors
+    /// Returns all errors at once.
+    pub fn resolve(
+        flags: &Flags,
+        environment: &BTreeMap<String, String>,
+        hostname: &str,
+    ) -> Result<Self, Vec<ConfigError>> {
+        Self::resolve_for(Purpose::Agent, flags, environment, hostname)
+    }
+
+    /// Like [`Self::resolve`], with the requirements of a purpose.
+    pub fn resolve_for(
+        purpose: Purpose,
+        flags: &Flags,
+        environment: &BTreeMap<String, String>,
+        hostname: &str,
+    ) -> Result<Self, Vec<ConfigError>> {
+        let mut reader = Reader::new(flags, environment);
+        let token = reader.get(&JOIN);
+        let gossip_port = reader.get(&BIND_PORT);
+        let gossip_bind = SocketAddr::new(reader.get(&GOSSIP_BIND_IP), gossip_port);
+        let node_name = reader.node_name(hostname);
+        let seeds = reader.get(&SEEDS).into_iter();
+        let mut config = Self {
+            seeds: seeds.map(|address| seed(address, gossip_port)).collect(),
+            cluster_name: reader.get(&CLUSTER_NAME),
+            locality: Locality {
+                zone: reader.get(&ZONE),
+                region: reader.get(&REGION),
+            },
+            advertise_ip: reader.get(&ADVERTISE_IP),
+            exclude_ips: reader.get(&EXCLUDE_IPS),
+            gossip_bind,
+            http_bind: reader.get(&HTTP_BIND),
+            api: reader.api([hostname, &node_name]),
+            node_name,
+            state_dir: reader.get(&STATE_DIR),
+            bind_ip: reader.get(&BIND_IP),
+            proxy: reader.data_plane(),
+            control_group: reader.get(&CGROUP),
+            proxy_threads: NonZeroUsize::new(reader.get(&PROXY_THREADS)),
+            proxy_response_timeout: reader.get(&PROXY_RESPONSE_TIMEOUT),
+            proxy_access_log: reader.get(&PROXY_ACCESS_LOG),
+            private_clients: reader.get(&PRIVATE_CLIENTS),
+            haproxy: reader.haproxy(),
+            envoy: reader.envoy(),
+            dns: DnsConfig {
+                bind: reader.get(&DNS_BIND),
+                ttl: reader.get(&DNS_TTL),
+            },
+            discovery: reader.discovery(),
+            docker: reader.docker(),
+            docker_naming: reader.naming(),
+            docker_hold: reader.get(&DOCKER_HOLD),
+            kubernetes: reader.kubernetes(),
+            static_file: reader.get(&STATIC_CONFIG_FILE),
+            listeners: reader.get(&LISTENERS_URLS),
+            leave_on_stop: reader.get(&LEAVE_ON_STOP),
+            default_check_endpoint: reader.get(&DEFAULT_CHECK_ENDPOINT),
+            gossip_interval: reader.get(&GOSSIP_INTERVAL),
+            gossip_messages: reader.get(&GOSSIP_MESSAGES),
+            push_pull_interval: reader.get(&PUSH_PULL_INTERVAL),
+            handoff_queue_depth: reader.get(&HANDOFF_QUEUE_DEPTH),
+            delegate_versions: reader.get(&GOSSIP_DELEGATE_VERSIONS),
+            gossip_security: reader.gossip_security(token),
+            stats: reader.get(&STATS_ADDR),
+            log_level: reader.get(&LOGGING_LEVEL),
+            log_format: reader.get(&LOGGING_FORMAT),
+            settings: Vec::new(),
+            warnings: warnings(environment),
+            has_misnamed_key: environment
+                .iter()
+                .any(|(name, value)| service::is_key_for_unknown_name(name, value)),
+            has_stored_line: false,
+        };
+        if purpose == Purpose::Agent && config.gossip_security.is_private {
+            reader.require_key();
+        }
+        if reader.errors.is_empty() {
+            config.complete(reader);
+            return Ok(config);
+        }
+        Err(reader.errors)
+    }
+
+    /// Adds the content of the join token, the printed settings, and the warnings about valid values.
+    fn complete(&mut self, mut reader: Reader<'_>) {
+        if let GossipKeys::Token(token) = &self.gossip_security.keys {
+            for seed in seeds_of(token) {
+                if !self.seeds.contains(&seed) {
+                    self.seeds.push(seed);
+                }
+            }
+            if let Some(name) = reader.imply(&CLUSTER_NAME, &token.cluster_name, JOIN.name()) {
+                self.cluster_name = name;
+            }
+        }
+        let urls = self.listeners.iter().map(|url| without_credentials(url));
+        reader.setting(&LISTENERS_URLS).value = Vec::from_iter(urls).join(" ");
+        let position = |name| VARIABLES.iter().position(|variable| variable.name == name);
+        self.settings = reader.settings;
+        self.settings.sort_by_key(|setting| position(setting.name));
+        self.warnings.extend(reader.warnings);
+        self.warnings.extend(self.gossip_security.warnings());
+        self.warnings.extend(self.unused_haproxy_settings());
+        let unreachable = self.unreachable_address().map(|error| error.to_string());
+        self.warnings.extend(unreachable);
+    }
+
+    /// Returns the error of an advertised address that no other host can reach. An agent on its own works with it. Agents
+    /// that share a host use its loopback addresses, and bind gossip there.
+    pub fn unreachable_address(&self) -> Option<ConfigError> {
+        let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
+        let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISED);
+        (!self.gossip_bind.ip().is_loopback()).then_some(error)
+    }
+
+    /// Returns a warning about the settings for HAProxy, if another data plane is in use.
+    fn unused_haproxy_settings(&self) -> Option<String> {
+        let mut names = Vec::from_iter(self.changed().map(|setting| setting.name));
+        names.retain(|name| name.starts_with("HAPROXY_") && *name != HAPROXY_DISABLE.name());
+        let names = names.join(", ");
+        (self.proxy != control::kinds::Kind::Haproxy && !names.is_empty()).then(|| {
+            format!("without SIDECAR_PROXY=haproxy, these settings have no effect: {names}")
+        })
+    }
+}
+
+impl Reader<'_> {
+    /// Reads the node name. The hostname, which is its default, has to be a valid one, too.
+    fn node_name(&mut self, hostname: &str) -> String {
+        let mut name = self.get(&NODE_NAME);
+        if !self.is_filled(&NODE_NAME) {
+            name = self.accept(NODE_NAME.name(), hostname, parse::node_name(hostname));
+        }
+        self.setting(&NODE_NAME).value = name.clone().unwrap_or_default();
+        name.unwrap_or_default()
+    }
+}
+
+/// Returns the seeds in a join line.
+pub fn seeds_of(token: &JoinToken) -> Vec<Seed> {
+    let addresses = token.seeds.iter().filter_map(|text| parse::host_port(text));
+    addresses.map(|address| seed(address, SEED_PORT)).collect()
+}
+
+fn seed((host, port): parse::HostPort, default_port: u16) -> Seed {
+    let port = port.unwrap_or(default_port);
+    Seed { host, port }
+}
+
+/// Returns warnings about the names of variables: unknown, without effect, or deprecated.
+fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let is_known =
+        |name: &str| is_setting(name) || WITHOUT_EFFECT.contains(&name) || name == COMMAND_ADDRESS;
+    let own = VARIABLES.iter().map(|variable| variable.name);
+    let own: Vocabulary<'_> = own.filter(|name| name.starts_with(PREFIX)).collect();
+    for name in environment.keys().filter(|name| !is_known(name)) {
+        let remedy = match own.closest(name) {
+            Some(meant) => format!("did you mean {meant}?"),
+            None if name.starts_with(PREFIX) => "`sidecar help variables` lists all".to_owned(),
+            None => continue,
+        };
+        let name = name.escape_debug();
+        warnings.push(format!("{name} is not a known setting; {remedy}"));
+    }
+    let is_set = |name: &&str| environment.contains_key(*name);
+    let unused = WITHOUT_EFFECT.iter().copied().filter(is_set);
+    warnings.extend(unused.map(|name| format!("{name} of Go Sidecar has no effect; remove it")));
+    if BIND_IP.variable.names().find(is_set) == Some("BIND_IP") {
+        warnings.push("BIND_IP is deprecated; use SIDECAR_BIND_IP".to_owned());
+    }
+    warnings
+}
+
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;

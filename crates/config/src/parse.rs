@@ -1,0 +1,383 @@
+//! Parsers of the values of settings. Pure.
+//!
+//! A parser returns [`Parsed`]. [`one`], [`optional`] and [`list`] make one of an expected format and a function that
+//! returns an `Option`.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    ops::RangeInclusive,
+    path::PathBuf,
+    str::FromStr,
+    time::Duration,
+};
+
+use catalog::Locality;
+use control::{
+    haproxy::{HaproxyMode, HaproxyPools},
+    kinds::Kind,
+};
+use discovery::{
+    SourceName,
+    docker::{EngineEndpoint, Naming},
+};
+use host::values::{parse_bool, parse_duration, parse_int, parse_list};
+use keys::{key_file::parse_key, token::JoinToken};
+use memberlist::{Keyring, Subnet};
+use net::{connector::Address, http_client::check_url};
+use proxy::client_acl::NamedClient;
+use tracing::Level;
+
+/// Placeholder for a secret.
+pub const HIDDEN: &str = "(hidden)";
+/// Expected format of the advertised address.
+pub(super) const ADVERTISED: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
+                                     SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
+/// Maximum TTL of DNS records, in seconds. Clients may use a removed service for that long.
+const TTL_MAX: u32 = 60;
+const STATSD_PORT: u16 = 8125;
+
+/// A value, or all reasons why its text is invalid.
+pub type Parsed<T> = Result<T, Vec<Rejection>>;
+/// A name or an address, with a port if one is given.
+pub type HostPort = (String, Option<u16>);
+
+/// Reason why a text is invalid.
+#[derive(Debug)]
+pub struct Rejection {
+    /// Text that the error quotes; `None` for the whole value.
+    pub(super) quoted: Option<String>,
+    pub(super) expected: String,
+}
+
+fn rejected(quoted: Option<&str>, expected: impl Into<String>) -> Vec<Rejection> {
+    let (quoted, expected) = (quoted.map(str::to_owned), expected.into());
+    vec![Rejection { quoted, expected }]
+}
+
+pub fn one<T>(text: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Parsed<T> {
+    parse(text).ok_or_else(|| rejected(None, expected))
+}
+
+/// Like [`one`]; an empty text means `None`.
+pub fn optional<T>(
+    text: &str,
+    expected: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Parsed<Option<T>> {
+    unless_empty(text, |text| one(text, expected, &parse))
+}
+
+pub(super) fn unless_empty<T>(text: &str, parse: impl Fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
+    (!text.is_empty()).then(|| parse(text)).transpose()
+}
+
+/// Parses a list. Each invalid item has its own error.
+pub(super) fn list<T>(text: &str, expected: &str, parse: fn(&str) -> Option<T>) -> Parsed<Vec<T>> {
+    let (mut items, mut rejections) = (Vec::new(), Vec::new());
+    for item in parse_list(text) {
+        // A comma in a password ends the item, so the `@` may be in another one.
+        let quoted = match item.rsplit_once('@') {
+            Some((_, host)) => &format!("…@{host}"),
+            None if text.contains('@') => HIDDEN,
+            None => &item,
+        };
+        match parse(&item) {
+            Some(parsed) => items.push(parsed),
+            None => rejections.extend(rejected(Some(quoted), expected)),
+        }
+    }
+    rejections.is_empty().then_some(items).ok_or(rejections)
+}
+
+/// Parses a list that is valid only as a whole.
+fn items<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
+    parse_list(text).iter().map(|item| parse(item)).collect()
+}
+
+/// Parses the format of the standard library.
+pub fn standard<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok()
+}
+
+pub(super) fn non_zero<T: Default + PartialEq>(number: T) -> Option<T> {
+    (number != T::default()).then_some(number)
+}
+
+pub(super) fn non_empty<T: for<'a> From<&'a str>>(text: &str) -> Option<T> {
+    (!text.is_empty()).then(|| text.into())
+}
+
+pub(super) fn any_text<T: for<'a> From<&'a str>>(text: &str) -> Parsed<T> {
+    Ok(text.into())
+}
+
+pub fn optional_text<T: for<'a> From<&'a str>>(text: &str) -> Parsed<Option<T>> {
+    Ok(non_empty(text))
+}
+
+/// Returns the text itself if it `is_valid`.
+fn checked<T: for<'a> From<&'a str>>(text: &str, is_valid: bool, expected: &str) -> Parsed<T> {
+    one(text, expected, |text| is_valid.then(|| text.into()))
+}
+
+pub(super) fn limited(text: &str, bytes_max: usize) -> Parsed<String> {
+    let expected = format!("at most {bytes_max} bytes");
+    checked(text, text.len() <= bytes_max, &expected)
+}
+
+/// Parses a value for HAProxy's configuration or for a command.
+pub(super) fn word(text: &str) -> Parsed<String> {
+    let is_word = !text.contains(|char: char| char.is_control() || char.is_whitespace());
+    checked(text, is_word, "text without blanks and control characters")
+}
+
+pub(super) fn path(text: &str) -> Parsed<PathBuf> {
+    let is_path = !text.is_empty() && !text.contains(char::is_control);
+    checked(text, is_path, "the path of a file or directory")
+}
+
+pub(super) fn absolute_path(text: &str) -> Parsed<Option<PathBuf>> {
+    let expected = "an absolute path, or an empty value";
+    unless_empty(text, |text| checked(text, text.starts_with('/'), expected))
+}
+
+/// Parses the path of a file with a secret. The content instead of the path is an error that does not repeat it.
+pub(super) fn secret_path(text: &str) -> Parsed<Option<PathBuf>> {
+    let expected = "the path of the file, not its content";
+    match text.contains("-----BEGIN ") {
+        true => Err(rejected(Some(HIDDEN), expected)),
+        false => optional_text(text),
+    }
+}
+
+pub(super) fn node_name(text: &str) -> Parsed<String> {
+    let is_name = (1..=255).contains(&text.len()) && !text.contains(char::is_control);
+    let expected = "a name of 1 to 255 bytes without control characters";
+    checked(text, is_name, expected)
+}
+
+/// Parses the name of a zone or region.
+pub(super) fn place(text: &str) -> Parsed<String> {
+    let bytes_max = Locality::NAME_BYTES_MAX;
+    let expected = format!("at most {bytes_max} letters, digits and characters of \"._-\"");
+    checked(text, Locality::is_name(text), &expected)
+}
+
+pub(super) fn switch(text: &str) -> Parsed<bool> {
+    one(text, "true or false", parse_bool)
+}
+
+pub(super) fn number<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Parsed<T> {
+    let expected = format!("a whole number from {} to {}", range.start(), range.end());
+    let number = parse_int(text).filter(|number| range.contains(number));
+    one(text, &expected, |_| number?.try_into().ok())
+}
+
+pub(super) fn port(text: &str) -> Parsed<u16> {
+    number(text, 1..=65535)
+}
+
+pub(super) fn duration(text: &str) -> Parsed<Duration> {
+    one(text, "a duration such as 20s, 1m30s or 0", parse_duration)
+}
+
+/// Parses a duration; zero means no limit.
+pub(super) fn time_limit(text: &str) -> Parsed<Option<Duration>> {
+    duration(text).map(non_zero)
+}
+
+pub(super) fn interval(text: &str) -> Parsed<Duration> {
+    let parse = |text: &str| parse_duration(text).filter(|interval| interval.as_millis() > 0);
+    one(
+        text,
+        "a duration of at least 1ms such as 200ms or 1s",
+        parse,
+    )
+}
+
+pub(super) fn ttl(text: &str) -> Option<u32> {
+    let ttl = parse_duration(text).filter(|ttl| ttl.subsec_nanos() == 0)?;
+    let seconds = ttl.as_secs().try_into().ok()?;
+    (seconds <= TTL_MAX).then_some(seconds)
+}
+
+/// Parses an address that is neither a multicast address nor the broadcast address.
+pub(super) fn unicast(text: &str) -> Option<IpAddr> {
+    standard(text).filter(is_unicast)
+}
+
+pub(super) fn unicast_socket(text: &str) -> Option<SocketAddr> {
+    standard(text).filter(|address: &SocketAddr| is_unicast(&address.ip()))
+}
+
+fn is_unicast(ip: &IpAddr) -> bool {
+    !ip.is_multicast() && *ip != Ipv4Addr::BROADCAST
+}
+
+pub(super) fn advertised_ip(text: &str) -> Parsed<Option<IpAddr>> {
+    let parse = |text: &str| unicast(text).filter(|ip| !ip.is_unspecified());
+    optional(text, ADVERTISED, parse)
+}
+
+pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
+    let ip = optional(text, "an IP address for this host", unicast)?;
+    Ok(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))
+}
+
+pub(super) fn subnets(text: &str) -> Parsed<Vec<Subnet>> {
+    let expected =
+        "networks such as 10.0.0.0/8 or fd00::/8, without bits set behind them, or addresses";
+    list(text, expected, standard)
+}
+
+pub(super) fn named_clients(text: &str) -> Parsed<Vec<NamedClient>> {
+    let expected = "names of interfaces such as virbr0 or tap*, networks such as 10.0.0.0/8 without bits set behind \
+                    them, or addresses";
+    list(text, expected, |item| match item.parse::<Subnet>() {
+        // This gives a single address its prefix length, and an IPv4-mapped one its usual form.
+        Ok(subnet) => standard(&subnet.to_string()),
+        Err(_) => standard(item),
+    })
+}
+
+fn is_host_name(text: &str) -> bool {
+    let is_allowed = |char: char| char.is_ascii_alphanumeric() || "-._".contains(char);
+    (1..=253).contains(&text.len()) && text.chars().all(is_allowed)
+}
+
+/// Parses a name or an address without a port.
+pub(super) fn host(text: &str) -> Option<String> {
+    let parse = |host: &str| Address::parse(&format!("{host}:1"));
+    let address = parse(&format!("[{text}]")).or_else(|_| parse(text));
+    non_empty(&address.ok()?.host)
+}
+
+pub fn host_port(text: &str) -> Option<HostPort> {
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return Some((address.ip().to_string(), Some(address.port())));
+    }
+    let bracketed = || text.strip_prefix('[')?.strip_suffix(']');
+    if let Ok(ip) = bracketed().unwrap_or(text).parse::<IpAddr>() {
+        return Some((ip.to_string(), None));
+    }
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) => (host, Some(non_zero(standard(port)?)?)),
+        None => (text, None),
+    };
+    is_host_name(host).then(|| (host.to_owned(), port))
+}
+
+pub(super) fn seeds(text: &str) -> Parsed<Vec<HostPort>> {
+    list(text, "HOST, HOST:PORT, IP or [IPv6]:PORT", host_port)
+}
+
+pub(super) fn statsd_server(text: &str) -> Parsed<Option<(String, u16)>> {
+    let server = optional(text, "HOST:PORT of a statsd server", host_port)?;
+    Ok(server.map(|(host, port)| (host, port.unwrap_or(STATSD_PORT))))
+}
+
+pub(super) fn api_hosts(text: &str) -> Parsed<Vec<String>> {
+    let expected = "names without ports such as sidecar.example.com, or *.example.com";
+    list(text, expected, |name| {
+        is_host_name(name.strip_prefix("*.").unwrap_or(name)).then(|| name.to_lowercase())
+    })
+}
+
+pub(super) fn urls(text: &str) -> Parsed<Vec<String>> {
+    let parse = |url: &str| check_url(url).is_ok().then(|| url.to_owned());
+    list(text, "URLs such as http://HOST:PORT/PATH", parse)
+}
+
+pub(super) fn join_token(text: &str) -> Parsed<Option<JoinToken>> {
+    let expected = "the line that `sidecar join-token` prints";
+    let reject = |problem| rejected(None, format!("{expected}; {problem}"));
+    unless_empty(text, |text| JoinToken::parse(text).map_err(reject))
+}
+
+pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
+    let expected =
+        "16, 24 or 32 bytes in base64, as `sidecar keygen` makes them, several with commas";
+    let reject = |problem: String| rejected(None, format!("{expected}; {problem}"));
+    let keys = (1..).zip(parse_list(text)).map(|(number, key)| {
+        parse_key(&key).map_err(|problem| reject(format!("number {number} is {problem}")))
+    });
+    let keys: Parsed<Vec<_>> = keys.collect();
+    Keyring::from_keys(keys?).map_err(|problem| reject(problem.to_string()))
+}
+
+pub(super) fn versions(text: &str) -> Parsed<[u8; 3]> {
+    let expected = "three numbers from 0 to 255: min,max,current, with min <= current <= max";
+    one(text, expected, |text| {
+        let versions @ [min, max, current]: [u8; 3] = items(text, standard)?.try_into().ok()?;
+        (min..=max).contains(&current).then_some(versions)
+    })
+}
+
+pub(super) fn data_plane(text: &str) -> Parsed<Kind> {
+    let names = Kind::ALL.map(Kind::name);
+    one(text, &format!("one of {}", names.join(", ")), Kind::named)
+}
+
+/// Parses the mode of HAProxy; `None` for `auto`.
+pub(super) fn haproxy_mode(text: &str) -> Parsed<Option<HaproxyMode>> {
+    match text {
+        "auto" => Ok(None),
+        "classic" => Ok(Some(HaproxyMode::Classic)),
+        "runtime" => Ok(Some(HaproxyMode::Runtime)),
+        _ => Err(rejected(None, "auto, classic or runtime")),
+    }
+}
+
+pub(super) fn port_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
+    let ranges = items(text, |range| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (first, last) = (non_zero(standard(first)?)?, standard(last)?);
+        (first <= last).then_some(first..=last)
+    });
+    ranges.filter(|ranges| !ranges.is_empty())
+}
+
+pub(super) fn pools(text: &str) -> Option<HaproxyPools> {
+    let [http, tcp]: [u16; 2] = items(text, standard)?.try_into().ok()?;
+    let is_valid = (1..=HaproxyPools::MAX).contains(&http.max(tcp));
+    is_valid.then_some(HaproxyPools { http, tcp })
+}
+
+pub(super) fn sources(text: &str) -> Parsed<Vec<SourceName>> {
+    list(
+        text,
+        "docker, static or kubernetes_api",
+        SourceName::from_name,
+    )
+}
+
+/// Checks the URL of a container engine. Its meaning depends on the settings of TLS.
+pub(super) fn engine_url(text: &str) -> Parsed<String> {
+    let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";
+    checked(text, EngineEndpoint::parse(text).is_ok(), expected)
+}
+
+/// Parses the source of service names, and returns whether it is a pattern.
+pub(super) fn is_regex(text: &str) -> Parsed<bool> {
+    match text {
+        "docker_label" | "regex" => Ok(text == "regex"),
+        _ => Err(rejected(None, "docker_label or regex")),
+    }
+}
+
+pub(super) fn name_pattern(text: &str) -> Parsed<Naming> {
+    let expected = "a regular expression with a group, such as ^/(.+)(-[0-9a-z]{7,14})$";
+    Naming::pattern(text).map_err(|reason| rejected(None, format!("{expected}: {reason}")))
+}
+
+/// Parses the original's log levels, and the aliases of its log library.
+pub fn level(text: &str) -> Parsed<Level> {
+    match text.to_ascii_lowercase().as_str() {
+        "trace" => Ok(Level::TRACE),
+        "debug" => Ok(Level::DEBUG),
+        "info" => Ok(Level::INFO),
+        "warn" | "warning" => Ok(Level::WARN),
+        "error" | "fatal" | "panic" => Ok(Level::ERROR),
+        _ => Err(rejected(None, "debug, info, warn or error")),
+    }
+}

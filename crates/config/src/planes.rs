@@ -1,0 +1,101 @@
+//! Settings of the data planes: the choice of one, HAProxy, and xDS for Envoy.
+
+use std::{net::IpAddr, path::PathBuf};
+
+use control::{
+    haproxy::{HaproxyConfig, HaproxyMode},
+    kinds::Kind,
+};
+
+use super::{Reader, parse::switch, variables::*};
+
+/// Variables that only the HAProxy data plane uses. Each of them implies a HAProxy to drive.
+const IMPLYING_HAPROXY: &[&str] = &[
+    HAPROXY_TEMPLATE_FILE.name(),
+    HAPROXY_CONFIG_FILE.name(),
+    HAPROXY_PID_FILE.name(),
+    HAPROXY_RELOAD_COMMAND.name(),
+    HAPROXY_VERIFY_COMMAND.name(),
+];
+/// Variables of the original that imply an Envoy on this host.
+const IMPLYING_ENVOY: &[&str] = &[
+    ENVOY_USE_GRPC_API.name(),
+    ENVOY_GRPC_PORT.name(),
+    ENVOY_BIND_IP.name(),
+    ENVOY_USE_HOSTNAMES.name(),
+];
+
+/// Settings of the xDS server for Envoy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnvoyConfig {
+    /// `ENVOY_USE_GRPC_API`.
+    pub use_grpc_api: bool,
+    /// `ENVOY_GRPC_PORT`.
+    pub grpc_port: u16,
+    /// `ENVOY_BIND_IP`; `None` for the bind address of all data planes.
+    pub bind_ip: Option<IpAddr>,
+    /// `ENVOY_USE_HOSTNAMES`.
+    pub use_hostnames: bool,
+    /// `SIDECAR_ENVOY_SETTINGS_FILE`.
+    pub settings_file: Option<PathBuf>,
+    /// `SIDECAR_ENVOY_ADMIN`, `host:port`; `None` when empty.
+    pub admin: Option<String>,
+}
+
+impl Reader<'_> {
+    /// Returns the data plane. `HAPROXY_DISABLE` of the original implies another proxy on the same ports, and HAProxy
+    /// settings imply a HAProxy to drive.
+    pub(super) fn data_plane(&mut self) -> Kind {
+        let (kind, is_disabled) = (self.get(&PROXY), self.get(&HAPROXY_DISABLE));
+        let text = |name: &str| self.environment.get(name).map_or("", String::as_str);
+        let first_set =
+            |names: &[&'static str]| names.iter().copied().find(|name| !text(name).is_empty());
+        let serves_xds = switch(text(ENVOY_USE_GRPC_API.name())).unwrap_or(true);
+        let envoy = first_set(IMPLYING_ENVOY).filter(|_| serves_xds);
+        let (name, source) = match (envoy, first_set(IMPLYING_HAPROXY)) {
+            (Some(source), _) if is_disabled => ("envoy", source),
+            (None, _) if is_disabled => ("none", HAPROXY_DISABLE.name()),
+            (_, Some(source)) => ("haproxy", source),
+            (_, None) => return kind,
+        };
+        self.imply(&PROXY, name, source).unwrap_or(kind)
+    }
+
+    pub fn haproxy(&mut self) -> HaproxyConfig {
+        let mode = self.get(&HAPROXY_MODE);
+        let template_file = self.get(&HAPROXY_TEMPLATE_FILE);
+        let reload_command = self.get(&HAPROXY_RELOAD_COMMAND);
+        let verify_command = self.get(&HAPROXY_VERIFY_COMMAND);
+        let automatic = match (&template_file, &reload_command, &verify_command) {
+            (None, None, None) => HaproxyMode::Runtime,
+            _ => HaproxyMode::Classic,
+        };
+        HaproxyConfig {
+            mode: mode.unwrap_or(automatic),
+            template_file,
+            config_file: self.get(&HAPROXY_CONFIG_FILE),
+            pid_file: self.get(&HAPROXY_PID_FILE),
+            reload_command,
+            verify_command,
+            user: self.get(&HAPROXY_USER),
+            group: self.get(&HAPROXY_GROUP),
+            use_hostnames: self.get(&HAPROXY_USE_HOSTNAMES),
+            binary: self.get(&HAPROXY_BINARY),
+            hold_down: self.get(&HAPROXY_HOLD_DOWN),
+            dir: self.get(&HAPROXY_DIR),
+            ports: self.get(&HAPROXY_PORTS),
+            pools: self.get(&HAPROXY_POOLS),
+        }
+    }
+
+    pub(super) fn envoy(&mut self) -> EnvoyConfig {
+        EnvoyConfig {
+            use_grpc_api: self.get(&ENVOY_USE_GRPC_API),
+            grpc_port: self.get(&ENVOY_GRPC_PORT),
+            bind_ip: self.get(&ENVOY_BIND_IP),
+            use_hostnames: self.get(&ENVOY_USE_HOSTNAMES),
+            settings_file: self.get(&ENVOY_SETTINGS_FILE),
+            admin: self.get(&ENVOY_ADMIN),
+        }
+    }
+}

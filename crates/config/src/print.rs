@@ -1,0 +1,153 @@
+//! Output of the effective configuration, in the original's format plus the origin of each value.
+
+use std::fmt;
+
+use api::schema;
+use problem::{Finding, shell_word};
+use serde::Serialize;
+use serde_json::json;
+
+use super::{Config, ConfigError, HIDDEN, Setting, ValueOrigin, variables::find};
+
+/// Width of the title and of the closing line, in characters.
+const WIDTH: usize = 50;
+
+impl Config {
+    /// Returns the setting of a variable.
+    pub fn setting(&self, name: &str) -> Option<&Setting> {
+        self.settings.iter().find(|setting| setting.name == name)
+    }
+
+    /// Returns the settings that differ from their defaults.
+    pub(super) fn changed(&self) -> impl Iterator<Item = &Setting> {
+        let settings = self.settings.iter();
+        settings.filter(|setting| setting.origin != ValueOrigin::Default && !setting.is_default())
+    }
+
+    /// Returns the settings that differ from their defaults, as shell assignments. Secrets are hidden.
+    pub fn chosen(&self) -> String {
+        Vec::from_iter(self.changed().map(Setting::in_shell)).join(" ")
+    }
+
+    /// Returns the lines that `sidecar config` prints.
+    pub fn lines(&self) -> Vec<String> {
+        let mut lines = vec![format!("{:-<WIDTH$}", "Sidecar ")];
+        for setting in &self.settings {
+            let (name, value) = (setting.name, &setting.value);
+            lines.push(format!("  * {name}: {value} ({})", origin(setting)));
+        }
+        lines.push("-".repeat(WIDTH));
+        lines
+    }
+}
+
+/// The settings as the API shows them: URLs and commands in the other fields may have passwords.
+impl fmt::Debug for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Config").field(&self.settings).finish()
+    }
+}
+
+impl fmt::Debug for Setting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}={:?}", self.name, self.public_value())
+    }
+}
+
+impl Setting {
+    /// Returns whether the value is the default.
+    pub fn is_default(&self) -> bool {
+        find(self.name).is_some_and(|variable| variable.default == self.value)
+    }
+
+    /// Returns the value for the API, with commands hidden.
+    pub fn public_value(&self) -> &str {
+        if find(self.name).is_some_and(|variable| variable.is_command) && !self.value.is_empty() {
+            return HIDDEN;
+        }
+        &self.value
+    }
+
+    /// Returns the setting as a shell assignment.
+    pub fn in_shell(&self) -> String {
+        format!("{}={}", self.name, shell_word(&self.value))
+    }
+}
+
+fn origin(setting: &Setting) -> String {
+    match &setting.origin {
+        ValueOrigin::Default => "default".to_owned(),
+        ValueOrigin::Variable(name) if *name == setting.name => "environment".to_owned(),
+        ValueOrigin::Variable(name) => format!("environment, {name}"),
+        ValueOrigin::Flag(flag) => format!("--{flag}"),
+        ValueOrigin::Service(place) | ValueOrigin::StoredLine(place) => place.clone(),
+    }
+}
+
+fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Setting> {
+    let settings = config.settings.iter();
+    let settings = settings.map(|setting| schema::Setting {
+        name: setting.name.to_owned(),
+        value: value(setting).to_owned(),
+        source: origin(setting),
+    });
+    settings.collect()
+}
+
+/// Returns the document of `/api/v2/settings`: the settings of the running agent and its warnings about them.
+/// `directory` is the base of relative paths and `network` the network namespace; both are `null` if the system does
+/// not report them.
+pub fn document(config: &Config) -> String {
+    let directory = std::env::current_dir().ok();
+    schema::encode(&schema::Settings {
+        settings: settings(config, Setting::public_value),
+        warnings: config.warnings.clone(),
+        directory: directory.map(|path| path.display().to_string()),
+        network: network_namespace(),
+        misnamed_key: config.has_misnamed_key,
+    })
+}
+
+/// Returns the network namespace of this process, such as `net:[4026531840]`. `None` except on Linux.
+pub fn network_namespace() -> Option<String> {
+    let link = std::fs::read_link("/proc/self/ns/net").ok()?;
+    Some(link.display().to_string())
+}
+
+/// Returns the configuration as JSON: `valid`, and with it every setting with its origin, the warnings and the
+/// comparison with the running agent (`null` if there is none), or all errors. `service` has the findings about the
+/// settings of the systemd service, if there are any.
+pub fn json(
+    outcome: &Result<Config, Vec<ConfigError>>,
+    running: Option<&impl Serialize>,
+    service: &[Finding],
+) -> String {
+    let mut document = match outcome {
+        Ok(config) => {
+            let settings = settings(config, |setting| &setting.value);
+            json!({
+                "valid": true, "settings": settings, "warnings": config.warnings, "running": running,
+            })
+        }
+        Err(errors) => json!({ "valid": false, "errors": errors }),
+    };
+    if !service.is_empty() {
+        document["service"] = json!(service);
+    }
+    format!("{document:#}")
+}
+
+pub const UNUSABLE: &str = "the configuration is not usable";
+
+/// Returns the error that lists invalid settings.
+pub fn unusable(errors: &[ConfigError]) -> anyhow::Error {
+    anyhow::anyhow!(
+        "{UNUSABLE}:{}",
+        indented(errors.iter().map(ToString::to_string))
+    )
+}
+
+/// Returns the further lines of an error.
+pub fn indented(lines: impl Iterator<Item = String>) -> String {
+    lines.map(|line| format!("\n  {line}")).collect()
+}

@@ -1,0 +1,173 @@
+//! Reader of settings, with the precedence of flags, variables and defaults.
+
+use std::collections::BTreeMap;
+
+use host::command::SECRETS;
+use keys::token;
+use net::http_client::without_credentials;
+
+use super::{
+    ConfigError, Flags, HIDDEN, Setting, ValueOrigin,
+    parse::Parsed,
+    row::{Row, Variable},
+};
+
+/// Explanation for a value with a comment. systemd and container engines pass it on from an environment file.
+const COMMENT: &str =
+    "a # and the text after it are part of the value; move a comment to a line of its own";
+
+/// Reads settings by precedence and collects errors. An invalid value is replaced by the default, so that the other
+/// settings are checked, too; the caller must not use any value while there are errors.
+#[expect(
+    missing_debug_implementations,
+    reason = "the variables may hold secrets"
+)]
+pub struct Reader<'a> {
+    flags: &'a Flags,
+    pub(super) environment: &'a BTreeMap<String, String>,
+    pub(super) settings: Vec<Setting>,
+    pub errors: Vec<ConfigError>,
+    /// Warnings about valid values.
+    pub warnings: Vec<String>,
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(flags: &'a Flags, environment: &'a BTreeMap<String, String>) -> Self {
+        Self {
+            flags,
+            environment,
+            settings: Vec::new(),
+            errors: Vec::new(),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Returns the value of a setting, and records it for printing. No part of a secret appears in a recorded setting or in
+    /// an error.
+    pub fn get<T>(&mut self, row: &Row<T>) -> T {
+        let Variable { name, default, .. } = row.variable;
+        let (mut text, given_as, origin) = self.find(&row.variable);
+        if let Some(error) = ConfigError::of_odd_character(&given_as, &text) {
+            self.errors.push(error);
+            text = default.to_owned();
+        }
+        // A missing quote or line break makes the join line part of another value.
+        let has_secret = token::is_in(&text)
+            || SECRETS
+                .iter()
+                .any(|name| text.contains(&format!("{name}=")));
+        let value = match &*text {
+            _ if has_secret => HIDDEN.to_owned(),
+            _ if SECRETS.contains(&name) && !text.is_empty() => HIDDEN.to_owned(),
+            // Only URLs: a pattern may contain a colon and an `@`, too.
+            url if url.contains("://") => without_credentials(url),
+            text => text.to_owned(),
+        };
+        let mut parsed = (row.parse)(&text);
+        for rejection in parsed
+            .as_mut()
+            .err()
+            .into_iter()
+            .flatten()
+            .filter(|_| has_secret)
+        {
+            rejection.quoted = None;
+        }
+        // The shell that runs a command ignores its comment.
+        if matches!(origin, ValueOrigin::Variable(_))
+            && !row.variable.is_command
+            && has_comment(&text)
+        {
+            self.report_comment(&given_as, &mut parsed);
+        }
+        let parsed = self.accept(&given_as, &value, parsed);
+        self.settings.push(Setting {
+            name,
+            value,
+            origin,
+        });
+        parsed.unwrap_or_else(|| (row.parse)(default).expect("invariant: defaults parse"))
+    }
+
+    /// Explains a comment in the first error of a value, or else in a warning. A valid value stays as it is: without its
+    /// comment, the name of a running cluster would be another one.
+    fn report_comment<T>(&mut self, name: &str, parsed: &mut Parsed<T>) {
+        match parsed.as_mut().err().and_then(|errors| errors.first_mut()) {
+            Some(rejection) => rejection.expected = format!("{}; {COMMENT}", rejection.expected),
+            None => self.warnings.push(format!(
+                "{name} seems to have a comment: {COMMENT}, on all hosts that need the same value"
+            )),
+        }
+    }
+
+    /// Returns the effective text, the name of the flag or variable that holds it, and its origin.
+    fn find(&self, variable: &Variable) -> (String, String, ValueOrigin) {
+        let flag = variable.flag_name();
+        if let Some(values) = self.flags.get(flag) {
+            return (
+                values.join(","),
+                format!("--{flag}"),
+                ValueOrigin::Flag(flag),
+            );
+        }
+        for name in variable.names() {
+            if let Some(text) = self.environment.get(name)
+                && !(text.is_empty() && variable.is_unset_if_empty && name == variable.name)
+            {
+                return (
+                    text.clone(),
+                    name.into(),
+                    ValueOrigin::Variable(name.into()),
+                );
+            }
+        }
+        let (default, name) = (variable.default.into(), variable.name.into());
+        (default, name, ValueOrigin::Default)
+    }
+
+    /// Returns a parsed value, or records why `text` is invalid.
+    pub(super) fn accept<T>(&mut self, name: &str, text: &str, parsed: Parsed<T>) -> Option<T> {
+        for rejection in parsed.as_ref().err().into_iter().flatten() {
+            let quoted = rejection.quoted.as_deref().unwrap_or(text);
+            self.reject(name, quoted, &rejection.expected);
+        }
+        parsed.ok()
+    }
+
+    pub(super) fn reject(&mut self, name: &str, value: &str, expected: &str) {
+        let error = ConfigError::new(name, &without_credentials(value), expected);
+        self.errors.push(error);
+    }
+
+    /// Returns the record of a setting that has been read.
+    pub(super) fn setting<T>(&mut self, row: &Row<T>) -> &mut Setting {
+        let mut settings = self.settings.iter_mut();
+        let setting = settings.find(|setting| setting.name == row.name());
+        setting.expect("invariant: a setting is read before others refer to it")
+    }
+
+    /// Returns whether neither a flag nor a variable gives a setting that has been read.
+    pub(super) fn is_unset<T>(&mut self, row: &Row<T>) -> bool {
+        self.setting(row).origin == ValueOrigin::Default
+    }
+
+    /// Returns whether a setting that has been read has any text, even an invalid one.
+    pub(super) fn is_filled<T>(&mut self, row: &Row<T>) -> bool {
+        !self.setting(row).value.is_empty()
+    }
+
+    /// Replaces the default of a setting by a `text` that the variable `source` implies, and returns its value; `None` if
+    /// the setting is given.
+    pub(super) fn imply<T>(&mut self, row: &Row<T>, text: &str, source: &str) -> Option<T> {
+        self.is_unset(row).then_some(())?;
+        let setting = self.setting(row);
+        (setting.value, setting.origin) = (text.into(), ValueOrigin::Variable(source.into()));
+        (row.parse)(text).ok()
+    }
+}
+
+/// Whether a `#` begins or ends a word. systemd removes the blanks after a quoted value, so `"a" # b` arrives as `a# b`.
+fn has_comment(text: &str) -> bool {
+    let mut words = text.split_whitespace();
+    words.any(|word| word.starts_with('#') || word.ends_with('#'))
+}

@@ -1,0 +1,136 @@
+//! Definition of one setting: a row of the table in [`super::variables`], or of the companion's table.
+
+use super::parse::Parsed;
+
+/// A setting with the parser of its value.
+#[derive(Debug)]
+pub struct Row<T> {
+    pub variable: Variable,
+    pub(super) parse: fn(&str) -> Parsed<T>,
+}
+
+/// Names, default and help of a setting.
+#[derive(Debug, Clone, Copy)]
+pub struct Variable {
+    /// Environment variable.
+    pub name: &'static str,
+    /// Older variables, in order, if `name` is not set.
+    pub fallbacks: &'static [&'static str],
+    /// Variable that `sidecar haproxy-api` reads instead of the others.
+    pub companion: Option<&'static str>,
+    /// Command line flag that overrides the variable.
+    pub flag: Option<Flag>,
+    /// Default value as text; empty for "none".
+    pub default: &'static str,
+    /// One sentence for the help.
+    pub help: &'static str,
+    /// Whether the value is a shell command: it keeps its quotes, and the API hides it, as it may have a password.
+    pub(super) is_command: bool,
+    /// Whether the fallbacks apply if `name` is set but empty.
+    pub(super) is_unset_if_empty: bool,
+}
+
+/// Command line flag of a setting.
+#[derive(Debug, Clone, Copy)]
+pub struct Flag {
+    /// Position in `sidecar --help`.
+    pub(super) position: u8,
+    pub(super) short: Option<char>,
+    /// Name without dashes.
+    pub long: &'static str,
+    pub(super) argument: Argument,
+    /// One short line for `sidecar --help`.
+    pub(super) help: &'static str,
+}
+
+/// Argument of a flag, with its placeholder in the help.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Argument {
+    /// The flag sets the value `true`.
+    Nothing,
+    One(&'static str),
+    /// The flag may be repeated; its arguments form a list.
+    Many(&'static str),
+}
+
+/// Begins a row. `parse` must accept `default`.
+pub const fn row<T>(
+    name: &'static str,
+    default: &'static str,
+    parse: fn(&str) -> Parsed<T>,
+) -> Row<T> {
+    let variable = Variable {
+        name,
+        fallbacks: &[],
+        companion: None,
+        flag: None,
+        default,
+        help: "",
+        is_command: false,
+        is_unset_if_empty: false,
+    };
+    Row { variable, parse }
+}
+
+impl<T> Row<T> {
+    pub const fn name(&self) -> &'static str {
+        self.variable.name
+    }
+
+    pub const fn fallbacks(mut self, names: &'static [&'static str]) -> Self {
+        self.variable.fallbacks = names;
+        self
+    }
+
+    pub(super) const fn companion(mut self, name: &'static str) -> Self {
+        self.variable.companion = Some(name);
+        self
+    }
+
+    pub(super) const fn flag(
+        mut self,
+        position: u8,
+        short: Option<char>,
+        long: &'static str,
+        argument: Argument,
+        help: &'static str,
+    ) -> Self {
+        self.variable.flag = Some(Flag {
+            position,
+            short,
+            long,
+            argument,
+            help,
+        });
+        self
+    }
+
+    pub(super) const fn help(mut self, help: &'static str) -> Self {
+        self.variable.help = help;
+        self
+    }
+
+    pub(super) const fn command(mut self) -> Self {
+        self.variable.is_command = true;
+        self
+    }
+
+    pub(super) const fn unset_if_empty(mut self) -> Self {
+        self.variable.is_unset_if_empty = true;
+        self
+    }
+}
+
+impl Variable {
+    /// Returns the name of the flag without dashes; empty if there is none.
+    pub fn flag_name(&self) -> &'static str {
+        self.flag.map_or("", |flag| flag.long)
+    }
+
+    /// Returns the name and the fallbacks, by precedence.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        [self.name]
+            .into_iter()
+            .chain(self.fallbacks.iter().copied())
+    }
+}

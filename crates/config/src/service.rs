@@ -1,0 +1,403 @@
+//! The settings that systemd gives to the service `sidecar`, and the mistakes in its files. Pure.
+//!
+//! Problems name a file, a line and a known variable. They never repeat a value or an unknown text: after a missing
+//! quote, any of them may contain the join line.
+
+use std::collections::BTreeMap;
+
+use host::{invisible, suggest::Vocabulary};
+use keys::token::{self, JoinToken};
+use problem::{Problem, shell_word};
+
+use super::{
+    Config, ConfigError, Flags, HIDDEN, Purpose, ValueOrigin,
+    environment_file::{Content, Entry, is_name, parse},
+    flags::normalised,
+    stored_line::ReadLine,
+    variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting},
+    warnings,
+};
+
+/// Part of the problems, and step of `doctor`.
+pub const PART: &str = "settings-file";
+/// The command that applies a changed file.
+pub const RESTART: &str = "sudo systemctl restart sidecar";
+/// Variables that give an agent a key.
+const KEYS: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
+/// Maximum number of reported lines.
+const MISTAKES_MAX: usize = 32;
+
+/// Variables of the service.
+#[derive(Default)]
+pub struct ServiceSettings {
+    /// As systemd passes them.
+    variables: BTreeMap<String, String>,
+    /// File and line of the variables that are not from the unit.
+    places: BTreeMap<String, String>,
+    /// Lines that have no effect, apart from those with a key.
+    mistakes: Vec<Problem>,
+    ignored_keys: Vec<IgnoredLine>,
+}
+
+impl std::fmt::Debug for ServiceSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ServiceSettings").finish_non_exhaustive()
+    }
+}
+
+/// A line that was meant to set a variable, and does not.
+struct IgnoredLine {
+    path: String,
+    number: usize,
+    variable: &'static str,
+    has_token: bool,
+    reason: Reason,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    Comment,
+    Export,
+    Invisible,
+    /// The name is misspelt or missing.
+    Name,
+    /// It is part of the value that begins on this line.
+    InValue(usize),
+    /// It is part of the comment that begins on this line.
+    InComment(usize),
+    /// A later line sets the variable again.
+    Replaced(usize),
+    /// systemd rejects the whole file because of this line.
+    NoText(usize),
+}
+
+impl ServiceSettings {
+    /// Begins with the variables of the unit, which its files override.
+    pub fn of_unit(variables: BTreeMap<String, String>) -> Self {
+        Self {
+            variables,
+            ..Self::default()
+        }
+    }
+
+    /// Adds the next file of the unit.
+    pub fn add_file(&mut self, path: &str, content: &[u8]) {
+        // The zeros of UTF-16 are dropped, so that a join line in such a file is recognised.
+        let text = String::from_utf8_lossy(content);
+        let entries = parse(&text);
+        let rejected_at = first_line_without_text(&text, &entries);
+        let text = text.replace('\0', "");
+        for (line, number) in text.split('\n').zip(1..) {
+            let Some(variable) = meant_variable(line) else {
+                continue;
+            };
+            let reason = rejected_at.map(Reason::NoText);
+            let Some(reason) = reason.or_else(|| why_ignored(line, number, variable, &entries))
+            else {
+                continue;
+            };
+            let ignored = IgnoredLine {
+                path: path.to_owned(),
+                number,
+                variable,
+                has_token: token::is_in(line),
+                reason,
+            };
+            match reason {
+                _ if KEYS.contains(&variable) => self.ignored_keys.push(ignored),
+                // These are intended, or reported for the whole file.
+                Reason::Comment | Reason::Replaced(_) | Reason::NoText(_) => {}
+                _ => self.mistakes.push(ignored.problem().demoted()),
+            }
+        }
+        if let Some(number) = rejected_at {
+            let problem = Problem::failed(PART, format!("systemd ignores all of {path}"))
+                .because(format!("line {number} is not UTF-8 text"))
+                .fix("save the file as UTF-8, and restart the service");
+            return self.mistakes.insert(0, problem);
+        }
+        for Entry { lines, content } in entries {
+            if let Content::Assignment { name, value } = content
+                && is_name(&name)
+            {
+                self.assign(name, value, place(path, *lines.start()));
+            }
+        }
+    }
+
+    fn assign(&mut self, name: String, value: String, place: String) {
+        let unknown = match is_setting(&name) || is_key_for_unknown_name(&name, &value) {
+            true => Vec::new(),
+            false => warnings(&BTreeMap::from([(name.clone(), String::new())])),
+        };
+        if let Some(warning) = unknown.first() {
+            let problem = Problem::warning(PART, format!("{place} has no effect"));
+            return self.mistakes.push(problem.because(warning));
+        }
+        if is_setting(&name) && value.starts_with('$') {
+            let problem = Problem::warning(PART, format!("{place}: {name} begins with `$`"))
+                .because("systemd expands no variables or commands in this file")
+                .fix("write the value itself, and restart the service");
+            self.mistakes.push(problem);
+        }
+        self.places.insert(name.clone(), place);
+        self.variables.insert(name, value);
+    }
+
+    /// Whether the files have any line that is meant to set a variable.
+    pub fn has_lines(&self) -> bool {
+        !(self.places.is_empty() && self.mistakes.is_empty() && self.ignored_keys.is_empty())
+    }
+
+    /// Returns the place of the key that the service gets.
+    pub fn key_in_force(&self) -> Option<&str> {
+        let name = KEYS.into_iter().find(|name| self.is_filled(name))?;
+        Some(self.place_of(name))
+    }
+
+    /// Returns the place of a key that is written, whether it has an effect or not.
+    pub fn written_key(&self) -> Option<String> {
+        let ignored = self
+            .ignored_keys
+            .last()
+            .map(|line| place(&line.path, line.number));
+        self.key_in_force().map(str::to_owned).or(ignored)
+    }
+
+    fn is_filled(&self, name: &str) -> bool {
+        self.variables
+            .get(name)
+            .is_some_and(|value| !value.is_empty())
+    }
+
+    fn place_of(&self, name: &str) -> &str {
+        self.places
+            .get(name)
+            .map_or("the unit sidecar.service", String::as_str)
+    }
+
+    /// Returns the configuration, with the line of each setting as its origin.
+    ///
+    /// # Errors
+    /// Returns all errors at once, without their values.
+    pub fn resolve(
+        &self,
+        hostname: &str,
+        read_line: ReadLine<'_>,
+    ) -> Result<Config, Vec<ConfigError>> {
+        let mut variables = normalised(self.variables.clone());
+        variables.retain(|name, value| !is_key_for_unknown_name(name, value));
+        let mut outcome = Config::resolve_with_line(
+            Purpose::Agent,
+            &Flags::new(),
+            &variables,
+            hostname,
+            read_line,
+        );
+        for error in outcome.as_mut().err().into_iter().flatten() {
+            HIDDEN.clone_into(&mut error.value);
+        }
+        for setting in outcome.iter_mut().flat_map(|config| &mut config.settings) {
+            if let ValueOrigin::Variable(name) = &setting.origin {
+                setting.origin = ValueOrigin::Service(self.place_of(name).to_owned());
+            }
+        }
+        outcome
+    }
+
+    /// Returns the problems of the invalid values among `errors`, and of the lines without effect.
+    pub fn problems(&self, errors: &[ConfigError]) -> Vec<Problem> {
+        let invalid = errors.iter().map(|ConfigError { name, expected, .. }| {
+            let (what, remedy) = match self.variables.contains_key(name) {
+                true => (
+                    format!("{}: {name} is not usable", self.place_of(name)),
+                    "correct or remove it",
+                ),
+                false => (format!("the service has no usable {name}"), "set it"),
+            };
+            Problem::failed(PART, what)
+                .because(format!("expected {expected}"))
+                .fix(format!("{remedy}, and restart the service"))
+        });
+        let mut problems = Vec::from_iter(invalid);
+        problems.extend(
+            self.ignored_keys
+                .iter()
+                .filter_map(|line| self.key_problem(line)),
+        );
+        problems.extend(self.mistakes.iter().cloned());
+        problems.truncate(MISTAKES_MAX);
+        problems
+    }
+
+    fn key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
+        let (problem, has_key) = (line.problem(), self.key_in_force().is_some());
+        match line.reason {
+            Reason::NoText(_) => None,
+            // An earlier key that is kept as a note.
+            Reason::Comment if has_key => None,
+            // The line that is in force may be the right one.
+            _ if has_key => Some(
+                problem
+                    .fix("keep only the line that is meant")
+                    .run("")
+                    .demoted(),
+            ),
+            // The cluster may have returned to plain text.
+            Reason::Comment if self.is_filled("SIDECAR_SEEDS") => Some(problem.demoted()),
+            _ => Some(problem),
+        }
+    }
+
+    /// Returns the settings whose values differ in the environment of a running agent, each with its line. Those that only
+    /// the agent has count if the files `are_modified` since its start: otherwise they have another source.
+    pub fn changes(&self, running: &BTreeMap<String, String>, are_modified: bool) -> Vec<String> {
+        let names = VARIABLES.iter().flat_map(|variable| variable.names());
+        let changes =
+            names.filter_map(|name| match (self.variables.get(name), running.get(name)) {
+                (None, Some(_)) if are_modified => Some(format!("{name} (removed)")),
+                (Some(new), old) if Some(new) != old && self.places.contains_key(name) => {
+                    Some(format!("{name} ({})", self.place_of(name)))
+                }
+                _ => None,
+            });
+        changes.collect()
+    }
+}
+
+fn place(path: &str, line: usize) -> String {
+    format!("{path}, line {line}")
+}
+
+/// Returns the first line with a zero, or with an assignment that is not UTF-8.
+fn first_line_without_text(text: &str, entries: &[Entry]) -> Option<usize> {
+    let zero = text.split('\n').position(|line| line.contains('\0'));
+    let invalid = entries.iter().find(|entry| {
+        matches!(&entry.content, Content::Assignment { name, value }
+            if name.contains(char::REPLACEMENT_CHARACTER) || value.contains(char::REPLACEMENT_CHARACTER))
+    });
+    zero.map(|index| index + 1)
+        .or_else(|| invalid.map(|entry| *entry.lines.start()))
+}
+
+/// Whether a variable that is no setting was meant to give the agent a key.
+pub(super) fn is_key_for_unknown_name(name: &str, value: &str) -> bool {
+    !is_setting(name)
+        && (token::is_in(value) || (!value.is_empty() && misspelt_key(name).is_some()))
+}
+
+fn misspelt_key(name: &str) -> Option<&'static str> {
+    // Among all names: SIDECAR_ZOEN is near to SIDECAR_JOIN, but nearer to SIDECAR_ZONE.
+    let names = VARIABLES.iter().flat_map(|variable| variable.names());
+    let closest = Vocabulary::from_iter(names).closest(name);
+    closest.filter(|closest| KEYS.contains(closest))
+}
+
+/// Returns the variable that the author of a line wanted to set, as a reader would see it.
+fn meant_variable(line: &str) -> Option<&'static str> {
+    if token::is_in(line) {
+        return Some(JOIN.name());
+    }
+    let (before, value) = line.split_once('=')?;
+    // The file of the package has an example without a key.
+    if ["", "…"].contains(&value.trim()) {
+        return None;
+    }
+    let is_separator = |char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char);
+    let written = before.trim_end().rsplit(is_separator).next()?;
+    let mut names = VARIABLES.iter().flat_map(|variable| variable.names());
+    names
+        .find(|name| *name == written)
+        .or_else(|| misspelt_key(written))
+}
+
+/// Returns why a line does not set its variable; `None` if it does.
+fn why_ignored(line: &str, number: usize, variable: &str, entries: &[Entry]) -> Option<Reason> {
+    let index = entries.partition_point(|entry| *entry.lines.end() < number);
+    let (entry, later) = entries.get(index..)?.split_first()?;
+    let first = *entry.lines.start();
+    let line = invisible::trim(line);
+    Some(match &entry.content {
+        Content::Assignment { name, value }
+            if name == variable && (first == number || token::is_in(value)) =>
+        {
+            return replacement(variable, value, later);
+        }
+        Content::Assignment { .. } if first < number => Reason::InValue(first),
+        Content::Assignment { name, .. } if is_setting(name) => Reason::InValue(first),
+        _ if line.starts_with(['#', ';']) => Reason::Comment,
+        Content::Comment => Reason::InComment(first),
+        _ if line.split_whitespace().next() == Some("export") => Reason::Export,
+        Content::Assignment { name, .. } if invisible::trim(name) == variable => Reason::Invisible,
+        _ => Reason::Name,
+    })
+}
+
+/// Returns the reason for an assignment that a later one replaces by another value, or by the line of another key.
+fn replacement(variable: &str, value: &str, later: &[Entry]) -> Option<Reason> {
+    let (number, last) = later.iter().rev().find_map(|entry| match &entry.content {
+        Content::Assignment { name, value } if name == variable => {
+            Some((*entry.lines.start(), value))
+        }
+        _ => None,
+    })?;
+    let keys = [value, last].map(|text| JoinToken::parse(text).ok().map(|token| token.key));
+    let is_same = value == last || (keys[0].is_some() && keys[0] == keys[1]);
+    (!is_same).then_some(Reason::Replaced(number))
+}
+
+impl IgnoredLine {
+    fn problem(&self) -> Problem {
+        let Self {
+            path,
+            number,
+            variable,
+            ..
+        } = self;
+        let cause = match self.reason {
+            Reason::Comment => "a comment sign precedes it".to_owned(),
+            Reason::Export => "systemd does not accept `export`".to_owned(),
+            Reason::Invisible => {
+                "its name has an invisible character, such as a byte order mark".to_owned()
+            }
+            Reason::Name => format!("the line does not begin with {variable}="),
+            Reason::InValue(first) => {
+                format!("it is part of the value that begins on line {first}")
+            }
+            Reason::InComment(first) => {
+                format!(
+                    "the comment on line {first} ends with a backslash, which continues it before systemd 254"
+                )
+            }
+            Reason::Replaced(last) => {
+                format!("line {last} sets it again, and the last assignment counts")
+            }
+            Reason::NoText(first) => format!("line {first} is not UTF-8 text"),
+        };
+        let what = format!("{}: {variable} is ignored", place(path, *number));
+        let problem = Problem::failed(PART, what).because(cause);
+        let script = match self.reason {
+            Reason::InValue(_) | Reason::NoText(_) => {
+                return problem.fix("give it a line of its own, close open quotes, remove a backslash at the end of the line before, and restart the service");
+            }
+            Reason::InComment(_) => format!(r"{}s/\\$//", number - 1),
+            Reason::Replaced(last) => format!("{last}d"),
+            _ if self.has_token => format!(
+                r"{number}s/.*\({}[[:alnum:]_-]*\).*/{variable}=\1/",
+                token::PREFIX
+            ),
+            _ => format!("{number}s/[^=]*=/{variable}=/"),
+        };
+        let remedy = match self.reason {
+            Reason::Comment => "delete the line if it is no longer meant; otherwise",
+            _ => "correct the file, and restart the service",
+        };
+        let (script, path) = (shell_word(&script), shell_word(path));
+        problem
+            .fix(remedy)
+            .run(format!("sudo sed -i {script} {path} && {RESTART}"))
+    }
+}
+
+#[cfg(test)]
+mod tests;

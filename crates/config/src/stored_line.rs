@@ -1,0 +1,135 @@
+//! The join line in the state directory as a source of settings. It stands for `SIDECAR_JOIN` unless the settings have a key.
+
+use std::{collections::BTreeMap, io, path::Path};
+
+use keys::{key_file::GossipKeys, store::join_line_file::LINE_FILE, token::JoinToken};
+
+use super::{Config, ConfigError, Flags, HIDDEN, Purpose, ValueOrigin, variables::JOIN};
+
+/// Returns the line in a state directory, as [`keys::store::join_line_file::read`] does.
+pub type ReadLine<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
+
+impl Config {
+    /// Like [`Self::resolve_for`], with the stored line.
+    pub fn resolve_with_line(
+        purpose: Purpose,
+        flags: &Flags,
+        environment: &BTreeMap<String, String>,
+        hostname: &str,
+        read_line: ReadLine<'_>,
+    ) -> Result<Self, Vec<ConfigError>> {
+        let resolve = |environment| Self::resolve_for(purpose, flags, environment, hostname);
+        let Ok(Self {
+            state_dir: Some(directory),
+            gossip_security,
+            ..
+        }) = Self::resolve_for(Purpose::Keyless, flags, environment, hostname)
+        else {
+            return resolve(environment);
+        };
+        let file = directory.join(LINE_FILE).display().to_string();
+        let has_key = gossip_security.keys != GossipKeys::None;
+        let mut config = match read_line(&directory) {
+            Ok(None) => return resolve(environment),
+            Ok(Some(token)) if !has_key => {
+                let mut environment = environment.clone();
+                environment.insert(JOIN.name().to_owned(), token.encode().to_string());
+                let mut config = Self::resolve_for(purpose, flags, &environment, hostname)?;
+                config.credit_stored_line(&file);
+                config
+            }
+            Ok(Some(_)) => resolve(environment)?,
+            // The directory may be another user's, or be none.
+            Err(error) if error.raw_os_error().is_some() => {
+                let mut config = resolve(environment)?;
+                if !has_key && directory.join(LINE_FILE).exists() {
+                    let warning = format!("the join line in {file} is not in use: {error}");
+                    config.warnings.push(warning);
+                }
+                return Ok(config);
+            }
+            Err(_) if has_key => resolve(environment)?,
+            // Without its line, the agent would gossip in plain text.
+            Err(error) => {
+                let expected = format!(
+                    "a join line, but {error}; delete the file, start the agent and use `sidecar join`"
+                );
+                return Err(vec![ConfigError::new(&file, HIDDEN, &expected)]);
+            }
+        };
+        config.has_stored_line = true;
+        Ok(config)
+    }
+
+    /// Names the file as the origin of the line, and of the settings that it implies.
+    fn credit_stored_line(&mut self, file: &str) {
+        let of_line = ValueOrigin::Variable(JOIN.name().to_owned());
+        for setting in self
+            .settings
+            .iter_mut()
+            .filter(|setting| setting.origin == of_line)
+        {
+            setting.origin = ValueOrigin::StoredLine(file.to_owned());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::join::seeds::LineSource;
+
+    use super::*;
+
+    fn line(cluster: &str) -> JoinToken {
+        JoinToken {
+            key: memberlist::Key::new(&[1; 32]).unwrap(),
+            is_invitation: false,
+            is_open: false,
+            is_private: false,
+            cluster_name: cluster.to_owned(),
+            seeds: vec!["10.0.0.1".to_owned()],
+        }
+    }
+
+    fn resolve(
+        variables: &[(&str, &str)],
+        read_line: ReadLine<'_>,
+    ) -> Result<Config, Vec<ConfigError>> {
+        let variables = variables
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Config::resolve_with_line(
+            Purpose::Agent,
+            &Flags::new(),
+            &variables.collect(),
+            "h1",
+            read_line,
+        )
+    }
+
+    #[test]
+    fn stored_line_applies_unless_the_settings_have_a_key() {
+        let stored = |_: &Path| Ok(Some(line("stored")));
+        let config = resolve(&[("SIDECAR_PRIVATE", "true")], &stored).unwrap();
+        assert_eq!(config.line_source(), Some(LineSource::Stored));
+        let printed = "  * SIDECAR_CLUSTER_NAME: stored (/var/lib/sidecar/join-line.json)";
+        assert!(config.lines().contains(&printed.to_owned()));
+
+        let config = resolve(&[("SIDECAR_JOIN", &line("set").encode())], &stored).unwrap();
+        assert_eq!(config.line_source(), Some(LineSource::Setting));
+        assert_eq!(
+            (&*config.cluster_name, config.has_stored_line),
+            ("set", true)
+        );
+        let config = resolve(&[("SIDECAR_GOSSIP_KEY_FILE", "/keys")], &stored).unwrap();
+        assert_eq!(config.line_source(), None);
+    }
+
+    #[test]
+    fn damaged_line_never_leads_to_plain_text() {
+        let damaged = |_: &Path| Err(io::Error::other("it is damaged"));
+        let errors = resolve(&[], &damaged).unwrap_err();
+        assert_eq!(errors[0].name, "/var/lib/sidecar/join-line.json");
+        resolve(&[("SIDECAR_JOIN", &line("set").encode())], &damaged).unwrap();
+    }
+}

@@ -1,0 +1,63 @@
+//! Client for the watch stream of one agent, which reconnects after each failure.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use client::watch_url;
+use net::{connector::Dialer, http_client::HttpClient, resolver::Resolver};
+use serde_json::value::RawValue;
+use tokio::sync::mpsc;
+
+use super::observer::AgentReport;
+
+/// Delay before a reconnect.
+const RECONNECT_DELAY: Duration = Duration::from_millis(10);
+/// Timeout for the response head.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a document; the demo's are shorter.
+const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Sends the instances that `agent` reports after each change, until the receiver is closed.
+pub(super) async fn run(agent: usize, address: SocketAddr, reports_tx: mpsc::Sender<AgentReport>) {
+    while !reports_tx.is_closed() {
+        let mut connected = false;
+        // Only the end of the stream is of interest, not its cause.
+        let _ = stream_reports(agent, address, &reports_tx, &mut connected).await;
+        if connected {
+            let (at, seen) = (Instant::now(), None);
+            let _ = reports_tx.send(AgentReport { agent, at, seen }).await;
+        }
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+async fn stream_reports(
+    agent: usize,
+    address: SocketAddr,
+    reports_tx: &mpsc::Sender<AgentReport>,
+    connected: &mut bool,
+) -> anyhow::Result<()> {
+    let client = HttpClient::new(Dialer::new(Resolver::default()));
+    let mut response = client.open(&watch_url(address), RESPONSE_TIMEOUT).await?;
+    let mut buffer = Vec::new();
+    while let Some(data) = response.next().await? {
+        buffer.extend_from_slice(&data);
+        anyhow::ensure!(buffer.len() <= DOCUMENT_BYTES_MAX, "document too large");
+        let at = Instant::now();
+        let mut documents = serde_json::Deserializer::from_slice(&buffer).into_iter::<&RawValue>();
+        let Some(newest) = documents.by_ref().map_while(Result::ok).last() else {
+            continue;
+        };
+        let records = catalog::json::decode_state(newest.get().as_bytes())?;
+        buffer.drain(..documents.byte_offset());
+        let records = records.into_iter().flatten();
+        let seen =
+            records.map(|record| ((record.hostname, record.id), (record.name, record.status)));
+        let seen = Some(seen.collect());
+        *connected = true;
+        reports_tx.send(AgentReport { agent, at, seen }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,85 @@
+//! `sidecar demo`: three real agents and a few sample services on this machine, and one line for
+//! every change with the time it took to reach every agent.
+//!
+//! Needs no root and no Docker: the agents live on 127.0.0.1, .2 and .3 and announce services from
+//! static files. Everything is this same binary, run as child processes that end with the demo.
+
+mod follow;
+mod lab;
+mod observer;
+pub mod sample_service;
+mod visitors;
+
+use std::time::{Duration, Instant};
+
+use client::terminal::Output;
+use host::signals::Signals;
+use tokio::sync::mpsc;
+
+use self::{
+    lab::{DemoProcesses, HOSTS, api_address, node_name},
+    observer::{AgentReport, Observer},
+};
+
+/// Interval between checks of the child processes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Runs the demo until Ctrl-C.
+///
+/// # Errors
+/// If an address is missing, a port is in use, or a child cannot be started.
+pub async fn run() -> anyhow::Result<()> {
+    // Handle signals before there is anything to clean up.
+    let mut signals = Signals::listen()?;
+    // SIGHUP means that the terminal was closed.
+    let mut hangups_rx = signals.reloads_tx.subscribe();
+    DemoProcesses::check_ports()?;
+    let mut processes = DemoProcesses::start()?;
+    print("starting three agents and five instances of two services ...\n\n");
+
+    let started = Instant::now();
+    let (reports_tx, mut reports_rx) = mpsc::channel(1024);
+    for (agent, host) in HOSTS.enumerate() {
+        host::task::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
+    }
+    let mut observer = Observer::new(HOSTS.map(node_name).collect());
+    let served = visitors::wait_until_served();
+    tokio::pin!(served);
+    let mut is_introduced = false;
+    let mut check_timer = tokio::time::interval(CHECK_INTERVAL);
+    loop {
+        let are_all_alive = observer.all_alive() == Some(DemoProcesses::instances());
+        let lines = tokio::select! {
+            _ = signals.stop() => break,
+            _ = hangups_rx.changed() => break,
+            Some(AgentReport { agent, at, seen }) = reports_rx.recv() => {
+                let lines = observer.record(agent, at, seen);
+                // Until all agents and services are up, every change is part of the start.
+                if is_introduced { lines } else { Vec::new() }
+            }
+            // Earlier requests would fail, and the page would show them as errors of the services.
+            () = &mut served, if are_all_alive && !is_introduced => {
+                is_introduced = true;
+                visitors::start();
+                print(&processes.introduction()?);
+                vec!["every host knows all instances and serves all services".to_owned()]
+            }
+            _ = check_timer.tick() => processes.restart_exited()?,
+        };
+        for line in lines {
+            print_event(started, &line);
+        }
+    }
+    print("\nstopping\n");
+    processes.stop().await
+}
+
+fn print_event(started: Instant, event: &str) {
+    let line = format!("{:>7.1} s  {event}", started.elapsed().as_secs_f64());
+    let _ = Output::stdout().lines([&line]);
+}
+
+/// Prints a text. Errors are ignored, as the terminal may have been closed.
+fn print(text: &str) {
+    let _ = Output::stdout().write(text);
+}

@@ -1,0 +1,110 @@
+//! Minimal web server for the demo and for experiments. It returns its name, can call other services, and its
+//! health can be changed by a request.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU16, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use axum::{
+    Router,
+    extract::{Query, State},
+    http::StatusCode,
+    routing::get,
+};
+use host::signals::Signals;
+use net::{
+    connector::Dialer,
+    http_client::{self, HeaderMap, HttpClient},
+    resolver::Resolver,
+};
+use serde::Deserialize;
+
+/// Response timeout, longer than any sample service takes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct SampleService {
+    name: String,
+    /// Status with which health checks are answered.
+    health: AtomicU16,
+    /// URLs of the services that it depends on.
+    calls: Vec<String>,
+    client: HttpClient,
+}
+
+#[derive(Debug, Deserialize)]
+struct NewHealth {
+    status: u16,
+}
+
+/// Serves until SIGTERM or SIGINT. The first process of a container ignores them unless it installs handlers.
+///
+/// # Errors
+/// If a URL is invalid, the address cannot be bound, or signal handlers cannot be installed.
+pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Result<()> {
+    for url in calls {
+        http_client::check_url(url).context("--calls")?;
+    }
+    let mut signals = Signals::listen()?;
+    let listener = tokio::net::TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("sample service cannot listen on {listen}"))?;
+    let service = SampleService {
+        name: name.to_owned(),
+        health: AtomicU16::new(200),
+        calls: calls.to_vec(),
+        client: client(),
+    };
+    let app = Router::new()
+        .route("/", get(respond))
+        .route("/health", get(report_health).post(set_health))
+        .with_state(Arc::new(service));
+    tokio::select! {
+        served = axum::serve(listener, app) => served.context("sample service"),
+        _ = signals.stop() => Ok(()),
+    }
+}
+
+/// Returns a client for [`responds`].
+pub(crate) fn client() -> HttpClient {
+    HttpClient::new(Dialer::new(Resolver::default()))
+}
+
+/// Calls a sample service, and returns whether that succeeds.
+pub(crate) async fn responds(client: &HttpClient, url: &str) -> bool {
+    let response = client.get(url, HeaderMap::new(), RESPONSE_TIMEOUT).await;
+    response.is_ok_and(|response| response.status == 200)
+}
+
+async fn respond(State(service): State<Arc<SampleService>>) -> String {
+    for url in &service.calls {
+        // A failure is not passed on: in the demo, the loss of one agent would look like lost requests on all hosts.
+        responds(&service.client, url).await;
+    }
+    format!("{}\n", service.name)
+}
+
+async fn report_health(State(service): State<Arc<SampleService>>) -> StatusCode {
+    StatusCode::from_u16(service.health.load(Ordering::Relaxed)).unwrap_or(StatusCode::OK)
+}
+
+async fn set_health(
+    State(service): State<Arc<SampleService>>,
+    Query(new): Query<NewHealth>,
+) -> (StatusCode, String) {
+    let status = new.status;
+    if StatusCode::from_u16(status).is_err() {
+        let text = format!("status={status} is not usable: expected 100 to 999\n");
+        return (StatusCode::BAD_REQUEST, text);
+    }
+    service.health.store(status, Ordering::Relaxed);
+    (
+        StatusCode::OK,
+        format!("health checks now answer {status}\n"),
+    )
+}

@@ -1,0 +1,114 @@
+//! HTTP server of the companion, with the three routes and the messages of the original.
+//!
+//! A posted state that cannot be read is answered with 500.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Instant,
+};
+
+use axum::{
+    Router,
+    body::Bytes,
+    extract::{DefaultBodyLimit, State as Shared},
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use control::haproxy::State;
+use serde_json::json;
+use tokio::sync::mpsc;
+use tracing::debug;
+
+use super::{
+    mirror::{ApplyOutcome, PostedState, StateMirror},
+    source::STATE_BYTES_MAX,
+};
+
+/// State that requests read and change.
+#[derive(Debug, Clone)]
+pub(super) struct Api {
+    pub(super) mirror: Arc<Mutex<StateMirror>>,
+    pub(super) reports: proxy::plane::Reports,
+    /// Notified when the mirror has changed.
+    pub(super) changes_tx: mpsc::Sender<()>,
+    /// Notified when the mirror may have missed a change.
+    pub(super) refetch_tx: mpsc::Sender<()>,
+}
+
+impl Api {
+    pub(super) fn mirror(&self) -> MutexGuard<'_, StateMirror> {
+        // A panic cannot leave a partial state, as documents are replaced as a whole.
+        host::lock(&self.mirror)
+    }
+
+    /// Returns the router.
+    pub(super) fn router(self) -> Router {
+        Router::new()
+            .route("/update", post(update))
+            .route("/health", get(health))
+            .route("/state", get(state))
+            .layer(DefaultBodyLimit::max(STATE_BYTES_MAX))
+            .with_state(self)
+    }
+}
+
+async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
+    // Parsing a document of many megabytes blocks.
+    let read = host::task::spawn_blocking(move || {
+        PostedState::read(&String::from_utf8_lossy(&body), Instant::now())
+    });
+    let post = match read.await.unwrap_or_else(|error| Err(error.into())) {
+        Ok(post) => post,
+        Err(error) => return errors(&[error.to_string()]),
+    };
+    let outcome = api.mirror().apply_post(post);
+    // In a full queue, the same notification is already pending.
+    let _ = match outcome {
+        ApplyOutcome::Accepted => api.changes_tx.try_send(()),
+        ApplyOutcome::Stale => {
+            debug!("a posted state is older than the current one");
+            api.refetch_tx.try_send(())
+        }
+    };
+    json_response(StatusCode::OK, String::new())
+}
+
+async fn health(Shared(api): Shared<Api>) -> Response {
+    let haproxy = api.reports.haproxy().unwrap_or_default();
+    let mut troubles = Vec::new();
+    if haproxy.is_running == Some(false) || haproxy.state == State::Waiting {
+        troubles.push("No HAproxy running!".to_owned());
+    }
+    if haproxy.state == State::Failed {
+        troubles.push("Last attempted HAproxy config write failed!".to_owned());
+    }
+    if !troubles.is_empty() {
+        return errors(&troubles);
+    }
+    let mirror = api.mirror();
+    let document = json!({
+        "message": "Healthy!",
+        "last_changed": mirror.last_changed().to_string(),
+        "last_service_changed": mirror.last_service_changed,
+    });
+    json_response(StatusCode::OK, document.to_string())
+}
+
+async fn state(Shared(api): Shared<Api>) -> Response {
+    let document = api.mirror().document().map(str::to_owned);
+    match document {
+        Some(document) => json_response(StatusCode::OK, document),
+        None => errors(&["No currently stored state".to_owned()]),
+    }
+}
+
+fn errors(errors: &[String]) -> Response {
+    let document = json!({ "errors": errors }).to_string();
+    json_response(StatusCode::INTERNAL_SERVER_ERROR, document)
+}
+
+fn json_response(status: StatusCode, document: String) -> Response {
+    let headers = [(header::CONTENT_TYPE, "application/json")];
+    (status, headers, document).into_response()
+}

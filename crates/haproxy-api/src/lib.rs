@@ -1,0 +1,172 @@
+//! `sidecar haproxy-api`: drives HAProxy for an agent over HTTP, so that either can be replaced alone, or so that
+//! HAProxy on a laptop follows a remote agent.
+//!
+//! The companion receives states ([`mirror`]) at `POST /update` ([`api`]), as a listener of the agent, or follows the
+//! agent's watch ([`source`]). It drives HAProxy with the agent's own code ([`control::haproxy`]). The last applied
+//! state stays in force until a better one arrives: an agent that is unreachable, not ready or sends invalid data
+//! takes nothing out of service. Nor does the end of the companion, which leaves HAProxy as it is.
+
+mod api;
+mod mirror;
+pub mod settings;
+mod source;
+
+use std::{
+    net::Ipv4Addr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use catalog::LocalHost;
+use control::haproxy::HaproxyPlane;
+use host::{process::raise_descriptor_limit, signals::Signals};
+use net::{
+    connector::Dialer,
+    http_client::{HttpClient, without_credentials},
+    resolver::Resolver,
+};
+use problem::Reporter;
+use proxy::plane::Planes;
+use routes::{RouteDeriver, View};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::info;
+
+use self::{
+    api::Api,
+    mirror::{ApplyOutcome, StateMirror},
+    settings::Settings,
+    source::StateClient,
+};
+
+/// Timeout for open requests during shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between fetches after a possibly missed change.
+const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs until a signal stops it.
+///
+/// # Errors
+/// If its port is in use.
+pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()> {
+    for warning in &settings.warnings {
+        tracing::warn!("{warning}");
+    }
+    raise_descriptor_limit();
+    let listener = TcpListener::bind(settings.http_bind)
+        .await
+        .with_context(|| format!("cannot listen on {}", settings.http_bind))?;
+    info!(address = %settings.http_bind, "listening");
+    let shutdown = CancellationToken::new();
+    let tasks = TaskTracker::new();
+    // Tasks that have nothing to finish at the end.
+    let mut sources = tokio::task::JoinSet::new();
+
+    let (changes_tx, changes_rx) = mpsc::channel(1);
+    let (refetch_tx, refetch_rx) = mpsc::channel(1);
+    let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
+    let planes = Planes::new(views_rx, shutdown.clone());
+    let api = Api {
+        mirror: Arc::new(Mutex::new(StateMirror::new(settings.subscribe.clone()))),
+        reports: planes.reports.clone(),
+        changes_tx,
+        refetch_tx: refetch_tx.clone(),
+    };
+    let client = HttpClient::new(Dialer::new(Resolver::default()));
+    let fetched_from = match &settings.follow {
+        Some(authority) => Some(format!("http://{authority}/api/state.json")),
+        None => settings.state_url.clone(),
+    };
+    if let Some(url) = fetched_from {
+        info!(
+            url = without_credentials(&url),
+            "fetching states from this URL"
+        );
+        let source = StateClient::new(client.clone(), &url);
+        // With `follow`, each watch event triggers a fetch. Otherwise states are posted, and fetched only at the
+        // start and after a possibly missed change.
+        let every = match settings.follow {
+            Some(_) => Duration::ZERO,
+            None => REFETCH_INTERVAL,
+        };
+        host::task::spawn_in(&mut sources, fetch(source, api.clone(), refetch_rx, every));
+        let _ = refetch_tx.try_send(());
+    }
+    if let Some(authority) = settings.follow.clone() {
+        let silence = source::WATCH_IDLE_MAX;
+        host::task::spawn_in(
+            &mut sources,
+            source::watch(client, authority, silence, refetch_tx),
+        );
+    }
+    host::task::spawn_in(
+        &mut sources,
+        publish_views(api.clone(), changes_rx, views_tx),
+    );
+
+    let (bind, problem) = net::bind_address::for_plane(settings.bind_ip, "HAProxy");
+    Reporter::default().set(problem);
+    let reserved = vec![settings.http_bind.port()];
+    host::task::spawn_tracked(
+        &tasks,
+        planes.drive(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
+    );
+
+    let end = shutdown.clone();
+    host::task::spawn_tracked(&tasks, async move {
+        let served =
+            axum::serve(listener, api.router()).with_graceful_shutdown(end.cancelled_owned());
+        // `axum::serve` never returns an error.
+        let _ = served.await;
+    });
+    signals.stop().await;
+    info!("stopping; HAProxy keeps running");
+    shutdown.cancel();
+    tasks.close();
+    let _ = tokio::time::timeout(STOP_TIMEOUT, tasks.wait()).await;
+    Ok(())
+}
+
+/// Fetches the state on each notification that the known one may be outdated.
+async fn fetch(
+    mut source: StateClient,
+    api: Api,
+    mut refetch_rx: mpsc::Receiver<()>,
+    every: Duration,
+) {
+    while refetch_rx.recv().await.is_some() {
+        loop {
+            let before = api.mirror().accepted_count;
+            let document = source.fetch_with_retry(|| api.mirror().alive_count()).await;
+            if api.mirror().apply_fetched(document, before) == ApplyOutcome::Accepted {
+                break;
+            }
+        }
+        // In a full queue, the same notification is already pending.
+        let _ = api.changes_tx.try_send(());
+        tokio::time::sleep(every).await;
+    }
+}
+
+/// Publishes each new state with its routes. HAProxy stays unchanged until the first one.
+async fn publish_views(
+    api: Api,
+    mut changes_rx: mpsc::Receiver<()>,
+    views_tx: watch::Sender<Arc<View>>,
+) {
+    let mut deriver = RouteDeriver::of_host_at(Ipv4Addr::UNSPECIFIED.into());
+    while changes_rx.recv().await.is_some() {
+        if let Some(snapshot) = api.mirror().snapshot() {
+            views_tx.send_replace(Arc::new(View {
+                routes: deriver.derive(&snapshot, &LocalHost::default()),
+                is_routing: true,
+                awaited: Vec::new(),
+                ..View::of(snapshot)
+            }));
+        }
+    }
+}

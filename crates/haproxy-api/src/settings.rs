@@ -1,0 +1,351 @@
+//! Settings of the companion: the original's TOML file, its variables and its flags. Flags take precedence over
+//! variables, variables over the file, and the file over defaults. HAProxy's own settings are rows of the agent's table.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    io::ErrorKind::NotFound,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{anyhow, bail, ensure};
+use clap::Args;
+use config::{
+    ConfigError, Flags, Reader,
+    parse::{level, one, optional, optional_text, standard},
+    row::{Row, row},
+    variables as agent,
+};
+use control::haproxy::HaproxyConfig;
+use host::{invisible, user_file};
+use serde::Deserialize;
+
+/// Default configuration file; it may be missing.
+pub const DEFAULT_FILE: &str = "haproxy-api.toml";
+/// Maximum size of the configuration file, in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Variable with the path of the configuration file.
+const FILE_VARIABLE: &str = "HAPROXY_API_CONFIG_FILE";
+/// Variable with the log level in the original's container.
+const LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
+/// Default port of an agent's API.
+const API_PORT: u16 = 7777;
+
+const BIND_IP: Row<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
+    one(text, "an IP address", standard)
+});
+const BIND_PORT: Row<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
+    one(text, "a port", standard)
+});
+const LOGGING_LEVEL: Row<tracing::Level> =
+    row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", level).fallbacks(&[LEVEL_VARIABLE]);
+const FOLLOW: Row<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
+    optional(text, "HOST:PORT of an agent's API", authority)
+});
+const STATE_URL: Row<Option<String>> = row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
+
+type Variables = BTreeMap<String, String>;
+
+/// Settings of the companion.
+pub struct Settings {
+    /// Listen address of its own HTTP server.
+    pub http_bind: SocketAddr,
+    /// Log level.
+    pub log_level: tracing::Level,
+    /// Address at which HAProxy serves services.
+    pub bind_ip: IpAddr,
+    /// Settings of HAProxy.
+    pub haproxy: HaproxyConfig,
+    /// URL of the full state, fetched at the start and after a possibly missed change; `None` disables fetches.
+    pub state_url: Option<String>,
+    /// `HOST:PORT` of the agent to follow; `None` waits for posted states.
+    pub follow: Option<String>,
+    /// Services that HAProxy serves; empty for all.
+    pub subscribe: Vec<String>,
+    /// Warnings to log at the start.
+    pub warnings: Vec<String>,
+}
+
+/// Without the URL, which may have a password.
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut settings = f.debug_struct("Settings");
+        settings
+            .field("http_bind", &self.http_bind)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Command line options.
+#[derive(Debug, Clone, Default, Args)]
+pub struct HaproxyApiFlags {
+    /// Configuration file in TOML; default: haproxy-api.toml, if it exists.
+    #[arg(short = 'f', long, value_name = "FILE")]
+    config_file: Option<PathBuf>,
+    /// Agent to read the services from.
+    #[arg(short = 'F', long, value_name = "HOST[:PORT]")]
+    follow: Option<String>,
+    /// Limit HAProxy to this service; may be repeated.
+    #[arg(long, value_name = "NAME")]
+    subscribe: Vec<String>,
+}
+
+/// Content of the file. Unknown keys are errors, since they would have no effect.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct ConfigFile {
+    haproxy_api: ServerTable,
+    haproxy: HaproxyTable,
+    sidecar: SidecarTable,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct ServerTable {
+    bind_ip: Option<String>,
+    bind_port: Option<u16>,
+    logging_level: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct HaproxyTable {
+    bind_ip: Option<String>,
+    template: Option<String>,
+    config_file: Option<String>,
+    pid_file: Option<String>,
+    reload_cmd: Option<String>,
+    verify_cmd: Option<String>,
+    user: Option<String>,
+    group: Option<String>,
+    use_hostnames: Option<bool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct SidecarTable {
+    state_url: Option<String>,
+    subscribe: Vec<String>,
+}
+
+impl Settings {
+    /// Reads the file, and applies variables and flags over it.
+    ///
+    /// # Errors
+    /// If a named file is missing, or the file or a value is invalid.
+    pub fn read(flags: HaproxyApiFlags, environment: &Variables) -> anyhow::Result<Self> {
+        let own = environment.iter();
+        let own =
+            own.filter(|(name, _)| name.starts_with("HAPROXY_API_") || *name == LEVEL_VARIABLE);
+        let errors = own.filter_map(|(name, value)| ConfigError::of_odd_character(name, value));
+        let errors: Vec<ConfigError> = errors.collect();
+        ensure!(errors.is_empty(), invalid(&errors));
+        let named = environment
+            .get(FILE_VARIABLE)
+            .filter(|path| !path.is_empty());
+        let named = flags.config_file.clone().or_else(|| Some(named?.into()));
+        let file = named.as_deref().unwrap_or_else(|| Path::new(DEFAULT_FILE));
+        let document = match user_file::read(file, FILE_BYTES_MAX) {
+            Ok(text) => parse(&text).map_err(|problem| anyhow!("{}, {problem}", file.display()))?,
+            Err(error) if named.is_none() && error.kind() == NotFound => ConfigFile::default(),
+            Err(error) => bail!("{}: {error}", file.display()),
+        };
+        resolve(document, flags, environment)
+    }
+}
+
+fn invalid(errors: &[ConfigError]) -> anyhow::Error {
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    anyhow!(errors.join("; "))
+}
+
+/// Returns the line and the problem of invalid text. The parser's own error shows the whole line.
+fn parse(text: &str) -> Result<ConfigFile, String> {
+    invisible::check_lines(text).map_err(|(line, problem)| format!("line {line}: {problem}"))?;
+    toml::from_str(text).map_err(|error| {
+        let before = error.span().and_then(|span| text.get(..span.start));
+        let line = before.unwrap_or_default().split('\n').count();
+        format!("line {line}: {}", user_file::without_value(error.message()))
+    })
+}
+
+fn resolve(
+    file: ConfigFile,
+    flags: HaproxyApiFlags,
+    environment: &Variables,
+) -> anyhow::Result<Settings> {
+    let (server, haproxy, sidecar) = (file.haproxy_api, file.haproxy, file.sidecar);
+    let port = server.bind_port.map(|port| port.to_string());
+    let use_hostnames = haproxy.use_hostnames.map(|is_set| is_set.to_string());
+    // The text of each setting, under the name of its row. Empty texts count as not set.
+    let mut texts = environment.clone();
+    texts.retain(|name, _| name.starts_with("SIDECAR_HAPROXY_"));
+    for (variable, in_file) in [
+        (BIND_IP.variable, server.bind_ip),
+        (BIND_PORT.variable, port),
+        (LOGGING_LEVEL.variable, server.logging_level),
+        (FOLLOW.variable, None),
+        (STATE_URL.variable, sidecar.state_url),
+        (agent::BIND_IP.variable, haproxy.bind_ip),
+        (agent::HAPROXY_TEMPLATE_FILE.variable, haproxy.template),
+        (agent::HAPROXY_CONFIG_FILE.variable, haproxy.config_file),
+        (agent::HAPROXY_PID_FILE.variable, haproxy.pid_file),
+        (agent::HAPROXY_RELOAD_COMMAND.variable, haproxy.reload_cmd),
+        (agent::HAPROXY_VERIFY_COMMAND.variable, haproxy.verify_cmd),
+        (agent::HAPROXY_USER.variable, haproxy.user),
+        (agent::HAPROXY_GROUP.variable, haproxy.group),
+        (agent::HAPROXY_USE_HOSTNAMES.variable, use_hostnames),
+    ] {
+        let names = variable
+            .names()
+            .map(|name| variable.companion.unwrap_or(name));
+        let given = names.filter_map(|name| environment.get(name).cloned());
+        let text = given.chain(in_file).find(|text| !text.is_empty());
+        texts.extend(text.map(|text| (variable.name.to_owned(), text)));
+    }
+    texts.extend(flags.follow.map(|agent| (FOLLOW.name().to_owned(), agent)));
+    // A named configuration file has to be written, so it selects the classic mode.
+    if texts.contains_key(agent::HAPROXY_CONFIG_FILE.name()) {
+        let mode = texts.entry(agent::HAPROXY_MODE.name().to_owned());
+        mode.or_insert_with(|| "classic".to_owned());
+    }
+    let no_flags = Flags::new();
+    let mut reader = Reader::new(&no_flags, &texts);
+    let subscribe = Some(flags.subscribe).filter(|services| !services.is_empty());
+    let settings = Settings {
+        http_bind: SocketAddr::new(reader.get(&BIND_IP), reader.get(&BIND_PORT)),
+        log_level: reader.get(&LOGGING_LEVEL),
+        follow: reader.get(&FOLLOW),
+        state_url: reader.get(&STATE_URL),
+        bind_ip: reader.get(&agent::BIND_IP),
+        haproxy: reader.haproxy(),
+        subscribe: subscribe.unwrap_or(sidecar.subscribe),
+        warnings: reader.warnings,
+    };
+    ensure!(reader.errors.is_empty(), invalid(&reader.errors));
+    Ok(settings)
+}
+
+/// Returns the authority (`HOST:PORT`) of an agent's address, with the default port if it has none.
+fn authority(text: &str) -> Option<String> {
+    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    let authority = match port {
+        Some(Ok(_)) => text.to_owned(),
+        _ => format!("{text}:{API_PORT}"),
+    };
+    net::http_client::check_url(&format!("http://{authority}/")).ok()?;
+    Some(authority)
+}
+
+#[cfg(test)]
+mod tests {
+    use config::testing::environment;
+    use control::haproxy::HaproxyMode;
+
+    use super::*;
+
+    fn settings(file: &str, variables: &[(&str, &str)]) -> Result<Settings, String> {
+        let flags = HaproxyApiFlags::default();
+        resolve(parse(file)?, flags, &environment(variables)).map_err(|error| error.to_string())
+    }
+
+    /// File of the original's container.
+    const SHIPPED: &str = r#"
+        [haproxy_api]
+        bind_ip = "0.0.0.0"
+        bind_port = 7778
+        logging_level = "info"
+
+        [haproxy]
+        bind_ip = "192.168.168.168"
+        template = "templates/haproxy.cfg"
+        config_file = "/etc/haproxy.cfg"
+        pid_file = "/var/run/haproxy.pid"
+
+        [sidecar]
+        state_url = "http://localhost:7777/state.json"
+    "#;
+
+    #[test]
+    fn go_sidecars_configuration_file_is_supported() {
+        let settings = settings(SHIPPED, &[]).unwrap();
+        assert_eq!(settings.http_bind.to_string(), "0.0.0.0:7778");
+        assert_eq!(settings.bind_ip.to_string(), "192.168.168.168");
+        let haproxy = settings.haproxy;
+        assert_eq!(haproxy.mode, HaproxyMode::Classic);
+        assert_eq!(haproxy.template_file, Some("templates/haproxy.cfg".into()));
+        assert_eq!(&haproxy.config_file, "/etc/haproxy.cfg");
+        let url = settings.state_url.unwrap();
+        assert_eq!(url, "http://localhost:7777/state.json");
+    }
+
+    #[test]
+    fn runtime_mode_is_the_default() {
+        let settings = settings("", &[]).unwrap();
+        assert_eq!(settings.haproxy.mode, HaproxyMode::Runtime);
+        assert_eq!(settings.state_url, None);
+    }
+
+    #[test]
+    fn variables_take_precedence_over_the_file() {
+        let variables = [
+            ("HAPROXY_API_HAPROXY_API_BIND_PORT", "9000"),
+            ("HAPROXYAPI_LOGGING_LEVEL", "debug"),
+            ("HAPROXY_API_HAPROXY_USEHOSTNAMES", "true"),
+            ("HAPROXY_API_HAPROXY_CONFIGFILE", "/tmp/other.cfg"),
+            ("HAPROXY_API_SIDECAR_STATE_URL", "http://a:1/state.json"),
+            ("SIDECAR_SEEDS", "of no concern"),
+        ];
+        let settings = settings(SHIPPED, &variables).unwrap();
+        assert_eq!(settings.http_bind.port(), 9000);
+        assert_eq!(settings.log_level, tracing::Level::DEBUG);
+        assert!(settings.haproxy.use_hostnames);
+        assert_eq!(&settings.haproxy.config_file, "/tmp/other.cfg");
+        assert_eq!(settings.state_url.as_deref(), Some("http://a:1/state.json"));
+    }
+
+    #[test]
+    fn errors_name_the_invalid_setting() {
+        let error = settings("[haproxy]\ntemplat = \"x\"", &[]).unwrap_err();
+        assert!(error.contains("templat"), "{error}");
+        let port = ("HAPROXY_API_HAPROXY_API_BIND_PORT", "x");
+        let error = settings("[haproxy]\nbind_ip = \"y\"", &[port]).unwrap_err();
+        assert!(error.contains("BIND_PORT=\"x\""), "{error}");
+        assert!(error.contains("SIDECAR_BIND_IP=\"y\""), "{error}");
+    }
+
+    #[test]
+    fn odd_characters_are_refused() {
+        for (name, value) in [
+            ("HAPROXY_API_SIDECAR_STATE_URL", "http://a\u{fffd}"),
+            ("HAPROXYAPI_LOGGING_LEVEL", "debug\u{fffd}"),
+            (FILE_VARIABLE, "a\u{200b}.toml"),
+        ] {
+            let environment = environment(&[(name, value)]);
+            let error = Settings::read(HaproxyApiFlags::default(), &environment).unwrap_err();
+            assert!(error.to_string().starts_with(name), "{error}");
+        }
+        let error = settings("[sidecar]\nsubscribe = [\"web\u{200b}\"]", &[]).unwrap_err();
+        assert!(error.starts_with("line 2: character 18"), "{error}");
+    }
+
+    #[test]
+    fn named_file_must_exist() {
+        let flags = HaproxyApiFlags {
+            config_file: Some(PathBuf::from("/nowhere/x.toml")),
+            ..HaproxyApiFlags::default()
+        };
+        let error = Settings::read(flags, &BTreeMap::new()).unwrap_err();
+        assert!(error.to_string().starts_with("/nowhere/x.toml: "));
+        Settings::read(HaproxyApiFlags::default(), &BTreeMap::new()).unwrap();
+    }
+
+    #[test]
+    fn default_port_is_added_to_the_followed_agent() {
+        assert_eq!(authority("host:8000").as_deref(), Some("host:8000"));
+        assert_eq!(authority("host").as_deref(), Some("host:7777"));
+        assert_eq!(authority("[fd00::1]:1").as_deref(), Some("[fd00::1]:1"));
+        assert_eq!(authority("a b"), None);
+    }
+}

@@ -1,0 +1,293 @@
+//! Client that fetches states from an agent's API, and rejects those of an agent that is still starting.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use host::{backoff::Backoff, text::counted};
+use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
+use problem::{Problem, Reporter};
+use tokio::{sync::mpsc, time::timeout};
+use tracing::{info, warn};
+
+use super::mirror::StateDocument;
+
+/// Fetch timeout, as in the original.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a state, ten times that of 10,000 instances.
+pub(super) const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Read timeout after which a watch is reopened, as in the original. It is the only way to detect a peer that
+/// vanished without closing the connection.
+pub(super) const WATCH_IDLE_MAX: Duration = Duration::from_secs(180);
+/// First and longest delay between attempts. The original waits 5 s. One second costs little, and limits the delay
+/// until a returning agent is noticed.
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+/// Time for a returning agent to learn the state of the cluster, if it does not report readiness. Go Sidecar does
+/// not, and joins within this time.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+/// Error of a fetch.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FetchError {
+    /// No response.
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    /// An unexpected status code.
+    #[error("{url} answers with status {status}")]
+    Status { url: String, status: u16 },
+    /// The agent does not know all running services yet.
+    #[error("the agent is not ready: it waits for {0}")]
+    NotReady(String),
+    /// The response is not a valid state.
+    #[error("the answer of {url} is not a valid state: {reason}")]
+    InvalidState { url: String, reason: String },
+    /// The agent has just returned and knows fewer healthy instances than the current state.
+    #[error(
+        "the agent has just restarted and knows only {healthy} of {}",
+        counted(.previous, "healthy instance")
+    )]
+    Settling { healthy: usize, previous: usize },
+}
+
+/// Client for the states of one agent.
+pub(super) struct StateClient {
+    client: HttpClient,
+    /// URL of the state.
+    url: String,
+    /// Time since which the agent responds; `None` while it does not.
+    responding_since: Option<Instant>,
+    /// Whether the agent was ever unreachable. If not, it started before the companion and counts as settled.
+    was_unreachable: bool,
+}
+
+impl StateClient {
+    pub(super) fn new(client: HttpClient, url: &str) -> Self {
+        Self {
+            client,
+            url: url.to_owned(),
+            responding_since: None,
+            was_unreachable: false,
+        }
+    }
+
+    /// Fetches the agent's state, if it may replace one with `known` healthy instances.
+    pub(super) async fn fetch(
+        &mut self,
+        previous: Option<usize>,
+    ) -> Result<StateDocument, FetchError> {
+        let fetched = self.attempt(previous).await;
+        if let Err(FetchError::Http(_)) = fetched {
+            self.responding_since = None;
+            self.was_unreachable = true;
+        }
+        fetched
+    }
+
+    async fn attempt(&mut self, previous: Option<usize>) -> Result<StateDocument, FetchError> {
+        let reports_readiness = self.is_ready().await?;
+        let responding_since = *self.responding_since.get_or_insert_with(Instant::now);
+        let url = without_credentials(&self.url);
+        let (status, bytes) = self
+            .client
+            .get_document(&self.url, STATE_BYTES_MAX, FETCH_TIMEOUT)
+            .await?;
+        if status != 200 {
+            return Err(FetchError::Status { url, status });
+        }
+        let document =
+            parse_document(&bytes).map_err(|reason| FetchError::InvalidState { url, reason })?;
+        let (healthy, previous) = (document.alive_count(), previous.unwrap_or_default());
+        if !reports_readiness
+            && self.was_unreachable
+            && healthy < previous
+            && responding_since.elapsed() < SETTLE_TIME
+        {
+            return Err(FetchError::Settling { healthy, previous });
+        }
+        Ok(document)
+    }
+
+    /// Returns `true` if the agent reports that it is ready, and `false` if it does not report readiness.
+    async fn is_ready(&self) -> Result<bool, FetchError> {
+        let Some(url) = sibling_url(&self.url, "/ready") else {
+            return Ok(false);
+        };
+        let response = self
+            .client
+            .get(&url, HeaderMap::new(), FETCH_TIMEOUT)
+            .await?;
+        let awaited = String::from_utf8_lossy(&response.body_start);
+        match response.status {
+            200 => Ok(true),
+            503 => Err(FetchError::NotReady(awaited.trim().to_owned())),
+            _ => Ok(false),
+        }
+    }
+
+    /// Repeats `fetch` until it succeeds.
+    pub(super) async fn fetch_with_retry(
+        &mut self,
+        previous: impl Fn() -> Option<usize>,
+    ) -> StateDocument {
+        let mut retries = RETRY_DELAYS;
+        let mut reporter = Reporter::default();
+        loop {
+            match self.fetch(previous()).await {
+                Ok(document) => return document,
+                Err(error) => {
+                    let problem =
+                        Problem::failed("source", "cannot get the state, keeping the previous one");
+                    let remedy = "check --follow and the state URL, and that the agent is ready";
+                    reporter.set([problem.because(&error).fix(remedy)]);
+                    if matches!(error, FetchError::NotReady(_) | FetchError::Settling { .. }) {
+                        retries.reset();
+                    }
+                }
+            }
+            tokio::time::sleep_until(retries.delay()).await;
+        }
+    }
+}
+
+fn parse_document(bytes: &Bytes) -> Result<StateDocument, String> {
+    let text = String::from_utf8_lossy(bytes);
+    let document = StateDocument::read(&text, Instant::now()).map_err(|error| error.to_string())?;
+    if document.unreadable > 0 {
+        warn!(records = document.unreadable, "ignored invalid records");
+    }
+    Ok(document)
+}
+
+/// Returns the URL of another path on the same server.
+fn sibling_url(url: &str, path: &str) -> Option<String> {
+    let (scheme, rest) = url.split_once("://")?;
+    let authority = rest.split(['/', '?', '#']).next()?;
+    Some(format!("{scheme}://{authority}{path}"))
+}
+
+/// Watches an agent, and notifies `refetch_tx` of possible changes: at the start of each watch and after each message.
+/// Retries for ever.
+pub(super) async fn watch(
+    client: HttpClient,
+    authority: String,
+    idle_max: Duration,
+    refetch_tx: mpsc::Sender<()>,
+) {
+    let url = format!("http://{authority}/watch");
+    let public_url = without_credentials(&url);
+    let mut retries = RETRY_DELAYS;
+    let mut reporter = Reporter::default();
+    loop {
+        let trouble = match client.open(&url, FETCH_TIMEOUT).await {
+            Ok(response) if response.status != 200 => format!("status {}", response.status),
+            Ok(mut response) => {
+                info!(url = public_url, "watching the agent for changes");
+                retries.reset();
+                reporter.set(None);
+                loop {
+                    // In a full queue, the same notification is already pending.
+                    let _ = refetch_tx.try_send(());
+                    match timeout(idle_max, response.next()).await {
+                        Ok(Ok(Some(_))) => {}
+                        Ok(Ok(None)) => break "the agent closed it".to_owned(),
+                        Ok(Err(error)) => break error.to_string(),
+                        Err(_) => break format!("silent for {idle_max:?}"),
+                    }
+                }
+            }
+            Err(error) => error.to_string(),
+        };
+        let what = format!("the watch of {public_url} has ended, retrying");
+        reporter.set([Problem::warning("source", what).because(trouble)]);
+        tokio::time::sleep_until(retries.delay()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use net::{connector::Dialer, resolver::Resolver};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    fn client() -> HttpClient {
+        HttpClient::new(Dialer::new(Resolver::default()))
+    }
+
+    #[test]
+    fn readiness_url_has_the_same_authority() {
+        let ready = |url| sibling_url(url, "/ready");
+        assert_eq!(ready("http://a:1/state?x=1").unwrap(), "http://a:1/ready");
+        assert_eq!(ready("https://[::1]").unwrap(), "https://[::1]/ready");
+        assert_eq!(ready("a:7777"), None);
+    }
+
+    /// A silent watch is reopened, and each new watch sends a notification.
+    #[tokio::test]
+    async fn idle_watch_is_reopened() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let authority = listener.local_addr().unwrap().to_string();
+        let (refetch_tx, mut refetch_rx) = mpsc::channel(1);
+        let silence = Duration::from_millis(50);
+        let watching = tokio::spawn(watch(client(), authority, silence, refetch_tx));
+        let mut streams = Vec::new();
+        for _ in 0..3 {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut request = [0; 1024];
+            let count = stream.read(&mut request).await.unwrap();
+            assert!(request[..count].starts_with(b"GET /watch "));
+            let head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n";
+            stream.write_all(head).await.unwrap();
+            refetch_rx.recv().await.unwrap();
+            // The connection stays open, so only the read timeout ends the watch.
+            streams.push(stream);
+        }
+        watching.abort();
+    }
+
+    /// Starts a server that sends these statuses and bodies, one connection each.
+    async fn server(responses: Vec<(u16, &'static str)>) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/state.json", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            for (status, body) in responses {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut request = [0; 1024];
+                let _ = stream.read(&mut request).await.unwrap();
+                let response = format!(
+                    "HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+                    body.len()
+                );
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        url
+    }
+
+    const EMPTY: &str = r#"{"Servers":{},"LastChanged":"2026-01-01T00:00:00Z"}"#;
+
+    #[tokio::test]
+    async fn states_of_an_unready_agent_are_rejected() {
+        let url = server(vec![(503, "join"), (200, "ready"), (200, EMPTY)]).await;
+        let mut source = StateClient::new(client(), &url);
+        let error = source.fetch(Some(3)).await.unwrap_err();
+        assert!(matches!(error, FetchError::NotReady(awaited) if awaited == "join"));
+        assert_eq!(source.fetch(Some(3)).await.unwrap().alive_count(), 0);
+    }
+
+    #[tokio::test]
+    async fn returning_agent_without_readiness_has_time_to_settle() {
+        let url = server([(404, ""), (200, EMPTY)].repeat(2)).await;
+        let mut source = StateClient::new(client(), &url);
+        assert!(source.fetch(Some(3)).await.is_ok(), "never unreachable");
+        source.was_unreachable = true;
+        source.responding_since = None;
+        let error = source.fetch(Some(3)).await.unwrap_err();
+        assert!(error.to_string().contains("knows only 0 of 3"), "{error}");
+        // The server is gone.
+        assert!(matches!(source.fetch(None).await, Err(FetchError::Http(_))));
+        assert_eq!(source.responding_since, None);
+    }
+}

@@ -1,0 +1,82 @@
+//! API address of an agent, published in its network namespace so that commands find the agent without its
+//! environment.
+//!
+//! The address is part of the name of an abstract Unix socket. The kernel lists such names for every user of the
+//! namespace and removes them with the process, so no stale address stays. Only Linux has abstract sockets.
+
+use std::{net::SocketAddr, os::unix::net::UnixDatagram};
+
+/// Prefix of the socket's name.
+const PREFIX: &str = "sidecar-api-";
+/// Limit for the kernel's table of Unix sockets, in bytes.
+const TABLE_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of returned addresses.
+const AGENTS_MAX: usize = 16;
+
+/// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if the system refuses
+/// abstract sockets.
+#[cfg(target_os = "linux")]
+pub fn publish(bound: SocketAddr) -> Option<UnixDatagram> {
+    use std::os::{linux::net::SocketAddrExt as _, unix::net};
+    let name = net::SocketAddr::from_abstract_name(format!("{PREFIX}{bound}")).ok()?;
+    UnixDatagram::bind_addr(&name).ok()
+}
+
+/// Returns `None`: only Linux has abstract sockets.
+#[cfg(not(target_os = "linux"))]
+pub fn publish(_bound: SocketAddr) -> Option<UnixDatagram> {
+    None
+}
+
+/// Returns the bound API addresses of all agents in this network namespace, sorted; none without Linux's table.
+pub fn published() -> Vec<SocketAddr> {
+    use std::io::Read as _;
+    let mut table = Vec::new();
+    if let Ok(file) = std::fs::File::open("/proc/net/unix") {
+        // A truncated table only hides agents.
+        let _ = file.take(TABLE_BYTES_MAX).read_to_end(&mut table);
+    }
+    addresses(&String::from_utf8_lossy(&table))
+}
+
+/// Parses the addresses in the kernel's table. Any user can choose such a name, so addresses of other hosts are
+/// skipped.
+fn addresses(table: &str) -> Vec<SocketAddr> {
+    let names = table
+        .lines()
+        .filter_map(|line| line.split_once('@'))
+        .filter_map(|(_, name)| name.strip_prefix(PREFIX)?.parse::<SocketAddr>().ok());
+    let mut addresses: Vec<SocketAddr> = names
+        .filter(|address| crate::bind_address::is_present(address.ip()))
+        .collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses.truncate(AGENTS_MAX);
+    addresses
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_published_until_the_beacon_is_dropped() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let bound = listener.local_addr().unwrap();
+        let beacon = publish(bound).unwrap();
+        assert!(published().contains(&bound));
+        drop(beacon);
+        assert!(!published().contains(&bound));
+    }
+
+    #[test]
+    fn addresses_of_other_hosts_are_skipped() {
+        let table = "Num RefCount Protocol Flags Type St Inode Path\n\
+            0000000000000000: 00000002 00000000 00000000 0002 01 1 @sidecar-agent-7946\n\
+            0000000000000000: 00000002 00000000 00000000 0002 01 2 @sidecar-api-0.0.0.0:7070\n\
+            0000000000000000: 00000002 00000000 00000000 0002 01 3 @sidecar-api-192.0.2.1:7777\n\
+            0000000000000000: 00000002 00000000 00000000 0002 01 4 @sidecar-api-here\n\
+            0000000000000000: 00000002 00000000 00000000 0002 01 5 /run/docker.sock\n";
+        assert_eq!(addresses(table), ["0.0.0.0:7070".parse().unwrap()]);
+    }
+}

@@ -1,0 +1,83 @@
+//! Tests that the variables, commands and flags of every released version are still accepted.
+
+use clap::CommandFactory as _;
+use config::{
+    ValueOrigin,
+    testing::{environment, resolve},
+    variables::COMMAND_ADDRESS,
+};
+use haproxy_api::settings::{HaproxyApiFlags, Settings};
+use host::released;
+use sidecar::cli::Cli;
+
+/// Whether the agent takes the value of a variable, rejects it, or warns that Go Sidecar's variable has no effect.
+fn agent_reads(name: &str) -> bool {
+    let Ok(config) = resolve(&[(name, "x")]) else {
+        return true;
+    };
+    let origin = ValueOrigin::Variable(name.to_owned());
+    let warning = format!("{name} of Go Sidecar has no effect; remove it");
+    config
+        .settings
+        .iter()
+        .any(|setting| setting.origin == origin)
+        || config.warnings.contains(&warning)
+}
+
+/// Returns the settings of `sidecar haproxy-api` as text; `None` if it rejects a value.
+fn companion_settings(variables: &[(&str, &str)]) -> Option<String> {
+    let settings = Settings::read(HaproxyApiFlags::default(), &environment(variables)).ok()?;
+    let own = (
+        settings.http_bind,
+        settings.log_level,
+        settings.state_url,
+        settings.follow,
+    );
+    Some(format!(
+        "{own:?} {} {:?}",
+        settings.bind_ip, settings.haproxy
+    ))
+}
+
+#[test]
+fn released_variables_are_read() {
+    assert!(!agent_reads("SIDECAR_NO_SUCH_SETTING"));
+    let defaults = companion_settings(&[]);
+    assert!(defaults.is_some());
+    for name in released::lines("variables") {
+        let is_read = if name.starts_with("HAPROXY_API_") || name.starts_with("HAPROXYAPI_") {
+            // As a log level this differs from the default. As any other value it differs too, or is invalid.
+            companion_settings(&[(&name, "debug")]) != defaults
+        } else {
+            name == COMMAND_ADDRESS || agent_reads(&name)
+        };
+        assert!(is_read, "{name}");
+    }
+}
+
+#[test]
+fn released_commands_and_flags_exist() {
+    let program = Cli::command();
+    for line in released::lines("flags") {
+        if line.contains("proxy-worker") && !cfg!(target_os = "linux") {
+            continue;
+        }
+        let mut command = &program;
+        for word in line.split(' ').skip(1) {
+            let mut arguments = command.get_arguments();
+            if let Some(long) = word.strip_prefix("--") {
+                assert!(
+                    arguments.any(|flag| flag.get_long() == Some(long)),
+                    "{line}"
+                );
+            } else if let Some(short) = word.strip_prefix('-') {
+                assert!(
+                    arguments.any(|flag| flag.get_short() == short.chars().next()),
+                    "{line}"
+                );
+            } else {
+                command = command.find_subcommand(word).expect(&line);
+            }
+        }
+    }
+}
