@@ -7,9 +7,9 @@ use problem::Problem;
 
 use crate::{
     choice::Choice,
+    container::LocalContainer,
     files::{Files, OverrideFile, Selection},
     plan::Plan,
-    programs::LocalContainer,
     project::{ComposeService, Mount, Project},
 };
 

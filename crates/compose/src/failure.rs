@@ -1,6 +1,10 @@
 //! The error of this crate.
 
+use docker::EngineError;
 use problem::Problem;
+
+/// What `docker` and Compose say, in lower case, to a user who may not open the engine's socket.
+const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
 
 /// Reason for which the command cannot go on.
 #[derive(Debug)]
@@ -23,5 +27,61 @@ impl Failure {
 
     pub(crate) fn usage(text: impl Into<String>) -> Self {
         Self::Usage(text.into())
+    }
+}
+
+/// Returns the failure of a request to the engine.
+pub(crate) fn engine_failure(what: &str, error: &EngineError) -> Failure {
+    failure(what, &cause_of(error))
+}
+
+/// Has the engine's whole message, whose end is often the reason, and not the path of the request.
+pub(crate) fn cause_of(error: &EngineError) -> String {
+    let (message, status) = match error {
+        EngineError::NotFound { message, .. } => (message, 404),
+        EngineError::Status {
+            message, status, ..
+        } => (message, status.as_u16()),
+        _ => return error.to_string(),
+    };
+    format!(
+        "{} (engine, status {status})",
+        message.trim().replace('\n', " ")
+    )
+}
+
+/// Returns the failure of a call of `docker` or Compose, whose message is the `cause`.
+pub(crate) fn failure(what: &str, cause: &str) -> Failure {
+    let problem = Problem::failed("compose", what);
+    // That message quotes the whole request, which would hide the remedy.
+    if cause.to_lowercase().contains(SOCKET_DENIED) {
+        let problem = problem.because("this user has no permission to use Docker's socket");
+        return Failure::of(problem.fix("repeat the command with sudo"));
+    }
+    Failure::of(problem.because(cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_denied_socket_gets_the_hint_at_sudo() {
+        let advises_sudo = |cause: &str| match failure("cannot list the containers", cause) {
+            Failure::Failed(problem) => problem.advice().contains("sudo"),
+            Failure::Usage(text) => panic!("{text}"),
+        };
+        for cause in [
+            "Got permission denied while trying to connect to the Docker daemon socket at unix:///var/run/docker.sock",
+            "permission denied while trying to connect to the docker API at unix:///var/run/docker.sock",
+        ] {
+            assert!(advises_sudo(cause), "{cause}");
+        }
+        for cause in [
+            "Cannot connect to the Docker daemon at unix:///var/run/docker.sock. Is the docker daemon running?",
+            "exec /entrypoint.sh: permission denied",
+        ] {
+            assert!(!advises_sudo(cause), "{cause}");
+        }
     }
 }

@@ -8,10 +8,10 @@ use host::text::some_of;
 use problem::Problem;
 
 use crate::{
+    container::LocalContainer,
     data::{refusals, rule},
     objection::{Code, Objection},
     plan::Plan,
-    programs::LocalContainer,
 };
 
 const PART: &str = "compose";

@@ -8,7 +8,7 @@ use docker::is_for_logs_or_sockets;
 use documents::{Home, Instance};
 
 use crate::{
-    objection::Code, plan::Plan, programs::LocalContainer, project::Mount, storage::Files,
+    container::LocalContainer, objection::Code, plan::Plan, project::Mount, storage::Files,
 };
 
 impl<'a> Plan<'a> {

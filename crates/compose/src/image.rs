@@ -9,8 +9,8 @@ use docker::{DockerClient, within};
 
 use crate::{
     Failure,
+    failure::{cause_of, failure},
     process::TIMEOUT,
-    programs::{cause_of, failure},
 };
 
 /// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for

@@ -12,11 +12,13 @@
 pub mod addresses;
 mod builds;
 pub mod choice;
+pub mod container;
 mod contents;
 pub mod coverage;
 mod data;
 pub mod deploy;
 pub mod differences;
+pub mod engine;
 mod failure;
 pub mod files;
 pub mod guards;

@@ -12,7 +12,7 @@ use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 
 use crate::{
     choice::{Choice, StandInChoice},
-    programs::LocalContainer,
+    container::LocalContainer,
     project::Project,
     storage::{Usage, renew},
 };

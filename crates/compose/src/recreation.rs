@@ -17,10 +17,10 @@ use net::linux::stand_in::port_text;
 
 use crate::{
     choice::Guesses,
+    container::LocalContainer,
     image,
     links::Meaning,
     plan::{Drawback, Plan},
-    programs::LocalContainer,
 };
 
 /// The containers that are recreated for a drawback.

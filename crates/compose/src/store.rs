@@ -15,9 +15,10 @@ use serde_json::json;
 use crate::{
     Failure,
     choice::Choice,
+    container::LocalContainer,
+    failure::{engine_failure, failure},
     plan::Plan,
     process::TIMEOUT,
-    programs::{LocalContainer, engine_failure, failure},
     project::Project,
     storage::Place,
 };

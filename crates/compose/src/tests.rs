@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 use crate::{
     addresses,
     choice::Choice,
+    container::LocalContainer,
     guards,
     objection::{Code, ObjectionId},
     override_file,
     plan::{ClusterFacts, Plan},
-    programs::LocalContainer,
     project::Project,
     storage::{Contents, Files, Place},
 };

@@ -11,10 +11,12 @@ use tokio::time::timeout;
 use crate::{
     Failure,
     choice::Choice,
+    container::LocalContainer,
     contents::{self, archive_has_data},
+    engine::{self, project_label},
+    failure::{cause_of, engine_failure},
     image, plan,
     process::TIMEOUT,
-    programs::{self, LocalContainer, cause_of, engine_failure, project_label},
     project::Project,
     storage::{Contents, Files, Place, Survey, Usage},
 };
@@ -126,7 +128,7 @@ async fn strangers(
         return strangers;
     }
     // Trouble with the containers of others must not stop this project.
-    for other in programs::containers_with_mounts(docker, &paths)
+    for other in engine::containers_with_mounts(docker, &paths)
         .await
         .unwrap_or_default()
     {

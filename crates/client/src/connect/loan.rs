@@ -11,7 +11,7 @@ use std::{
 
 use api::schema::StandInDirectory;
 use catalog::Protocol;
-use compose::programs;
+use compose::engine;
 use guest::Serving;
 use net::linux::stand_in::{Message, StandInChannel, UNWANTED, VERSION};
 use problem::{Problem, shell_word};
@@ -42,7 +42,7 @@ pub(super) async fn lend(
     let failure = |error| failure(service, port.1, &error);
     let directory = match directory.container == host::container::own_id() {
         true => directory.path.clone(),
-        false => match programs::host_path(&programs::docker(), directory).await {
+        false => match engine::host_path(&engine::docker(), directory).await {
             Ok(path) => path,
             Err(failure) if rustix::process::geteuid().is_root() => return Err(failure.into()),
             // This user may not ask the engine.

@@ -10,8 +10,8 @@ use docker::is_for_logs_or_sockets;
 
 use super::remote::RemoteData;
 use crate::{
+    container::LocalContainer,
     plan::Plan,
-    programs::LocalContainer,
     project::Mount,
     storage::{Contents, Files, Place, Usage},
 };

@@ -10,8 +10,11 @@ use futures_util::future::join_all;
 
 use crate::{
     Failure,
+    container::LocalContainer,
+    engine,
+    failure::{cause_of, engine_failure, failure},
     process::run_to_end,
-    programs::{self, Compose, LocalContainer, cause_of, engine_failure, failure},
+    programs::Compose,
     project::ComposeService,
 };
 
@@ -49,7 +52,7 @@ impl Engine {
 
     /// The containers of these services, running or not.
     pub async fn containers(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
-        let mut containers = programs::containers(&self.docker, &self.project).await?;
+        let mut containers = engine::containers(&self.docker, &self.project).await?;
         containers.retain(|container| services.contains(&container.service.as_str()));
         Ok(containers)
     }

@@ -10,11 +10,7 @@ use documents::selection::SHORT_ID_CHARS;
 use problem::Problem;
 
 use super::{engine::Engine, release::Release};
-use crate::{
-    Failure,
-    process::run_for_messages,
-    programs::{LocalContainer, failure},
-};
+use crate::{Failure, container::LocalContainer, failure::failure, process::run_for_messages};
 
 /// Returns the IDs of the outdated containers.
 pub async fn outdated(engine: &Engine, release: &Release<'_>) -> Result<BTreeSet<String>, Failure> {

@@ -7,8 +7,8 @@ use documents::{Instance, Transport};
 
 use super::settings::GRACE_PERIOD;
 use crate::{
+    container::LocalContainer,
     plan::Plan,
-    programs::LocalContainer,
     project::{ComposeService, Project},
 };
 

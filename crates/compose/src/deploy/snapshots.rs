@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use super::engine::Engine;
 use crate::{
     Failure,
-    programs::{LocalContainer, SERVICE, engine_failure, project_label},
+    container::{LocalContainer, SERVICE},
+    engine::project_label,
+    failure::engine_failure,
 };
 
 /// Beginning of the names of the images.

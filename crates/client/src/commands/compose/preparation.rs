@@ -6,13 +6,14 @@ use api::schema::{EngineIdentity, Inventories, StandInDirectory};
 use compose::{
     addresses::Addresses,
     choice::Choice,
-    coverage,
+    container::LocalContainer,
+    coverage, engine,
     files::{Files, OverrideFile},
     guards,
     objection::Objection,
     override_file,
     plan::{ClusterFacts, Plan},
-    programs::{self, Compose, LocalContainer, Validated},
+    programs::{Compose, Validated},
     project::Project,
     store::{self, Store},
     volumes,
@@ -62,7 +63,7 @@ impl Source {
         let project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
         Ok(Self {
-            docker: programs::docker(),
+            docker: engine::docker(),
             compose,
             files,
             project,
@@ -87,7 +88,7 @@ impl Facts {
         require_own_engine(docker, options).await?;
         // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
         let ask_engine = async {
-            let containers = programs::containers(docker, &project.name).await?;
+            let containers = engine::containers(docker, &project.name).await?;
             Ok((containers, Store::open(docker, &project.name).await?))
         };
         let engine: Result<_, compose::Failure> = ask_engine.await;
@@ -108,8 +109,8 @@ impl Facts {
         if last.is_none_or(|last| !services.is_subset(&last.services)) {
             cluster.inventories = agent.inventories(&project.name).await?.unwrap_or_default();
         }
-        programs::describe_networks(docker, project).await;
-        let directory = programs::host_path(docker, &directory).await?;
+        engine::describe_networks(docker, project).await;
+        let directory = engine::host_path(docker, &directory).await?;
         warn(volumes::find_data(docker, project, &services, last, &containers).await?);
         let profiles = options.profiles(last);
         let active = compose.active(project, files, &profiles).await;
@@ -236,7 +237,7 @@ pub(super) async fn require_own_engine(
     if let Ok(agent) = Agent::of(&options.connection)
         && let Ok(EngineIdentity { identity }) = agent.engine().await
     {
-        programs::require_engine(docker, &identity).await?;
+        engine::require_engine(docker, &identity).await?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use compose::{deploy::snapshots::Snapshot, programs::LocalContainer};
+use compose::{container::LocalContainer, deploy::snapshots::Snapshot};
 use docker::ContainerState;
 use documents::selection::short_id;
 

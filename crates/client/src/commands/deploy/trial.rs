@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use compose::programs::LocalContainer;
+use compose::container::LocalContainer;
 use tokio::time::Instant;
 use traffic::InstanceTraffic;
 

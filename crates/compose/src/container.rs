@@ -1,0 +1,193 @@
+//! A container of the project, as far as decisions depend on it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use catalog::Timestamp;
+use discovery::docker::{
+    choice::FILES,
+    project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
+};
+use docker::{ContainerMount, ContainerState, Description, HealthState};
+use documents::selection::short_id;
+
+use crate::{
+    contents::{may_hold_data, resolved},
+    storage::{Place, Usage},
+    targets,
+};
+
+/// Compose's label with the name of a container's service.
+pub(crate) const SERVICE: &str = "com.docker.compose.service";
+
+/// A container of the project on this host, running or not.
+#[derive(Debug, Clone, Default)]
+pub struct LocalContainer {
+    /// Its ID as an instance.
+    pub id: String,
+    pub name: String,
+    pub service: String,
+    pub is_stand_in: bool,
+    /// Whether it runs, is paused, or waits for a restart.
+    pub is_running: bool,
+    pub status: ContainerState,
+    pub exit_code: i64,
+    /// Number of restarts by the engine.
+    pub restarts: u64,
+    /// The state of its `healthcheck`.
+    pub health: HealthState,
+    /// Output of the last run of that check.
+    pub health_output: String,
+    pub(crate) exposes_ports: bool,
+    /// Whether it has a published port or a fixed address.
+    pub has_fixed_place: bool,
+    pub has_writable_mount: bool,
+    /// The places in which it may store data.
+    pub(crate) usages: Vec<Usage>,
+    /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
+    pub(crate) path_variables: Vec<(String, String)>,
+    /// Its start if it runs, or else its end; `None` if it has never run.
+    pub(crate) last_run: Option<Timestamp>,
+    /// ID of a volume for data without a name, such as one that only its image declares.
+    pub anonymous_volume: Option<String>,
+    /// Whether it has the labels that an override file gives to a local service.
+    pub has_labels: bool,
+    /// The services that these labels announce.
+    pub announced: Vec<String>,
+    pub is_accepted_copy: bool,
+    /// Time of its creation, in RFC 3339.
+    pub created: String,
+    /// The files with which Compose has created it.
+    pub files: Vec<PathBuf>,
+    /// Compose recreates it when the settings of its service have another hash.
+    pub(crate) hash: String,
+    pub image: Option<String>,
+    pub(crate) entrypoint: Vec<String>,
+    /// The names that an override file has linked, each with its [target](crate::links).
+    pub(crate) links: BTreeMap<String, String>,
+    /// The targets among its aliases.
+    pub(crate) targets: BTreeSet<String>,
+    /// Its present addresses.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The addresses in its settings.
+    pub(crate) fixed_addresses: Vec<IpAddr>,
+}
+
+impl LocalContainer {
+    pub(crate) fn new(project: &str, container: &Description) -> Self {
+        let (state, config) = (&container.state, &container.config);
+        let (networks, mounts) = (&container.network_settings, container.mounts());
+        let label = |name| config.label(name).unwrap_or_default();
+        let created = time(&container.created).unwrap_or(Timestamp::EPOCH);
+        let fixed_addresses: Vec<_> = networks.fixed_addresses().collect();
+        Self {
+            id: short_id(&container.id).to_owned(),
+            name: container.name().to_owned(),
+            service: label(SERVICE).to_owned(),
+            is_stand_in: config.label(STAND_IN).is_some(),
+            is_running: state.running,
+            status: state.status.clone(),
+            exit_code: state.exit_code,
+            restarts: container.restart_count,
+            health: state.health.status,
+            health_output: state.health.output().to_owned(),
+            exposes_ports: container.exposes_ports(),
+            has_fixed_place: container.publishes_ports() || !fixed_addresses.is_empty(),
+            has_writable_mount: mounts
+                .iter()
+                .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
+            usages: mounts
+                .iter()
+                .filter_map(|mount| usage(label(SERVICE), mount, created))
+                .collect(),
+            path_variables: path_variables(&config.env),
+            last_run: time(&state.started_at).max(time(&state.finished_at)),
+            anonymous_volume: mounts
+                .iter()
+                .find(|mount| mount.is_data_volume() && mount.is_anonymous())
+                .map(|mount| mount.name.clone()),
+            has_labels: config.label(NAME).is_some(),
+            announced: label(SERVICES)
+                .split_terminator(',')
+                .map(str::to_owned)
+                .collect(),
+            is_accepted_copy: label(DATA) == ACCEPTED_COPY,
+            created: container.created.clone(),
+            files: label(FILES).split(',').map(PathBuf::from).collect(),
+            hash: label("com.docker.compose.config-hash").to_owned(),
+            image: config.image.clone(),
+            entrypoint: config.entrypoint.clone(),
+            links: networks
+                .links()
+                .filter_map(|link| targets::parse_link(link, project))
+                .collect(),
+            targets: networks
+                .aliases()
+                .filter_map(|alias| targets::parse_alias(alias, project))
+                .collect(),
+            addresses: networks.addresses().collect(),
+            fixed_addresses,
+        }
+    }
+
+    /// Whether Compose has created it without the settings of an override file.
+    pub fn is_uncovered(&self) -> bool {
+        !self.has_labels && !self.is_stand_in
+    }
+
+    /// Whether its program exists now.
+    pub fn is_up(&self) -> bool {
+        self.is_running && self.status != ContainerState::Restarting
+    }
+
+    pub fn has_succeeded(&self) -> bool {
+        self.status == ContainerState::Exited && self.exit_code == 0
+    }
+
+    /// The tag of its image; empty if it has none.
+    pub(crate) fn version(&self) -> &str {
+        let last_part = self
+            .image
+            .as_deref()
+            .and_then(|image| image.rsplit('/').next());
+        let tag = last_part.and_then(|part| part.rsplit_once(':'));
+        tag.map_or("", |(_, tag)| tag)
+    }
+}
+
+/// Returns `None` for a mount that holds no data.
+fn usage(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<Usage> {
+    let source = Path::new(&mount.source);
+    let place = if mount.is_writable_bind() && may_hold_data(source) {
+        Place::Path(resolved(source))
+    } else if !mount.is_data_volume() {
+        return None;
+    } else if mount.is_anonymous() {
+        Place::Anonymous(mount.name.clone())
+    } else {
+        Place::Volume(mount.name.clone())
+    };
+    Some(Usage {
+        service: service.to_owned(),
+        path: mount.destination.clone(),
+        place,
+        since,
+        is_former: false,
+    })
+}
+
+fn path_variables(environment: &[String]) -> Vec<(String, String)> {
+    let variables = environment.iter().filter_map(|entry| entry.split_once('='));
+    let paths = variables.filter(|(name, value)| name.contains("DATA") && value.starts_with('/'));
+    paths
+        .map(|(name, path)| (name.to_owned(), path.to_owned()))
+        .collect()
+}
+
+/// The engine gives the year 1 for "never".
+fn time(text: &str) -> Option<Timestamp> {
+    text.parse().ok().filter(|time| *time > Timestamp::EPOCH)
+}

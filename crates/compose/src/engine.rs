@@ -1,0 +1,114 @@
+//! What this host's engine has of a project: containers, networks, volumes, the stored choice and the image of stand-ins.
+
+use std::path::Path;
+
+use docker::{Description, DockerClient, Filter};
+use documents::StandInDirectory;
+use problem::Problem;
+
+use crate::{
+    Failure, container::LocalContainer, failure::engine_failure, process::TIMEOUT, project::Project,
+};
+
+/// Leaves out the containers of `docker compose run`.
+const NO_ONE_OFF: Filter<'_> = Filter::Label("com.docker.compose.oneoff=False");
+
+/// Returns the client for all requests of one command.
+pub fn docker() -> DockerClient {
+    DockerClient::of_command_line(TIMEOUT)
+}
+
+/// The label that Compose gives to all things of a project, with its value.
+pub(crate) fn project_label(project: &str) -> String {
+    format!("com.docker.compose.project={project}")
+}
+
+pub async fn containers(
+    docker: &DockerClient,
+    project: &str,
+) -> Result<Vec<LocalContainer>, Failure> {
+    let label = project_label(project);
+    let described = describe_all(docker, &[Filter::Label(&label), NO_ONE_OFF]).await?;
+    let local = |container| LocalContainer::new(project, container);
+    Ok(described.iter().map(local).collect())
+}
+
+/// Returns the running containers of all projects that have a mount at one of these paths.
+pub(crate) async fn containers_with_mounts(
+    docker: &DockerClient,
+    paths: &[&str],
+) -> Result<Vec<LocalContainer>, Failure> {
+    let mut filters = vec![Filter::Running, NO_ONE_OFF];
+    filters.extend(paths.iter().copied().map(Filter::MountAt));
+    let described = describe_all(docker, &filters).await?;
+    let local = |container| LocalContainer::new("", container);
+    Ok(described.iter().map(local).collect())
+}
+
+/// Fails if `docker` leads to another engine than the one with this identity, which the agent watches.
+pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Result<(), Failure> {
+    // The other requests report an engine that is away.
+    let own = docker.info().await.unwrap_or_default().identity();
+    if own
+        .iter()
+        .zip(identity)
+        .all(|(own, watched)| own == watched)
+    {
+        return Ok(());
+    }
+    let problem = Problem::failed("compose", "`docker` leads to another engine than the agent watches, so nothing was changed")
+        .because(format!("it reaches {}, and the agent {}", own.join(" "), identity.join(" ")))
+        .fix("run the command on the engine's host, with an agent that watches it; or unset DOCKER_HOST and DOCKER_CONTEXT, and run `docker context use default`");
+    Err(Failure::of(problem))
+}
+
+/// Adds the subnets of the external networks in which a service has a fixed address.
+pub async fn describe_networks(docker: &DockerClient, project: &mut Project) {
+    for key in project.undescribed_networks() {
+        // `up` reports a missing network.
+        if let Some(network) = project.networks.get_mut(&key)
+            && let Ok(described) = docker.network(&network.name).await
+        {
+            network.add_description(&described);
+        }
+    }
+}
+
+/// Returns the path at which the engine finds the agent's directory for stand-ins.
+pub async fn host_path(
+    docker: &DockerClient,
+    directory: &StandInDirectory,
+) -> Result<String, Failure> {
+    let agent = match &directory.container {
+        Some(id) => describe_all(docker, &[Filter::Id(id)]).await?.pop(),
+        None => None,
+    };
+    // An engine that does not know the agent's container runs in it too.
+    let Some(agent) = agent else {
+        return Ok(directory.path.clone());
+    };
+    let mounts = agent.mounts();
+    let covering = mounts.iter().filter_map(|mount| {
+        let rest = Path::new(&directory.path)
+            .strip_prefix(&mount.destination)
+            .ok()?;
+        Some((Path::new(&mount.source), rest))
+    });
+    match covering.min_by_key(|(_, rest)| rest.as_os_str().len()) {
+        Some((source, rest)) if source.is_absolute() => Ok(source.join(rest).display().to_string()),
+        _ => {
+            let problem = Problem::failed("agent", "stand-ins cannot reach the agent's container")
+                .because(format!("{} is in no volume", directory.path))
+                .fix("start it with a volume for its state directory: -v sidecar:/var/lib/sidecar");
+            Err(Failure::of(problem))
+        }
+    }
+}
+
+async fn describe_all(
+    docker: &DockerClient,
+    filters: &[Filter<'_>],
+) -> Result<Vec<Description>, Failure> {
+    let described = docker.describe_all(filters).await;
+    described.map_err(|error| engine_failure("cannot list the containers of this host", &error))
+}
