@@ -13,15 +13,18 @@ use documents::{Instance, ProjectPart};
 use serde_json::{Value, json};
 
 use crate::{
-    addresses,
-    choice::Choice,
-    container::LocalContainer,
-    guards,
-    objection::{Code, ObjectionId},
-    override_file,
-    plan::{ClusterFacts, Plan},
-    project::Project,
-    storage::{Contents, Files, Place},
+    data::guards,
+    override_file::{self, addresses},
+    plan::{
+        ClusterFacts, Plan,
+        choice::Choice,
+        objection::{Code, ObjectionId},
+    },
+    project::{
+        Project,
+        container::LocalContainer,
+        storage::{Contents, Files, Place},
+    },
 };
 
 /// Services are in the default network unless they name others.
@@ -429,7 +432,7 @@ fn differences_from_one_host_are_named() {
     ] {
         let (project, cluster) = (project(json!({ "web": {}, "other": other })), cluster(&[]));
         let plan = Plan::new(&project, names(chosen), None, &cluster, &[]);
-        let notes = crate::differences::notes(&plan).concat();
+        let notes = crate::plan::differences::notes(&plan).concat();
         assert!(notes.contains(expected), "{notes}");
         assert_eq!(notes.is_empty(), expected.is_empty(), "{notes}");
     }

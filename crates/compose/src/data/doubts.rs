@@ -4,7 +4,7 @@ use host::text::some_of;
 use problem::Problem;
 use routes::DATA_PART;
 
-use crate::{plan::Plan, storage::Files};
+use crate::{plan::Plan, project::storage::Files};
 
 /// Maximum number of hosts that a warning names.
 const NAMED_MAX: usize = 8;

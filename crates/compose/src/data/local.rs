@@ -2,8 +2,10 @@
 
 use crate::{
     plan::Plan,
-    project::Project,
-    storage::{Files, Place, Usage, renew},
+    project::{
+        Project,
+        storage::{Files, Place, Usage, renew},
+    },
 };
 
 /// Maximum number of former usages that a choice keeps. Each release directory adds some.

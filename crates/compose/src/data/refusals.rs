@@ -8,10 +8,14 @@ use super::{
     rule::{Gap, Hazard},
 };
 use crate::{
-    objection::{Code, Objection},
-    plan::Plan,
-    project::Mount,
-    storage::{Place, Usage},
+    plan::{
+        Plan,
+        objection::{Code, Objection},
+    },
+    project::{
+        Mount,
+        storage::{Place, Usage},
+    },
 };
 
 const PART: &str = "compose";

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use discovery::docker::{choice::DataService, inventory::Inventory};
 
-use crate::{plan::Plan, storage::Place};
+use crate::{plan::Plan, project::storage::Place};
 
 /// The data that the callers of a service use, on another host.
 #[derive(Debug)]

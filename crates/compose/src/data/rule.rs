@@ -10,10 +10,12 @@ use docker::is_for_logs_or_sockets;
 
 use super::remote::RemoteData;
 use crate::{
-    container::LocalContainer,
     plan::Plan,
-    project::Mount,
-    storage::{Contents, Files, Place, Usage},
+    project::{
+        Mount,
+        container::LocalContainer,
+        storage::{Contents, Files, Place, Usage},
+    },
 };
 
 /// Engines give the time of a volume in whole seconds, and the clocks of two hosts differ a little.

@@ -9,13 +9,10 @@ use docker::{DockerClient, EngineError};
 use futures_util::future::join_all;
 
 use crate::{
-    Failure,
-    container::LocalContainer,
-    engine,
+    Failure, engine,
     failure::{cause_of, engine_failure, failure},
-    process::run_to_end,
-    programs::Compose,
-    project::ComposeService,
+    programs::{Compose, process::run_to_end},
+    project::{ComposeService, container::LocalContainer},
 };
 
 /// Number of lines of a failed container's log that are shown.

@@ -10,7 +10,10 @@ use documents::selection::SHORT_ID_CHARS;
 use problem::Problem;
 
 use super::{engine::Engine, release::Release};
-use crate::{Failure, container::LocalContainer, failure::failure, process::run_for_messages};
+use crate::{
+    Failure, failure::failure, programs::process::run_for_messages,
+    project::container::LocalContainer,
+};
 
 /// Returns the IDs of the outdated containers.
 pub async fn outdated(engine: &Engine, release: &Release<'_>) -> Result<BTreeSet<String>, Failure> {

@@ -5,7 +5,7 @@ use std::{io, process::Stdio};
 use tokio::process::Command;
 
 use super::{engine::Engine, release::Release};
-use crate::{Failure, failure::failure, image};
+use crate::{Failure, engine::image, failure::failure};
 
 /// The user's wishes.
 #[derive(Debug, Clone, Copy)]

@@ -7,9 +7,8 @@ use documents::{Instance, Transport};
 
 use super::settings::GRACE_PERIOD;
 use crate::{
-    container::LocalContainer,
     plan::Plan,
-    project::{ComposeService, Project},
+    project::{ComposeService, Project, container::LocalContainer},
 };
 
 /// The project as it is to run on this host.

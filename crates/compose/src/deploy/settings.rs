@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use host::values::parse_duration;
 
-use crate::{
-    project::ComposeService,
+use crate::project::{
+    ComposeService,
     sections::{Condition, Order},
 };
 

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use super::engine::Engine;
 use crate::{
     Failure,
-    container::{LocalContainer, SERVICE},
     engine::project_label,
     failure::engine_failure,
+    project::container::{LocalContainer, SERVICE},
 };
 
 /// Beginning of the names of the images.

@@ -11,7 +11,7 @@ use super::{
     order,
     release::{Release, Step},
 };
-use crate::{container::LocalContainer, sections::Order};
+use crate::project::{container::LocalContainer, sections::Order};
 
 /// The difference between the containers and the release.
 #[derive(Debug, Default)]

@@ -4,10 +4,12 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::{
-    coverage::*,
-    files::{Files, OverrideFile},
-    store::last_choice,
-    variables::Variables,
+    engine::store::last_choice,
+    override_file::coverage::*,
+    programs::{
+        files::{Files, OverrideFile},
+        variables::Variables,
+    },
 };
 
 fn running(service: &str, has_labels: bool) -> LocalContainer {

@@ -4,7 +4,7 @@ use catalog::Timestamp;
 use discovery::docker::{choice::DataService, inventory::Inventory};
 
 use super::*;
-use crate::storage::Usage;
+use crate::project::storage::Usage;
 
 /// A source with a slash is a directory, and an empty one an anonymous volume.
 fn place(source: &str) -> Place {

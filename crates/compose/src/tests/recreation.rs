@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     plan::Drawback,
-    targets::{self, PROJECT_VARIABLE},
+    project::targets::{self, PROJECT_VARIABLE},
 };
 
 /// The containers that `up` makes of an override file. Their settings stand for their hash.

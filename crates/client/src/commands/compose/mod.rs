@@ -9,7 +9,11 @@ pub(super) mod preparation;
 pub(super) mod report;
 
 use clap::Args;
-use compose::{coverage, files::Selection, image, store::Store};
+use compose::{
+    engine::{image, store::Store},
+    override_file::coverage,
+    programs::files::Selection,
+};
 use host::text::some_of;
 use problem::Problem;
 

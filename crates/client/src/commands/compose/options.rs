@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::PathBuf};
 
 use clap::Args;
-use compose::{choice::Choice, project::Project};
+use compose::{plan::choice::Choice, project::Project};
 use host::suggest::similar;
 
 use crate::{

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::schema::{EngineIdentity, Inventories, StandInDirectory};
 use compose::{
-    addresses::Addresses,
-    choice::Choice,
-    container::LocalContainer,
-    coverage, engine,
-    files::{Files, OverrideFile},
-    guards,
-    objection::Objection,
-    override_file,
-    plan::{ClusterFacts, Plan},
-    programs::{Compose, Validated},
-    project::Project,
-    store::{self, Store},
-    volumes,
+    data::guards,
+    engine::{
+        self,
+        store::{self, Store},
+        volumes,
+    },
+    override_file::{self, addresses::Addresses, coverage},
+    plan::{ClusterFacts, Plan, choice::Choice, objection::Objection},
+    programs::{
+        Compose, Validated,
+        files::{Files, OverrideFile},
+    },
+    project::{Project, container::LocalContainer},
 };
 use discovery::SourceName;
 use docker::DockerClient;

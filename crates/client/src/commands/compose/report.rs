@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use api::schema::{InstanceStatus, Mode};
 use cluster::data_homes::older_agents_problem;
 use compose::{
-    coverage, differences,
-    files::{Files, OverrideFile, Selection},
-    image,
-    plan::{Drawback, Plan},
-    programs::Compose,
+    engine::image,
+    override_file::coverage,
+    plan::{Drawback, Plan, differences},
+    programs::{
+        Compose,
+        files::{Files, OverrideFile, Selection},
+    },
 };
 use host::text::some_of;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::schema::InstanceDetail;
 use catalog::Status;
-use compose::container::LocalContainer;
+use compose::project::container::LocalContainer;
 use docker::HealthState;
 use host::values::print_duration;
 use problem::Problem;

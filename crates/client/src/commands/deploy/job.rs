@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use compose::container::LocalContainer;
+use compose::project::container::LocalContainer;
 use docker::ContainerState;
 use tokio::time::Instant;
 

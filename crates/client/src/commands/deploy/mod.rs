@@ -33,7 +33,7 @@ use compose::{
         snapshots::{self, Snapshot},
         steps::Changes,
     },
-    image,
+    engine::image,
 };
 use host::{text::some_of, values::parse_duration};
 use problem::Problem;

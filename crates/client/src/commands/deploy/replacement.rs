@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use compose::{container::LocalContainer, deploy::snapshots::Snapshot};
+use compose::{deploy::snapshots::Snapshot, project::container::LocalContainer};
 use docker::ContainerState;
 use documents::selection::short_id;
 

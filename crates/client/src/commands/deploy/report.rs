@@ -4,12 +4,12 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Instance;
 use compose::{
-    container::LocalContainer,
     deploy::{
         release::{Release, Step},
         steps::Changes,
     },
-    files::OverrideFile,
+    programs::files::OverrideFile,
+    project::container::LocalContainer,
 };
 use host::text::{counted, some_of};
 use problem::Problem;

@@ -7,12 +7,12 @@ use std::{
 };
 
 use compose::{
-    container::LocalContainer,
     deploy::{
         engine::Engine,
         release::{Release, Step},
         snapshots::Snapshot,
     },
+    project::container::LocalContainer,
 };
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
 use api::schema::{Instance, TurnOutcome, WaitOutcome};
-use compose::container::LocalContainer;
+use compose::project::container::LocalContainer;
 use futures_util::future::try_join_all;
 use host::{text::counted, values::print_duration};
 use problem::Problem;

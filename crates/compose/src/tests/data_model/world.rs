@@ -7,7 +7,12 @@ use discovery::docker::{choice::DataService, inventory::Inventory};
 use documents::{Home, Homes};
 
 use super::*;
-use crate::{coverage::is_stray, plan, storage::Usage, store, volumes};
+use crate::{
+    engine::{store, volumes},
+    override_file::coverage::is_stray,
+    plan,
+    project::storage::Usage,
+};
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
 const HOST_NAMES: [&str; 2] = ["one", "two"];

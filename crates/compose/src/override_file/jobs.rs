@@ -8,7 +8,10 @@ use std::collections::BTreeSet;
 use discovery::docker::project::JOB;
 use serde_json::json;
 
-use crate::{image, override_entry::Entry, plan::Plan, project::Project, stand_in::LOCK_COMMAND};
+use crate::{
+    engine::image, override_file::override_entry::Entry, plan::Plan, project::Project,
+    stand_in::LOCK_COMMAND,
+};
 
 impl Plan<'_> {
     /// Whether a service is a job that runs here, and takes its lock first.

@@ -12,7 +12,7 @@ use host::{
 };
 use problem::Problem;
 
-use crate::{Failure, choice::Choice, variables::Variables};
+use crate::{Failure, plan::choice::Choice, programs::variables::Variables};
 
 /// Files that Compose reads by default: the first that exists of each list.
 const MAIN_NAMES: [&str; 4] = [

@@ -6,11 +6,9 @@ use discovery::docker::project::{NAME, STAND_IN};
 use problem::Problem;
 
 use crate::{
-    choice::Choice,
-    container::LocalContainer,
-    files::{Files, OverrideFile, Selection},
-    plan::Plan,
-    project::{ComposeService, Mount, Project},
+    plan::{Plan, choice::Choice},
+    programs::files::{Files, OverrideFile, Selection},
+    project::{ComposeService, Mount, Project, container::LocalContainer},
 };
 
 /// Marks the services that run without being asked for, although they are in a profile. They need a name like all others.

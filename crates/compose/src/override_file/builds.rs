@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::{
-    override_entry::Entry,
+    override_file::override_entry::Entry,
     plan::Plan,
-    sections::{Build, Copied},
+    project::sections::{Build, Copied},
 };
 
 /// Key of a build with further contexts.

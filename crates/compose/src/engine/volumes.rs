@@ -10,15 +10,16 @@ use tokio::time::timeout;
 
 use crate::{
     Failure,
-    choice::Choice,
-    container::LocalContainer,
-    contents::{self, archive_has_data},
-    engine::{self, project_label},
+    engine::{self, image, project_label},
     failure::{cause_of, engine_failure},
-    image, plan,
-    process::TIMEOUT,
-    project::Project,
-    storage::{Contents, Files, Place, Survey, Usage},
+    plan::{self, choice::Choice},
+    programs::process::TIMEOUT,
+    project::{
+        Project,
+        container::LocalContainer,
+        contents::{self, archive_has_data},
+        storage::{Contents, Files, Place, Survey, Usage},
+    },
 };
 
 /// Path of a volume in the container through which it is read.

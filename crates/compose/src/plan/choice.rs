@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{objection::ObjectionId, storage::Usage};
+use crate::{plan::objection::ObjectionId, project::storage::Usage};
 
 /// Beginning of the line with the choice. A later format needs to read this one.
 const MARK: &str = "# sidecar-compose-1: ";

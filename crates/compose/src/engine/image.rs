@@ -10,7 +10,7 @@ use docker::{DockerClient, within};
 use crate::{
     Failure,
     failure::{cause_of, failure},
-    process::TIMEOUT,
+    programs::process::TIMEOUT,
 };
 
 /// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for

@@ -6,7 +6,7 @@ use catalog::Timestamp;
 use docker::is_scratch_path;
 use serde::Deserialize;
 
-use crate::{
+use crate::project::{
     contents::{may_hold_data, resolved},
     sections::Volumes,
     storage::{Place, Usage},

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     plan::Plan,
-    targets::{alias, by_name, sides},
+    project::targets::{alias, by_name, sides},
 };
 
 /// The meaning of a host name for one caller.

@@ -1,5 +1,9 @@
 //! What this host's engine has of a project: containers, networks, volumes, the stored choice and the image of stand-ins.
 
+pub mod image;
+pub mod store;
+pub mod volumes;
+
 use std::path::Path;
 
 use docker::{Description, DockerClient, Filter};
@@ -7,7 +11,10 @@ use documents::StandInDirectory;
 use problem::Problem;
 
 use crate::{
-    Failure, container::LocalContainer, failure::engine_failure, process::TIMEOUT, project::Project,
+    Failure,
+    failure::engine_failure,
+    programs::process::TIMEOUT,
+    project::{Project, container::LocalContainer},
 };
 
 /// Leaves out the containers of `docker compose run`.

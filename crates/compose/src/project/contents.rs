@@ -13,7 +13,7 @@ use catalog::Timestamp;
 use discovery::docker::project::is_system_path;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::storage::{Contents, Files};
+use crate::project::storage::{Contents, Files};
 
 /// Files by which version control keeps an empty directory.
 const PLACEHOLDERS: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];

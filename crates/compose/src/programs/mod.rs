@@ -1,5 +1,9 @@
 //! Calls of Compose, which finds the engine and the project as the user's own commands do.
 
+pub mod files;
+pub(crate) mod process;
+pub mod variables;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -8,9 +12,8 @@ use std::{
 use discovery::docker::project::STAND_IN;
 use problem::{Problem, shell_word};
 
-use crate::{
-    Failure, failure::failure, files::Files, process::run, project::Project, variables::Variables,
-};
+use self::{files::Files, process::run, variables::Variables};
+use crate::{Failure, failure::failure, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];

@@ -14,7 +14,7 @@ use discovery::docker::{
 use docker::{ContainerMount, ContainerState, Description, HealthState};
 use documents::selection::short_id;
 
-use crate::{
+use crate::project::{
     contents::{may_hold_data, resolved},
     storage::{Place, Usage},
     targets,
@@ -66,7 +66,7 @@ pub struct LocalContainer {
     pub(crate) hash: String,
     pub image: Option<String>,
     pub(crate) entrypoint: Vec<String>,
-    /// The names that an override file has linked, each with its [target](crate::links).
+    /// The names that an override file has linked, each with its [target](crate::plan::links).
     pub(crate) links: BTreeMap<String, String>,
     /// The targets among its aliases.
     pub(crate) targets: BTreeSet<String>,

@@ -1,5 +1,12 @@
 //! A project, as `docker compose config --format json` prints it. Texts keep Compose's `$$` for a dollar sign.
 
+pub mod container;
+pub(crate) mod contents;
+pub(crate) mod mount;
+pub(crate) mod sections;
+pub mod storage;
+pub(crate) mod targets;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -16,8 +23,8 @@ use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-pub use crate::mount::Mount;
-use crate::{
+pub use self::mount::Mount;
+use self::{
     sections::{
         Attachment, Build, Condition, Copied, Dependency, Deploy, Healthcheck, Hook, Network, Port,
         Volume, Volumes,

@@ -16,11 +16,9 @@ use documents::Instance;
 use net::linux::stand_in::port_text;
 
 use crate::{
-    choice::Guesses,
-    container::LocalContainer,
-    image,
-    links::Meaning,
-    plan::{Drawback, Plan},
+    engine::image,
+    plan::{Drawback, Plan, choice::Guesses, links::Meaning},
+    project::container::LocalContainer,
 };
 
 /// The containers that are recreated for a drawback.

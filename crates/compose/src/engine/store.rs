@@ -14,13 +14,10 @@ use serde_json::json;
 
 use crate::{
     Failure,
-    choice::Choice,
-    container::LocalContainer,
     failure::{engine_failure, failure},
-    plan::Plan,
-    process::TIMEOUT,
-    project::Project,
-    storage::Place,
+    plan::{Plan, choice::Choice},
+    programs::process::TIMEOUT,
+    project::{Project, container::LocalContainer, storage::Place},
 };
 
 /// The volumes with choices for one project.

@@ -3,20 +3,26 @@
 //! Compose recreates a container when a setting other than `depends_on`, `build` or `profiles` changes. So the other settings
 //! of a local service and of a double do not depend on the hosts on which services run.
 
+pub mod addresses;
+pub(crate) mod builds;
+pub mod coverage;
+pub(crate) mod jobs;
+pub(crate) mod override_entry;
+pub(crate) mod recreation;
+
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::{PARTNER, PARTNERS_MAX, port_text};
 use serde_json::json;
 
+use self::{addresses::Addresses, override_entry::Entry};
 use crate::{
-    addresses::Addresses,
-    builds,
-    choice::StandInChoice,
-    image, jobs,
-    override_entry::Entry,
-    plan::Plan,
-    project::Project,
+    engine::image,
+    plan::{Plan, choice::StandInChoice},
+    project::{
+        Project,
+        targets::{PROJECT_VARIABLE, sides},
+    },
     stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
-    targets::{PROJECT_VARIABLE, sides},
 };
 
 /// Program, command and service, in the entry point of a stand-in.

@@ -8,7 +8,8 @@ use docker::is_for_logs_or_sockets;
 use documents::{Home, Instance};
 
 use crate::{
-    container::LocalContainer, objection::Code, plan::Plan, project::Mount, storage::Files,
+    plan::{Plan, objection::Code},
+    project::{Mount, container::LocalContainer, storage::Files},
 };
 
 impl<'a> Plan<'a> {

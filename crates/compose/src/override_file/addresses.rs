@@ -13,7 +13,7 @@ use docker::Pool;
 use ipnet::IpNet;
 use problem::Problem;
 
-use crate::{Failure, override_entry::Entry, plan::Plan};
+use crate::{Failure, override_file::override_entry::Entry, plan::Plan};
 
 /// The fixed addresses of the stand-ins.
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! The written form of [links](crate::links) and of their targets.
+//! The written form of [links](crate::plan::links) and of their targets.
 
 /// Compose fills this in, so that a project under another name is a stranger even with this file.
 pub(crate) const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";

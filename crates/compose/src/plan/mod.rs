@@ -6,14 +6,20 @@
 //!
 //! The services of a guest are no part of the cluster. They call each other directly, and leave the cluster's jobs to it.
 
+pub mod choice;
+pub mod differences;
+pub(crate) mod links;
+pub mod objection;
+pub(crate) mod profiles;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 
-use crate::{
-    choice::{Choice, StandInChoice},
+use self::choice::{Choice, StandInChoice};
+use crate::project::{
+    Project,
     container::LocalContainer,
-    project::Project,
     storage::{Usage, renew},
 };
 

@@ -8,10 +8,12 @@ use host::text::some_of;
 use problem::Problem;
 
 use crate::{
-    container::LocalContainer,
     data::{refusals, rule},
-    objection::{Code, Objection},
-    plan::Plan,
+    plan::{
+        Plan,
+        objection::{Code, Objection},
+    },
+    project::container::LocalContainer,
 };
 
 const PART: &str = "compose";
