@@ -9,7 +9,7 @@ use cluster::{
     sync::anti_entropy::{Message, MessageHeader},
 };
 use history::History;
-use host::state_file::StateDirectory;
+use host::files::state_file::StateDirectory;
 use serde_json::Value;
 use tokio::sync::watch;
 

@@ -19,7 +19,7 @@ use ::api::{
 use catalog::Change;
 use cluster::readiness;
 use history::collect::ClusterHistory;
-use host::{journal::Cursor, state_file::StateDirectory};
+use host::{files::state_file::StateDirectory, journal::Cursor};
 use keys::store::KeyStore;
 use net::{api_beacon, port_trouble::AgentPort};
 use problem::Reporter;

@@ -82,7 +82,7 @@ impl Agent {
         let plane = kind.name().into();
         let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
             path: directory.display().to_string(),
-            container: host::container::own_id(),
+            container: host::process::container::own_id(),
             locks: true,
         });
         (
@@ -189,7 +189,7 @@ impl Agent {
                 log_level: config.log_level.to_string(),
                 log_format: config.log_format,
                 threads: config.proxy_threads,
-                open_files: host::descriptors::limit(),
+                open_files: host::process::descriptors::limit(),
                 can_steer: self.host_tx.borrow().can_steer,
                 follows_exclusions: true,
                 options,

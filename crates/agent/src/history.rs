@@ -9,8 +9,8 @@ use history::{
     collect::{self, ClusterHistory},
 };
 use host::{
+    files::state_file::StateDirectory,
     journal::{Cursor, SharedJournal},
-    state_file::StateDirectory,
 };
 use routes::View;
 use tokio::sync::watch;

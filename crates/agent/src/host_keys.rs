@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use catalog::{LocalHost, TunnelKey};
 use cluster::peer_query::QueryResponder;
 use config::Config;
-use host::{state_file::StateDirectory, task::blocking};
+use host::{files::state_file::StateDirectory, task::blocking};
 use keys::{
     background_sync,
     exchange::{KeyServer, compat},

@@ -21,7 +21,9 @@ use cluster::{
     member_meta,
 };
 use config::{AgentFlags, Config, Purpose, advertise::advertise_address, seeds_of};
-use host::{signals::Stop, state_file::StateDirectory, task::blocking, text::some_of};
+use host::{
+    files::state_file::StateDirectory, process::signals::Stop, task::blocking, text::some_of,
+};
 use keys::{
     commands::JoinOrder,
     join::trial_join::{Admission, Candidate},

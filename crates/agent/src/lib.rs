@@ -47,8 +47,10 @@ use discovery::{Sources, docker::jobs::Jobs};
 use health::Checks;
 use host::{
     journal::{Cursor, Journal, SharedJournal},
-    process::{few_descriptors, raise_descriptor_limit},
-    signals::{Signals, Stop},
+    process::{
+        few_descriptors, raise_descriptor_limit,
+        signals::{Signals, Stop},
+    },
     version::Version,
 };
 use net::{

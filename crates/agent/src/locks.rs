@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster::locks::{Grantor, Holder, Request};
-use host::{state_file::StateDirectory, task::blocking};
+use host::{files::state_file::StateDirectory, task::blocking};
 use routes::View;
 use tokio::sync::{mpsc, watch};
 

@@ -13,7 +13,7 @@ use cluster::{
 };
 use config::{ValueOrigin, variables::STATE_DIR};
 use discovery::containers_file;
-use host::{state_file::StateDirectory, task::blocking};
+use host::{files::state_file::StateDirectory, task::blocking};
 use keys::{key_file::GossipKeys, store::command_proof};
 
 use super::Agent;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
-use host::invisible::is_invisible;
+use host::text::invisible::is_invisible;
 use keys::store::join_line_file;
 
 use super::{

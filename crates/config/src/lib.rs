@@ -38,8 +38,8 @@ use discovery::{
     docker::{EngineEndpoint, Naming},
     kubernetes::KubernetesConfig,
 };
-pub use host::log_format::LogFormat;
-use host::{invisible, suggest::Vocabulary};
+pub use host::log::log_format::LogFormat;
+use host::text::{invisible, suggest::Vocabulary};
 use keys::{
     key_file::GossipKeys,
     token::{JoinToken, SEED_PORT},

@@ -20,7 +20,7 @@ use discovery::{
     SourceName,
     docker::{EngineEndpoint, Naming},
 };
-use host::values::{parse_bool, parse_duration, parse_int, parse_list};
+use host::text::values::{parse_bool, parse_duration, parse_int, parse_list};
 use keys::{key_file::parse_key, token::JoinToken};
 use memberlist::{Keyring, Subnet};
 use net::{connector::Address, http_client::check_url};

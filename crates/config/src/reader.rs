@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use host::command::SECRETS;
+use host::programs::command::SECRETS;
 use keys::token;
 use net::http_client::without_credentials;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use host::{invisible, suggest::Vocabulary};
+use host::text::{invisible, suggest::Vocabulary};
 use keys::token::{self, JoinToken};
 use problem::{Problem, shell_word};
 

@@ -544,7 +544,7 @@ fn comment_in_any_value_is_refused_or_reported() {
             variable.name
         );
         let is_repeated = messages.concat().contains("production");
-        assert!(!(is_repeated && host::command::SECRETS.contains(&variable.name)));
+        assert!(!(is_repeated && host::programs::command::SECRETS.contains(&variable.name)));
     }
 }
 

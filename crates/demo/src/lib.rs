@@ -13,7 +13,7 @@ mod visitors;
 use std::time::{Duration, Instant};
 
 use client::terminal::Output;
-use host::signals::Signals;
+use host::process::signals::Signals;
 use tokio::sync::mpsc;
 
 use self::{

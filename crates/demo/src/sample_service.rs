@@ -17,7 +17,7 @@ use axum::{
     http::StatusCode,
     routing::get,
 };
-use host::signals::Signals;
+use host::process::signals::Signals;
 use net::{
     connector::Dialer,
     http_client::{self, HeaderMap, HttpClient},

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fs};
 
 use catalog::{LocalHost, PrivateContainer};
 use host::{
-    state_file::{Kind, StateDirectory, StateFile},
+    files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
 use serde::{Deserialize, Serialize};

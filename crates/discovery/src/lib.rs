@@ -27,7 +27,7 @@ use catalog::{LocalHost, Service, Timestamp};
 use tokio::sync::watch;
 
 use self::binding::Binding;
-use host::invisible::is_invisible;
+use host::text::invisible::is_invisible;
 use net::http_client::without_credentials;
 
 /// Source of an instance.

@@ -28,7 +28,10 @@ use super::{
     CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
     status::{Sources, StatusReporter},
 };
-use host::{file_watcher::FileWatcher, invisible::is_invisible, user_file};
+use host::{
+    files::{file_watcher::FileWatcher, user_file},
+    text::invisible::is_invisible,
+};
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 16 << 20;

@@ -15,7 +15,7 @@ use super::{
     status::SharedStatus,
     zone::Zone,
 };
-use host::descriptors;
+use host::process::descriptors;
 
 /// Maximum number of concurrent connections, or a sixteenth of the file descriptors; more wait.
 const CONNECTIONS_MAX: usize = 128;

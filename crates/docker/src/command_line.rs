@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use host::program_output::{output_within, piped};
+use host::programs::program_output::{output_within, piped};
 use http_body_util::Full;
 use hyper::{Request, header::HOST, http::response::Parts};
 use net::http_connection::{Body, HttpConnection};

@@ -10,7 +10,7 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use host::user_file;
+use host::files::user_file;
 use net::{
     pem::{self, PemError},
     trusted_certs::{self, ValidNames},

@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode, Scope, Snapshot};
-use host::{suggest::similar, text::some_of};
+use host::text::{some_of, suggest::similar};
 use problem::{Problem, shell_word};
 use routes::{PortKey, Route, Routes};
 use schemars::JsonSchema;

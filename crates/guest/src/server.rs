@@ -51,7 +51,8 @@ pub struct GuestServer {
 impl GuestServer {
     /// Serves guests until the keys stop accepting connections.
     pub async fn run(self, mut guests_rx: mpsc::Receiver<IncomingGuest>) {
-        let connections_max = CONNECTIONS_MAX.min(host::descriptors::limit() / DESCRIPTOR_SHARE);
+        let connections_max =
+            CONNECTIONS_MAX.min(host::process::descriptors::limit() / DESCRIPTOR_SHARE);
         let mut tasks = JoinSet::new();
         while let Some(incoming) = guests_rx.recv().await {
             while tasks.try_join_next().is_some() {}

@@ -20,7 +20,7 @@ use std::{
 use anyhow::Context as _;
 use catalog::LocalHost;
 use control::haproxy::HaproxyPlane;
-use host::{process::raise_descriptor_limit, signals::Signals};
+use host::process::{raise_descriptor_limit, signals::Signals};
 use net::{
     connector::Dialer,
     http_client::{HttpClient, without_credentials},

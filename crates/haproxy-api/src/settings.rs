@@ -18,7 +18,7 @@ use config::{
     variables as agent,
 };
 use control::haproxy::HaproxyConfig;
-use host::{invisible, user_file};
+use host::{files::user_file, text::invisible};
 use serde::Deserialize;
 
 /// Default configuration file; it may be missing.

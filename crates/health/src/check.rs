@@ -21,7 +21,7 @@ use super::{
     policy::{self, CheckPolicy},
 };
 use discovery::{Crash, EngineHealth, Instance, Remark};
-use host::{shell_words, suggest::Vocabulary};
+use host::{programs::shell_words, text::suggest::Vocabulary};
 use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},

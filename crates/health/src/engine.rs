@@ -30,7 +30,7 @@ use super::{
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
-use host::{repeated_failure::RepeatedFailure, task::until};
+use host::{log::repeated_failure::RepeatedFailure, task::until};
 use net::bind_address;
 use problem::{Problem, Reporter};
 

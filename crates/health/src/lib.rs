@@ -2,7 +2,7 @@
 //!
 //! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns the
 //! owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
-//! `host::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
+//! `host::programs::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
 //! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
 //! status from the results, and `engine` sends changes to the catalog's writer.
 //! On a host behind NAT, `nat` finds the way to each port, for checks and routes.
@@ -36,7 +36,7 @@ use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
 pub use self::{check::remarks, engine::preview};
 use discovery::{Listeners, SourceEvent, SourceName};
-use host::reaper::ProcessReaper;
+use host::programs::reaper::ProcessReaper;
 use net::connector::Dialer;
 
 /// Update about an instance of this host, for the catalog's writer.

@@ -15,7 +15,7 @@ use std::{
 
 use catalog::{LocalHost, Protocol, Service};
 use discovery::{Instance, listener_url};
-use host::{backoff::Backoff, descriptors::is_shortage};
+use host::{backoff::Backoff, process::descriptors::is_shortage};
 use net::{
     bind_address, connector::Address, hairpin, half_open, http_client::url_address,
     interfaces::source_towards,

@@ -8,8 +8,8 @@ use super::{
     tcp::{self, ListenerState},
 };
 use discovery::{Crash, Remark};
-use host::descriptors::is_caused_by_shortage;
-use host::{
+use host::process::descriptors::is_caused_by_shortage;
+use host::programs::{
     command::{self, CommandError},
     reaper::ProcessReaper,
 };

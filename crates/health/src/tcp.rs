@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use host::descriptors::is_shortage;
+use host::process::descriptors::is_shortage;
 use net::{connector::Deadline, half_open};
 
 /// Timeout for a connection to the container; the bridge of a local engine takes microseconds.

@@ -3,7 +3,7 @@
 
 use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
-use host::state_file::{Kind, StateDirectory, StateFile};
+use host::files::state_file::{Kind, StateDirectory, StateFile};
 
 use crate::{Event, History, store::EVENTS_MAX};
 

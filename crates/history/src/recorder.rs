@@ -6,8 +6,8 @@ use catalog::{Change, Status, Timestamp};
 use cluster::state_machine::MemberChange;
 use health::{CheckEvidence, Checks};
 use host::{
+    files::state_file::StateDirectory,
     journal::{Cursor, Missed},
-    state_file::StateDirectory,
     task::{blocking, until},
 };
 use memberlist::NodeState;

@@ -1,36 +1,16 @@
 //! Files, child processes, tasks and the values that users write: what all parts need from their host, apart from the network.
 
 pub mod backoff;
-pub mod command;
-pub mod container;
-pub mod control_groups;
-pub mod descriptors;
-pub mod draft;
-pub mod file_stamp;
-pub mod file_watcher;
-pub mod invisible;
+pub mod files;
 pub mod journal;
 pub mod json;
-pub mod log_format;
-pub mod log_limiter;
+pub mod log;
 pub mod process;
-pub mod process_stats;
-pub mod program_output;
-pub mod reaper;
+pub mod programs;
 #[cfg(any(test, feature = "testing"))]
 pub mod released;
-pub mod repeated_failure;
-pub mod secret_file;
-pub mod shell_words;
-pub mod signals;
-pub mod state_file;
-pub mod suggest;
 pub mod task;
-#[cfg(any(test, feature = "testing"))]
-pub mod test_witness;
 pub mod text;
-pub mod user_file;
-pub mod values;
 pub mod version;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::state_file::{StateDirectory, StateFile};
+use crate::files::state_file::{StateDirectory, StateFile};
 
 /// Returns the commit and the text of a file, for each release that has it.
 ///

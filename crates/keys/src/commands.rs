@@ -10,7 +10,7 @@ use std::{
 
 use catalog::{Fingerprint, GuestAccess, Scope, TunnelKey};
 use cluster::member_meta;
-use host::{suggest, text::some_of};
+use host::text::{some_of, suggest};
 use memberlist::Member;
 use serde::{Deserialize, Serialize};
 

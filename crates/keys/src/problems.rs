@@ -179,7 +179,7 @@ fn several_keys() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use host::state_file::StateDirectory;
+    use host::files::state_file::StateDirectory;
 
     use super::*;
     use crate::{key_document::tests::token, store::tests::settings};

@@ -17,7 +17,7 @@ use std::{
 };
 
 use cluster::member_meta::{self, Kind};
-use host::{suggest, task::blocking};
+use host::{task::blocking, text::suggest};
 use memberlist::{JoinErrorKind, Key, Member};
 
 use crate::{

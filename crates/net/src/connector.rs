@@ -31,7 +31,7 @@ use super::{
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, ValidNames},
 };
-use host::{descriptors::is_shortage, text::cut_to_millis};
+use host::{process::descriptors::is_shortage, text::cut_to_millis};
 
 /// Opens connections. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -421,7 +421,7 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use host::descriptors::is_caused_by_shortage;
+    use host::process::descriptors::is_caused_by_shortage;
 
     #[tokio::test]
     async fn shortage_is_reported_although_another_address_refuses() {

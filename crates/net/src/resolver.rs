@@ -31,8 +31,8 @@ use self::{
     settings::ResolvConf,
 };
 use crate::interfaces::source_towards;
-use host::descriptors;
-use host::file_stamp::FileStamp;
+use host::files::file_stamp::FileStamp;
+use host::process::descriptors;
 
 /// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few seconds.
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use client::{
 };
 use config::{AgentFlags, row::Variable, variables};
 use haproxy_api::settings::HaproxyApiFlags;
-use host::suggest::Vocabulary;
+use host::text::suggest::Vocabulary;
 use keys::token::{self, JoinToken, TokenError};
 
 const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\

@@ -14,7 +14,7 @@ use control::worker;
 use demo::sample_service;
 use haproxy_api::settings::HaproxyApiFlags;
 use host::process;
-use host::signals::Signals;
+use host::process::signals::Signals;
 use sidecar::{
     cli::{self, Cli, Command, StaticAction},
     man_page,

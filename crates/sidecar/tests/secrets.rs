@@ -29,7 +29,7 @@ use discovery::{
 };
 use futures_util::future::join_all;
 use haproxy_api::settings::{HaproxyApiFlags, Settings};
-use host::{command::SECRETS, lock};
+use host::{lock, programs::command::SECRETS};
 use keys::{key_file, store::state_files, token::JoinToken};
 use memberlist::Key;
 use net::{connector::Address, resolver::Resolver};

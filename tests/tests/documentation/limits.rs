@@ -35,7 +35,7 @@ value of a `HealthCheck…` label | discovery/src/docker/labels.rs CHECK_BYTES_M
 header fields of a check | health/src/check/kinds.rs HEADERS_MAX
 response head of a check | net/src/http_client.rs HEAD_BYTES_MAX
 response body of a check | net/src/http_client.rs BODY_BYTES_MAX
-output of a check's command | host/src/command.rs OUTPUT_BYTES_MAX
+output of a check's command | host/src/programs/command.rs OUTPUT_BYTES_MAX
 template size | gotemplate/src/lib.rs SOURCE_BYTES_MAX
 Docker's list of containers | docker/src/client.rs LISTING_BYTES_MAX
 labelled pods | discovery/src/kubernetes/store.rs OBJECTS_MAX

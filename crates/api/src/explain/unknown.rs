@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use catalog::Scope;
 use discovery::docker::ContainerDiagnosis;
-use host::{suggest::similar, text::some_of};
+use host::text::{some_of, suggest::similar};
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, World, as_step, part, project};

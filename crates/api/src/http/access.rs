@@ -30,7 +30,7 @@ use tracing::warn;
 
 use super::response::{error, with_header};
 use crate::{api_tokens::Tokens, audience::Audience, schema::CommandAccess};
-use host::log_limiter::LogLimiter;
+use host::log::log_limiter::LogLimiter;
 use net::{api_entrance::is_entrance, public_address::is_public};
 
 /// Interval between log lines about wrong tokens from one address.

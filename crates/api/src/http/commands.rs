@@ -29,7 +29,7 @@ use cluster::{
     route_ack::Applied,
     writer::{DrainOrder, DrainOutcome, DrainRequest},
 };
-use host::values::parse_duration;
+use host::text::values::parse_duration;
 
 /// Timeout for the agent to accept a command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);

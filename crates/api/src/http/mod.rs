@@ -80,7 +80,7 @@ use crate::{
 pub use access::Access;
 use access::ClientAddresses;
 pub use envoy_v1::EnvoyV1;
-use host::{repeated_failure::RepeatedFailure, state_file::StateDirectory};
+use host::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
 pub use key_commands::JoinRequest;
 use limits::Limits;
 pub use profile::Profiler;

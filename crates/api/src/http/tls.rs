@@ -19,7 +19,7 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tracing::{debug, info};
 
-use host::{file_watcher::FileWatcher, user_file};
+use host::files::{file_watcher::FileWatcher, user_file};
 use net::pem::{self, PemError};
 
 /// A certificate and its key, as PEM files.

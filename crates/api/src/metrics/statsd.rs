@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::Metrics;
-use host::process_stats;
+use host::process::process_stats;
 use net::resolver::Resolver;
 
 /// Interval between reports.

@@ -21,7 +21,7 @@ use super::{ListenerStatus, Settings, cookies::Cookies};
 use host::{
     backoff::Backoff,
     journal::{Cursor, Missed},
-    repeated_failure::RepeatedFailure,
+    log::repeated_failure::RepeatedFailure,
 };
 
 /// Request timeout, as in Go Sidecar.

@@ -9,7 +9,10 @@ use std::{
 };
 
 use clap::Args;
-use host::{invisible, secret_file, user_file};
+use host::{
+    files::{secret_file, user_file},
+    text::invisible,
+};
 use hyper::header::HeaderValue;
 use net::{
     connector::Address,

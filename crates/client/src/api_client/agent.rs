@@ -4,7 +4,7 @@
 use std::{io, marker::PhantomData, time::Duration};
 
 use config::environment;
-use host::user_file;
+use host::files::user_file;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use net::{
     api_beacon,

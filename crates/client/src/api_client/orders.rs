@@ -9,7 +9,7 @@ use api::schema::{
     Joined, encode,
 };
 use catalog::HomeReason;
-use host::values::print_duration;
+use host::text::values::print_duration;
 use keys::store::command_proof::Proof;
 use net::percent_encoded;
 

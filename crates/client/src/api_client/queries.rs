@@ -12,7 +12,7 @@ use api::schema::{
 };
 #[cfg(target_os = "linux")]
 use api::schema::{EngineIdentity, Inventories};
-use host::values::print_duration;
+use host::text::values::print_duration;
 use net::percent_encoded;
 use serde::{Deserialize, de::DeserializeOwned};
 

@@ -10,7 +10,7 @@ use api::schema::{self, Setting};
 use config::{
     Config, ConfigError, Flags, HIDDEN, Purpose, environment, print, variables::is_setting,
 };
-use host::command::SECRETS;
+use host::programs::command::SECRETS;
 use keys::key_file::GossipKeys;
 use net::api_beacon;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use api::schema::Overview;
-use host::values::parse_bool;
+use host::text::values::parse_bool;
 use net::{interfaces::interfaces, public_address::is_public};
 use problem::Problem;
 

@@ -7,7 +7,7 @@ use api::schema::{
     ServiceSummary, Services,
 };
 use clap::{Args, ValueEnum};
-use host::{suggest::similar, text::some_of};
+use host::text::{some_of, suggest::similar};
 use problem::shell_word;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
 use clap::Args;
-use host::values::print_duration;
+use host::text::values::print_duration;
 use tokio::time::{Instant, sleep};
 
 use super::{

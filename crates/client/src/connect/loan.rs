@@ -40,7 +40,7 @@ pub(super) async fn lend(
     port: PortKey,
 ) -> Result<SocketAddr, Failure> {
     let failure = |error| failure(service, port.1, &error);
-    let directory = match directory.container == host::container::own_id() {
+    let directory = match directory.container == host::process::container::own_id() {
         true => directory.path.clone(),
         false => match engine::host_path(&engine::docker(), directory).await {
             Ok(path) => path,

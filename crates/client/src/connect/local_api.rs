@@ -70,7 +70,7 @@ impl LocalApi {
                 bind_ip: Some(Serving::BIND),
                 stand_ins: stand_in_directory.map(|directory| StandInDirectory {
                     path: directory.display().to_string(),
-                    container: host::container::own_id(),
+                    container: host::process::container::own_id(),
                     locks: false,
                 }),
             },

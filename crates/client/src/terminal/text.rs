@@ -1,7 +1,7 @@
 //! Formatting for terminals: sanitised text from the network, ages and durations. Pure.
 
 pub(crate) use api::durations::{age, millis};
-use host::invisible::is_format;
+use host::text::invisible::is_format;
 pub(crate) use host::text::to_millis;
 
 /// Maximum length of one printed text, in characters: a name may be as long as a record.

@@ -132,7 +132,7 @@ fn shell_words(command: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use host::shell_words;
+    use host::programs::shell_words;
     use proptest::prelude::*;
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, ops::Range};
 
 use catalog::{Homes, Timestamp};
-use host::state_file::{Kind, StateDirectory, StateFile};
+use host::files::state_file::{Kind, StateDirectory, StateFile};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const FILE: StateFile = StateFile {

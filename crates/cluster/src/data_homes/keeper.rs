@@ -6,7 +6,7 @@ use std::{
 };
 
 use catalog::{HomeError, HomeReason, Homes, LocalHost};
-use host::{lock, state_file::StateDirectory, task::until};
+use host::{files::state_file::StateDirectory, lock, task::until};
 use memberlist::Handle;
 use problem::{Problem, Reporter};
 use routes::View;

@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use catalog::{DepartedHost, Departure, Timestamp, json};
-use host::state_file::{Kind, StateDirectory, StateFile};
+use host::files::state_file::{Kind, StateDirectory, StateFile};
 use memberlist::Lost;
 
 use crate::join::known_members::KnownMembers;

@@ -11,7 +11,7 @@ pub mod silent_host_evidence;
 use std::{sync::Arc, time::Duration};
 
 use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
-use host::{state_file::StateDirectory, task::blocking};
+use host::{files::state_file::StateDirectory, task::blocking};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;

@@ -4,7 +4,7 @@
 //! contains the end of a drain.
 
 use host::{
-    state_file::{Kind, StateDirectory, StateFile},
+    files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
 use serde::{Deserialize, Serialize};

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::state_file::{Kind, StateDirectory, StateFile, is_copied};
+use host::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
 use memberlist::{ClusterId, Handle, Lost, Member, Membership};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;

@@ -9,8 +9,8 @@ use std::{
 
 use futures_util::future::join_all;
 use host::{
+    files::state_file::{Kind, StateDirectory, StateFile},
     lock,
-    state_file::{Kind, StateDirectory, StateFile},
     task::blocking,
 };
 use memberlist::Handle;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use catalog::PortClaim;
 use host::{
-    state_file::{Kind, StateDirectory, StateFile},
+    files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
 use routes::LocalClaimState;

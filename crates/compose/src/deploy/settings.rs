@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use host::values::parse_duration;
+use host::text::values::parse_duration;
 
 use crate::project::{
     ComposeService,

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use host::{
+use host::files::{
     draft::{DEFAULT_MODE, Draft},
     user_file,
 };

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use host::program_output::{output_within, piped};
+use host::programs::program_output::{output_within, piped};
 use tokio::process::Command;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);

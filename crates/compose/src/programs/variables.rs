@@ -2,7 +2,7 @@
 
 use std::{env, path::PathBuf};
 
-use host::user_file;
+use host::files::user_file;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 

@@ -10,8 +10,11 @@ use serde::{
 };
 use tracing::info;
 
-use host::values::parse_duration;
-use host::{file_stamp::FileStamp, invisible, user_file};
+use host::text::values::parse_duration;
+use host::{
+    files::{file_stamp::FileStamp, user_file},
+    text::invisible,
+};
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;

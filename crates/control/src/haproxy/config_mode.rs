@@ -12,7 +12,7 @@
 use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
-use host::{file_stamp::FileStamp, user_file};
+use host::files::{file_stamp::FileStamp, user_file};
 use problem::{Problem, Reporter};
 use routes::{Routes, View};
 use rustix::process::{Pid, WaitOptions, waitpid};

@@ -6,7 +6,7 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use host::reaper::ProcessReaper;
+use host::programs::reaper::ProcessReaper;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use super::{HaproxyConfig, HaproxyMode, error::HaproxyError};
@@ -122,7 +122,7 @@ pub(crate) fn finish(pid: Pid) {
 }
 
 pub(crate) fn read_pids(pid_file: &Path) -> Vec<Pid> {
-    let content = host::user_file::read(pid_file, PID_FILE_BYTES_MAX).unwrap_or_default();
+    let content = host::files::user_file::read(pid_file, PID_FILE_BYTES_MAX).unwrap_or_default();
     let pid = |number: &str| Pid::from_raw(number.parse::<i32>().ok()?.max(0));
     content.split_whitespace().filter_map(pid).collect()
 }

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::user_file;
+use host::files::user_file;
 use net::port_owner;
 use rustix::process::Pid;
 

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::kernel;
 use host::process::ends_with_parent;
-use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use host::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     plane::Predecessor,

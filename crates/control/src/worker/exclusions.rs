@@ -15,7 +15,7 @@ use std::{
 };
 
 use catalog::{Timestamp, TunnelTrust};
-use host::{repeated_failure::RepeatedFailure, task::blocking};
+use host::{log::repeated_failure::RepeatedFailure, task::blocking};
 use net::{connections, port_owner::processes};
 use routes::{Routes, View};
 use rustix::process::{Pid, Signal, kill_process};

@@ -22,7 +22,7 @@ use std::{
 };
 
 use catalog::TunnelKey;
-use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use host::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 use proxy::builtin::Acceptor;
 use routes::View;
 use serde::Deserialize as _;

@@ -41,7 +41,7 @@ pub use self::{
     logs::Logs,
     serve::run,
 };
-use host::log_format::LogFormat;
+use host::log::log_format::LogFormat;
 use proxy::builtin::Options;
 
 /// Binary of this process, even if its file has been replaced meanwhile.

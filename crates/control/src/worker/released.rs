@@ -66,7 +66,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         bind: [192, 168, 168, 168].into(),
         gossip_port: 7946,
         log_level: "INFO".to_owned(),
-        log_format: host::log_format::LogFormat::Text,
+        log_format: host::log::log_format::LogFormat::Text,
         threads: None,
         open_files: 1024,
         can_steer: true,

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use host::log_format::LogFormat;
+use host::log::log_format::LogFormat;
 use rustix::net::RecvFlags;
 use tokio::{
     net::{
@@ -32,7 +32,7 @@ use super::{
     socket,
 };
 use crate::kernel;
-use host::repeated_failure::RepeatedFailure;
+use host::log::repeated_failure::RepeatedFailure;
 use proxy::{
     builtin::{Acceptor, BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
     calls::Readout,

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::repeated_failure::RepeatedFailure;
+use host::log::repeated_failure::RepeatedFailure;
 use net::linux::unix_socket::is_trusted;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tracing::warn;

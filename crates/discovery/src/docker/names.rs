@@ -6,7 +6,7 @@ use docker::Container;
 use regex::Regex;
 
 use super::project;
-use host::invisible;
+use host::text::invisible;
 
 /// Rule for the names of services.
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@
 //! a container with a setting that is not known here gets no line.
 
 use docker::short_id;
-use host::invisible;
+use host::text::invisible;
 use problem::shell_word;
 use serde_json::Value;
 

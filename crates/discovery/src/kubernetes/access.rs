@@ -21,7 +21,7 @@ use super::{
     exec_auth::PluginRunner,
     kubeconfig,
 };
-use host::{secret_file, user_file};
+use host::files::{secret_file, user_file};
 use net::{connector::Address, pem, trusted_certs};
 
 /// Maximum time for which data from files is used.

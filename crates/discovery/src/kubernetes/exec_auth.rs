@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::yaml::parse;
-use host::{command::Group, reaper::ProcessReaper};
+use host::programs::{command::Group, reaper::ProcessReaper};
 
 /// Timeout of a program: some query a distant server.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -17,7 +17,7 @@ use super::{
     exec_auth::{Plugin, PluginRunner},
     yaml::parse,
 };
-use host::{invisible, user_file};
+use host::{files::user_file, text::invisible};
 use net::{connector::Address, pem, trusted_certs};
 
 #[derive(Deserialize)]

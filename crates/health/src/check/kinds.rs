@@ -2,7 +2,7 @@
 
 use catalog::Protocol;
 use discovery::{Instance, Remark};
-use host::shell_words;
+use host::programs::shell_words;
 use net::{
     connector::Address,
     http_client::{

@@ -18,7 +18,7 @@ use tokio::{
 
 use super::*;
 use crate::status::Checks;
-use host::test_witness::{Witness, dead};
+use host::programs::test_witness::{Witness, dead};
 
 use discovery::{Crash, EngineHealth};
 use net::{

@@ -7,7 +7,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use cluster::join::seeds::{SeedError, SeedErrorKind};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use host::state_file::StateDirectory;
+use host::files::state_file::StateDirectory;
 use memberlist::Handle;
 
 use crate::{

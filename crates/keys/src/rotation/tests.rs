@@ -8,7 +8,7 @@ use cluster::{
     join::{KeyRenewal as _, Renewal},
     peer_query::{QueryResponder, Topic},
 };
-use host::state_file::StateDirectory;
+use host::files::state_file::StateDirectory;
 use memberlist::{AppConnection, Entrances, Handle, Keyring, SharedPort};
 use net::host_key::fingerprint_of;
 use tempfile::TempDir;

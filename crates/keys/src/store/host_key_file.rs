@@ -8,7 +8,7 @@ use std::{io, net::IpAddr};
 
 use catalog::TunnelKey;
 use data_encoding::BASE64;
-use host::state_file::{Kind, StateDirectory, StateFile, is_copied};
+use host::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 use zeroize::Zeroizing;

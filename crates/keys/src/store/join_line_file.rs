@@ -4,7 +4,7 @@
 
 use std::{io, path::Path};
 
-use host::state_file::{Kind, StateFile};
+use host::files::state_file::{Kind, StateFile};
 use serde::{Deserialize, Serialize};
 
 use crate::token::JoinToken;

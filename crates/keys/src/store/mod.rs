@@ -18,7 +18,7 @@ use std::{
 
 use catalog::{Fingerprint, TunnelKey};
 use cluster::{attachment_state::Attachment, member_meta};
-use host::{lock, state_file::StateDirectory, task::blocking};
+use host::{files::state_file::StateDirectory, lock, task::blocking};
 use memberlist::{Handle, Key, Member};
 use net::host_key::fingerprint_of;
 use tokio::sync::{Notify, watch};

@@ -5,7 +5,7 @@
 use std::{io, net::IpAddr};
 
 use catalog::TunnelKey;
-use host::state_file::StateDirectory;
+use host::files::state_file::StateDirectory;
 use memberlist::Key;
 use net::host_key::fingerprint_of;
 

@@ -4,7 +4,7 @@
 use std::{fs, io, path::Path};
 
 use host::{
-    state_file::{Kind, StateDirectory, StateFile},
+    files::state_file::{Kind, StateDirectory, StateFile},
     text::some_of,
 };
 use memberlist::Key;

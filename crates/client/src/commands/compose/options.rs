@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 
 use clap::Args;
 use compose::{plan::choice::Choice, project::Project};
-use host::suggest::similar;
+use host::text::suggest::similar;
 
 use crate::{
     api_client::address::Connection,

@@ -20,7 +20,7 @@ use compose::{
 };
 use discovery::SourceName;
 use docker::DockerClient;
-use host::draft::Draft;
+use host::files::draft::Draft;
 use problem::{Finding, Problem};
 
 use super::options::ProjectOptions;

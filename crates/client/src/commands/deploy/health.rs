@@ -6,7 +6,7 @@ use api::schema::InstanceDetail;
 use catalog::Status;
 use compose::project::container::LocalContainer;
 use docker::HealthState;
-use host::values::print_duration;
+use host::text::values::print_duration;
 use problem::Problem;
 use tokio::time::Instant;
 

@@ -35,7 +35,7 @@ use compose::{
     },
     engine::image,
 };
-use host::{text::some_of, values::parse_duration};
+use host::text::{some_of, values::parse_duration};
 use problem::Problem;
 use tokio::{
     signal::unix::{SignalKind, signal},

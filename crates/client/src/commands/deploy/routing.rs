@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 use api::schema::{Instance, TurnOutcome, WaitOutcome};
 use compose::project::container::LocalContainer;
 use futures_util::future::try_join_all;
-use host::{text::counted, values::print_duration};
+use host::text::{counted, values::print_duration};
 use problem::Problem;
 use tokio::time::{Instant, sleep};
 

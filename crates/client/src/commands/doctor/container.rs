@@ -33,7 +33,7 @@ fn is_own_network_of_container() -> bool {
 /// with `--network host`, which keeps the name of the host.
 fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
     hostname.len() == 12
-        && host::container::id_in(mounts).is_some_and(|id| id.starts_with(hostname))
+        && host::process::container::id_in(mounts).is_some_and(|id| id.starts_with(hostname))
 }
 
 #[cfg(test)]

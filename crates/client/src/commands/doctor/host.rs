@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use config::{Config, advertise::advertise_address};
 use control::kinds::Kind;
-use host::program_output::{output_within, piped};
+use host::programs::program_output::{output_within, piped};
 use net::{bind_address, port_trouble::AgentPort};
 use problem::{Finding, Problem};
 

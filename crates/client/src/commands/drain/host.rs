@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use api::schema::{HostCommanded, HostInstance, InstanceStatus, Overview};
-use host::{
-    text::{counted, to_millis},
-    values::print_duration,
-};
+use host::text::{counted, to_millis, values::print_duration};
 
 use super::{Options, confirmations, elsewhere, is_complete};
 use crate::{

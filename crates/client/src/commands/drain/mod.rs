@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::host::{
     text::{some_of, to_millis},
-    values::{parse_duration, print_duration},
+    text::values::{parse_duration, print_duration},
 };
 use api::schema::{Applied, Commanded, Instance, InstanceStatus};
 use clap::Args;

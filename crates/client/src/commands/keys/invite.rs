@@ -11,7 +11,10 @@ use api::schema::Host;
 use catalog::Scope;
 use clap::Args;
 use config::{AgentFlags, advertise::other_addresses, parse::host_port};
-use host::{json, text::counted, values::print_duration};
+use host::{
+    json,
+    text::{counted, values::print_duration},
+};
 use keys::{
     commands::{GuestOrder, InvitationOrder, JoinOrder},
     guest_line::GuestLine,

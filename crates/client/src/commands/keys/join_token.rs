@@ -453,7 +453,7 @@ mod tests {
 
         /// Stores keys as an agent does that starts with this token.
         fn start(&self, token: &JoinToken) -> KeyDocument {
-            let directory = host::state_file::StateDirectory::open(self.0.path(), true);
+            let directory = host::files::state_file::StateDirectory::open(self.0.path(), true);
             let host = HostSettings {
                 name: "h1",
                 ip: [10, 77, 0, 1].into(),

@@ -97,7 +97,7 @@ impl DockerWatcher {
         if services.is_empty() {
             return None;
         }
-        let remedy = match host::container::own_id() {
+        let remedy = match host::process::container::own_id() {
             Some(_) => format!("start the agent's container with -v /proc:{HOST_PROC}:ro"),
             None => {
                 "run the agent where /proc shows the engine's processes and their control groups"

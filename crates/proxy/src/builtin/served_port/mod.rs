@@ -17,7 +17,7 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use host::repeated_failure::RepeatedFailure;
+use host::log::repeated_failure::RepeatedFailure;
 use routes::{Destination, Endpoint, Route};
 use tokio::sync::watch;
 

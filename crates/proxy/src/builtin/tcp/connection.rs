@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::descriptors::is_shortage;
+use host::process::descriptors::is_shortage;
 use net::{namespace::tcp_socket, residence};
 use routes::Destination;
 use tokio::{

@@ -14,7 +14,7 @@ use super::{
     *,
 };
 use crate::{builtin::plane::SHARE_IN_AGENT, test_data};
-use host::descriptors;
+use host::process::descriptors;
 
 /// A proxy that accepts tunnels.
 struct Host {

@@ -8,7 +8,7 @@ use cluster::{
     },
     peer_query::Question as _,
 };
-use host::state_file::StateDirectory;
+use host::files::state_file::StateDirectory;
 use memberlist::{Member, sim::HostId};
 use rand::RngExt as _;
 

@@ -16,7 +16,7 @@ use catalog::Namespace;
 use ipnet::IpNet;
 use tokio::{task::JoinSet, time::timeout};
 
-use host::descriptors::is_shortage;
+use host::process::descriptors::is_shortage;
 use net::{
     half_open,
     interfaces::{interfaces, source_towards},

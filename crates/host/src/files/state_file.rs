@@ -34,7 +34,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     backoff::Backoff,
-    draft::{DEFAULT_MODE, Draft, sync_directory_of},
+    files::draft::{DEFAULT_MODE, Draft, sync_directory_of},
     json, lock,
     task::blocking,
 };

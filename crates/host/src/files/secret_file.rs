@@ -9,7 +9,10 @@ use problem::{Problem, Reporter};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-use crate::{file_watcher::FileWatcher, invisible, user_file};
+use crate::{
+    files::{file_watcher::FileWatcher, user_file},
+    text::invisible,
+};
 
 /// Maximum size of a file, in bytes: some lines of comment for each secret.
 pub const FILE_BYTES_MAX: u64 = 64 << 10;

@@ -1,5 +1,9 @@
 //! Counts, lists and times in texts for people. Pure.
 
+pub mod invisible;
+pub mod suggest;
+pub mod values;
+
 use std::{fmt::Display, time::Duration};
 
 use jiff::Timestamp;

@@ -1,11 +1,15 @@
 //! Settings of this process in the kernel: descriptor limit, and signal at the end of the parent.
 
+pub mod container;
+pub mod control_groups;
+pub mod descriptors;
+pub mod process_stats;
+pub mod signals;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use problem::Problem;
 use tracing::warn;
-
-use crate::descriptors;
 
 /// Raises the soft limit of file descriptors to the hard limit. Every proxied connection uses two descriptors; the
 /// usual soft limit of 1,024 exists for programs that use `select`.

@@ -11,7 +11,7 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-use crate::file_stamp::FileStamp;
+use crate::files::file_stamp::FileStamp;
 
 /// Polling interval.
 pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::reaper::ProcessReaper;
+use crate::programs::reaper::ProcessReaper;
 
 /// Variables of the agent with secret values, which are never shown and never passed to commands.
 pub const SECRETS: &[&str] = &["SIDECAR_JOIN", "SIDECAR_GOSSIP_KEY", "SIDECAR_API_TOKEN"];
@@ -217,7 +217,7 @@ impl CommandOutput {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use crate::programs::{
         shell_words,
         test_witness::{Witness, dead},
     };

@@ -1,7 +1,7 @@
 //! The whole output of a program that a command calls for its user, such as `docker` or `systemctl`.
 //!
 //! The program shares the environment and the process group of the caller. What an agent runs goes through
-//! [`command`](crate::command), which shares neither.
+//! [`command`](crate::programs::command), which shares neither.
 
 use std::{
     ffi::OsStr,

@@ -74,7 +74,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::{
+    use crate::programs::{
         command, shell_words,
         test_witness::{Witness, dead},
     };

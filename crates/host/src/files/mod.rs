@@ -1,0 +1,8 @@
+//! Files of users and of the state directory: reading, watching and replacing them.
+
+pub mod draft;
+pub mod file_stamp;
+pub mod file_watcher;
+pub mod secret_file;
+pub mod state_file;
+pub mod user_file;

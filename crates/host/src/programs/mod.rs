@@ -1,0 +1,8 @@
+//! Other programs, which this process starts and ends.
+
+pub mod command;
+pub mod program_output;
+pub mod reaper;
+pub mod shell_words;
+#[cfg(any(test, feature = "testing"))]
+pub mod test_witness;
