@@ -10,68 +10,33 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use envoy_types::{
-    pb::{
-        envoy::{
-            config::{
-                cluster::v3::{
-                    CircuitBreakers, Cluster, OutlierDetection, UpstreamConnectionOptions,
-                    circuit_breakers::Thresholds,
-                    cluster::{
-                        ClusterDiscoveryType, CommonLbConfig, DiscoveryType, EdsClusterConfig,
-                    },
-                },
-                core::v3::{
-                    Address, AggregatedConfigSource, ApiVersion, BindConfig, ConfigSource,
-                    HealthStatus, Http1ProtocolOptions, Http2ProtocolOptions,
-                    HttpProtocolOptions as CommonHttpOptions, SocketAddress, SocketOption,
-                    TcpKeepalive, address, config_source::ConfigSourceSpecifier,
-                    socket_address::PortSpecifier, socket_option::Value as OptionValue,
-                },
-                endpoint::v3::{
-                    ClusterLoadAssignment, Endpoint, LbEndpoint, LocalityLbEndpoints,
-                    lb_endpoint::HostIdentifier,
-                },
-                listener::v3::{Filter, FilterChain, Listener, filter::ConfigType},
-                route::v3::{
-                    HeaderMatcher, Route, RouteAction, RouteConfiguration, RouteMatch, VirtualHost,
-                    header_matcher::HeaderMatchSpecifier, route::Action,
-                    route_action::ClusterSpecifier, route_match::PathSpecifier,
-                },
+use envoy_types::pb::{
+    envoy::{
+        config::{
+            cluster::v3::cluster::DiscoveryType,
+            core::v3::{
+                Address, ApiVersion, HealthStatus, SocketAddress, SocketOption, TcpKeepalive,
+                address, socket_address::PortSpecifier, socket_option::Value as OptionValue,
             },
-            extensions::{
-                filters::{
-                    http::router::v3::Router,
-                    network::{
-                        http_connection_manager::v3::{
-                            HttpConnectionManager, HttpFilter,
-                            http_connection_manager::{RouteSpecifier, UpgradeConfig},
-                            http_filter,
-                        },
-                        tcp_proxy::v3::{TcpProxy, tcp_proxy},
-                    },
-                },
-                upstreams::http::v3::{
-                    HttpProtocolOptions,
-                    http_protocol_options::{
-                        ExplicitHttpConfig, UpstreamProtocolOptions,
-                        explicit_http_config::ProtocolConfig,
-                    },
-                },
-            },
-            r#type::{
-                matcher::v3::{StringMatcher, string_matcher::MatchPattern},
-                v3::Percent,
-            },
+            route::v3::{HeaderMatcher, header_matcher::HeaderMatchSpecifier},
         },
-        google::protobuf,
+        extensions::{
+            filters::{
+                http::router::v3::Router,
+                network::{http_connection_manager, tcp_proxy},
+            },
+            upstreams,
+        },
+        r#type::{
+            matcher::v3::{StringMatcher, string_matcher::MatchPattern},
+            v3::Percent,
+        },
     },
-    util::pack_any,
+    google::protobuf::{self, Any, Empty},
 };
+use prost::{Message, Name};
 
-use prost::Message as _;
-
-use super::{names::grpc_cluster_of, service_settings::ServiceSettings};
+use super::{messages::*, names::grpc_cluster_of, service_settings::ServiceSettings};
 
 /// Connect timeout for endpoints, as in Go Sidecar.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -87,24 +52,21 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
     let discovery = EdsClusterConfig {
         eds_config: Some(ConfigSource {
             resource_api_version: ApiVersion::V3.into(),
-            config_source_specifier: Some(ConfigSourceSpecifier::Ads(AggregatedConfigSource {})),
-            ..ConfigSource::default()
+            ads: Some(Empty {}),
         }),
-        service_name: String::new(),
     };
     let max_requests = service_settings.max_requests_per_connection;
     // HTTP/1.1 is Envoy's default without options.
     let options = (is_grpc || max_requests.is_some()).then(|| http_options(is_grpc, max_requests));
     Cluster {
         name: name.to_owned(),
-        cluster_discovery_type: Some(ClusterDiscoveryType::Type(DiscoveryType::Eds.into())),
+        r#type: DiscoveryType::Eds.into(),
         eds_cluster_config: Some(discovery),
         connect_timeout: Some(duration(
             service_settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
         )),
         common_lb_config: Some(CommonLbConfig {
             healthy_panic_threshold: Some(Percent { value: 0.0 }),
-            ..CommonLbConfig::default()
         }),
         upstream_connection_options: Some(keepalive()),
         upstream_bind_config: Some(user_timeout()),
@@ -114,10 +76,12 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
             .into_iter()
             .map(|options| {
                 let key = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
-                (key.to_owned(), pack_any(options))
+                (
+                    key.to_owned(),
+                    pack_as::<upstreams::http::v3::HttpProtocolOptions>(options),
+                )
             })
             .collect(),
-        ..Cluster::default()
     }
     .encode_to_vec()
 }
@@ -130,7 +94,6 @@ fn keepalive() -> UpstreamConnectionOptions {
             keepalive_time: number(Some(idle)),
             keepalive_interval: number(Some(interval)),
         }),
-        ..UpstreamConnectionOptions::default()
     }
 }
 
@@ -144,27 +107,18 @@ fn user_timeout() -> BindConfig {
     };
     BindConfig {
         socket_options: vec![option],
-        ..BindConfig::default()
     }
 }
 
 fn http_options(is_grpc: bool, max_requests: Option<u32>) -> HttpProtocolOptions {
-    let protocol = if is_grpc {
-        ProtocolConfig::Http2ProtocolOptions(Http2ProtocolOptions::default())
-    } else {
-        ProtocolConfig::HttpProtocolOptions(Http1ProtocolOptions::default())
-    };
     HttpProtocolOptions {
         common_http_protocol_options: max_requests.map(|_| CommonHttpOptions {
             max_requests_per_connection: number(max_requests),
-            ..CommonHttpOptions::default()
         }),
-        upstream_protocol_options: Some(UpstreamProtocolOptions::ExplicitHttpConfig(
-            ExplicitHttpConfig {
-                protocol_config: Some(protocol),
-            },
-        )),
-        ..HttpProtocolOptions::default()
+        explicit_http_config: Some(ExplicitHttpConfig {
+            http_protocol_options: (!is_grpc).then_some(Empty {}),
+            http2_protocol_options: is_grpc.then_some(Empty {}),
+        }),
     }
 }
 
@@ -183,9 +137,7 @@ fn circuit_breakers(service_settings: &ServiceSettings) -> Option<CircuitBreaker
                 max_pending_requests: pending,
                 max_requests: requests,
                 max_retries: retries,
-                ..Thresholds::default()
             }],
-            ..CircuitBreakers::default()
         }
     })
 }
@@ -202,7 +154,6 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
         interval: wanted.interval.map(duration),
         base_ejection_time: wanted.base_ejection_time.map(duration),
         max_ejection_percent: number(wanted.max_ejection_percent),
-        ..OutlierDetection::default()
     })
 }
 
@@ -229,11 +180,9 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
         LbEndpoint {
             health_status: health.into(),
             load_balancing_weight: weight(share),
-            host_identifier: Some(HostIdentifier::Endpoint(Endpoint {
+            endpoint: Some(Endpoint {
                 address: Some(address(*at)),
-                ..Endpoint::default()
-            })),
-            ..LbEndpoint::default()
+            }),
         }
     };
     // The reserve has the next priority.
@@ -245,13 +194,11 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
         (!is_reserve || !lb_endpoints.is_empty()).then(|| LocalityLbEndpoints {
             lb_endpoints,
             priority: is_reserve.into(),
-            ..LocalityLbEndpoints::default()
         })
     });
     ClusterLoadAssignment {
         cluster_name: name.to_owned(),
         endpoints: priorities.collect(),
-        ..ClusterLoadAssignment::default()
     }
     .encode_to_vec()
 }
@@ -272,38 +219,34 @@ pub(super) fn listener(
     mode: ProxyMode,
     service_settings: &ServiceSettings,
 ) -> Vec<u8> {
-    let (filter, config) = match mode {
-        ProxyMode::Tcp => (
-            "envoy.filters.network.tcp_proxy",
-            pack_any(TcpProxy {
-                stat_prefix: "ingress_tcp".to_owned(),
-                cluster_specifier: Some(tcp_proxy::ClusterSpecifier::Cluster(name.to_owned())),
-                idle_timeout: service_settings.idle_timeout.map(duration),
-                ..TcpProxy::default()
-            }),
-        ),
-        ProxyMode::Http | ProxyMode::Ws => (
-            "envoy.filters.network.http_connection_manager",
-            pack_any(connection_manager(
-                form,
-                name,
-                service,
-                mode,
-                service_settings,
-            )),
-        ),
-    };
+    let (filter, config) =
+        match mode {
+            ProxyMode::Tcp => (
+                "envoy.filters.network.tcp_proxy",
+                pack_as::<tcp_proxy::v3::TcpProxy>(TcpProxy {
+                    stat_prefix: "ingress_tcp".to_owned(),
+                    cluster: name.to_owned(),
+                    idle_timeout: service_settings.idle_timeout.map(duration),
+                }),
+            ),
+            ProxyMode::Http | ProxyMode::Ws => {
+                (
+                    "envoy.filters.network.http_connection_manager",
+                    pack_as::<http_connection_manager::v3::HttpConnectionManager>(
+                        connection_manager(form, name, service, mode, service_settings),
+                    ),
+                )
+            }
+        };
     Listener {
         name: name.to_owned(),
         address: Some(address(at)),
         filter_chains: vec![FilterChain {
             filters: vec![Filter {
                 name: filter.to_owned(),
-                config_type: Some(ConfigType::TypedConfig(config)),
+                typed_config: Some(config),
             }],
-            ..FilterChain::default()
         }],
-        ..Listener::default()
     }
     .encode_to_vec()
 }
@@ -317,21 +260,18 @@ fn connection_manager(
 ) -> HttpConnectionManager {
     let route = |cluster: &str, headers| Route {
         r#match: Some(RouteMatch {
-            path_specifier: Some(PathSpecifier::Prefix("/".to_owned())),
+            prefix: "/".to_owned(),
             headers,
-            ..RouteMatch::default()
         }),
-        action: Some(Action::Route(RouteAction {
-            cluster_specifier: Some(ClusterSpecifier::Cluster(cluster.to_owned())),
+        route: Some(RouteAction {
+            cluster: cluster.to_owned(),
             timeout: Some(duration(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
             // 0 disables it. That of the connection manager still limits the wait for the head of a request.
             idle_timeout: (form == ListenerForm::Current)
                 .then(|| duration(service_settings.idle_timeout.unwrap_or_default())),
-            ..RouteAction::default()
-        })),
-        ..Route::default()
+        }),
     };
     let grpc_route = route(&grpc_cluster_of(name), grpc_headers());
     // A service may have an empty name, a virtual host may not.
@@ -341,28 +281,21 @@ fn connection_manager(
             name: host.to_owned(),
             domains: vec!["*".to_owned()],
             routes: vec![grpc_route, route(name, Vec::new())],
-            ..VirtualHost::default()
         }],
         validate_clusters: Some(protobuf::BoolValue { value: false }),
-        ..RouteConfiguration::default()
     };
     let upgrade = (mode == ProxyMode::Ws).then(|| UpgradeConfig {
         upgrade_type: "websocket".to_owned(),
-        ..UpgradeConfig::default()
     });
     HttpConnectionManager {
         stat_prefix: "ingress_http".to_owned(),
-        http_filters: vec![HttpFilter {
+        http_filters: vec![Filter {
             name: "envoy.filters.http.router".to_owned(),
-            config_type: Some(http_filter::ConfigType::TypedConfig(pack_any(
-                Router::default(),
-            ))),
-            ..HttpFilter::default()
+            typed_config: Some(pack_as::<Router>(Empty {})),
         }],
-        route_specifier: Some(RouteSpecifier::RouteConfig(routes)),
+        route_config: Some(routes),
         upgrade_configs: upgrade.into_iter().collect(),
         stream_idle_timeout: service_settings.idle_timeout.map(duration),
-        ..HttpConnectionManager::default()
     }
 }
 
@@ -386,6 +319,14 @@ fn grpc_headers() -> Vec<HeaderMatcher> {
         begins_with("application/grpc", false),
         begins_with("application/grpc-web", true),
     ]
+}
+
+/// Packs a message under the name of its whole form.
+fn pack_as<Whole: Name>(message: impl Message) -> Any {
+    Any {
+        type_url: Whole::type_url(),
+        value: message.encode_to_vec(),
+    }
 }
 
 fn address(at: SocketAddr) -> Address {

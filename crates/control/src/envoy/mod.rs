@@ -16,6 +16,7 @@ mod calls;
 mod draining;
 mod encode;
 mod hostnames;
+mod messages;
 mod names;
 mod outcomes;
 pub mod resources;

@@ -80,7 +80,14 @@ fn composed(services: &[Service]) -> Composer {
 fn decoded<T: Message + Name + Default>(composer: &Composer, kind: Kind, name: &str) -> T {
     assert_eq!(kind.type_url(), T::type_url());
     let resource = composer.resources().get(kind, name).expect(name);
-    T::decode(resource.encoded.as_slice()).unwrap()
+    whole_form(&resource.encoded)
+}
+
+/// Decodes a message with Envoy's definition, which must know each field and give the same bytes.
+fn whole_form<T: Message + Name + Default>(encoded: &[u8]) -> T {
+    let message = T::decode(encoded).unwrap();
+    assert_eq!(message.encode_to_vec(), encoded, "{}", T::NAME);
+    message
 }
 
 fn at(address: Option<&envoy_types::pb::envoy::config::core::v3::Address>) -> String {
@@ -117,7 +124,7 @@ fn filter<T: Message + Name + Default>(composer: &Composer, listener: &str, name
         panic!("no typed configuration");
     };
     assert_eq!(config.type_url, T::type_url());
-    T::decode(config.value.as_slice()).unwrap()
+    whole_form(&config.value)
 }
 
 fn manager(composer: &Composer, name: &str) -> (HttpConnectionManager, RouteConfiguration) {
