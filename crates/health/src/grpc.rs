@@ -11,13 +11,13 @@ use hyper::{
     header::TE, header::USER_AGENT,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::check::GrpcTarget;
 use net::{
     connector::{Deadline, DialError, Dialer, Late, Protocol},
     http_client::{AGENT, describe},
+    http_connection::Stream,
 };
 
 /// Maximum length of a response, in bytes; a valid one has seven.
@@ -73,16 +73,17 @@ pub(super) async fn check_serving(
         let stream = dialer
             .encrypt(stream, host, Protocol::Http2, deadline)
             .await?;
-        call(stream, target, deadline).await
+        call(Box::new(stream), target, deadline).await
     } else {
-        call(stream, target, deadline).await
+        call(Box::new(stream), target, deadline).await
     }
 }
 
-async fn call<S>(stream: S, target: &GrpcTarget, deadline: Deadline) -> Result<(), GrpcError>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+async fn call(
+    stream: Box<dyn Stream>,
+    target: &GrpcTarget,
+    deadline: Deadline,
+) -> Result<(), GrpcError> {
     let broken = |error: hyper::Error| GrpcError::Answer {
         reason: describe(&error),
     };

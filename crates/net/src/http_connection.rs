@@ -21,7 +21,8 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+/// Any connection. In a box, it lets all kinds share one copy of the code of a protocol.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 

@@ -51,7 +51,7 @@ type Received = (String, HeaderMap, Bytes);
 
 async fn serve_on<S>(stream: S, script: Script, requests_tx: mpsc::UnboundedSender<Received>)
 where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    S: Stream + 'static,
 {
     let service = service_fn(move |request: Request<Incoming>| {
         let (script, requests_tx) = (script.clone(), requests_tx.clone());
