@@ -21,9 +21,11 @@ use host::process::signals::Signals;
 use net::{
     connector::Dialer,
     http_client::{self, HeaderMap, HttpClient},
+    http_server,
     resolver::Resolver,
 };
 use serde::Deserialize;
+use tokio_util::sync::CancellationToken;
 
 /// Response timeout, longer than any sample service takes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,8 +66,14 @@ pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Re
         .route("/", get(respond))
         .route("/health", get(report_health).post(set_health))
         .with_state(Arc::new(service));
+    let server = http_server::serve(
+        listener,
+        app,
+        http_server::protocols(),
+        CancellationToken::new(),
+    );
     tokio::select! {
-        served = axum::serve(listener, app) => served.context("sample service"),
+        () = server => Ok(()),
         _ = signals.stop() => Ok(()),
     }
 }

@@ -22,8 +22,10 @@ use catalog::LocalHost;
 use control::haproxy::HaproxyPlane;
 use host::process::{raise_descriptor_limit, signals::Signals};
 use net::{
+    bind_address,
     connector::Dialer,
     http_client::{HttpClient, without_credentials},
+    http_server,
     resolver::Resolver,
 };
 use problem::Reporter;
@@ -108,7 +110,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         publish_views(api.clone(), changes_rx, views_tx),
     );
 
-    let (bind, problem) = net::bind_address::for_plane(settings.bind_ip, "HAProxy");
+    let (bind, problem) = bind_address::for_plane(settings.bind_ip, "HAProxy");
     Reporter::default().set(problem);
     let reserved = vec![settings.http_bind.port()];
     host::task::spawn_tracked(
@@ -116,13 +118,13 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         planes.drive(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
     );
 
-    let end = shutdown.clone();
-    host::task::spawn_tracked(&tasks, async move {
-        let served =
-            axum::serve(listener, api.router()).with_graceful_shutdown(end.cancelled_owned());
-        // `axum::serve` never returns an error.
-        let _ = served.await;
-    });
+    let server = http_server::serve(
+        listener,
+        api.router(),
+        http_server::protocols(),
+        shutdown.clone(),
+    );
+    host::task::spawn_tracked(&tasks, server);
     signals.stop().await;
     info!("stopping; HAProxy keeps running");
     shutdown.cancel();

@@ -13,6 +13,7 @@ pub mod half_open;
 pub mod host_key;
 pub mod http_client;
 pub mod http_connection;
+pub mod http_server;
 mod interface;
 pub mod interfaces;
 pub mod lines;

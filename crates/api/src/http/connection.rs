@@ -12,6 +12,7 @@ use std::{
 use axum::{body::HttpBody as _, http::Request};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use net::http_connection::Stream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::OwnedSemaphorePermit,
@@ -36,15 +37,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves the requests of one connection until either side closes it. `permit` is its connection permit. An endless
 /// response releases it, as that response holds a watcher permit instead.
-pub(super) async fn serve<S>(
-    stream: S,
+pub(super) async fn serve(
+    stream: Box<dyn Stream>,
     client: Option<ClientAddresses>,
     handler: Arc<RequestHandler>,
     permit: Option<OwnedSemaphorePermit>,
     shutdown: CancellationToken,
-) where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
+) {
     let permit = &Mutex::new(permit);
     let service = service_fn(move |request: Request<Incoming>| {
         let handler = handler.clone();

@@ -62,6 +62,7 @@ use std::{
 
 use catalog::{Service, Snapshot, Status};
 use futures_util::future::{join_all, select_all};
+use net::http_connection::Stream;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -294,14 +295,14 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
         };
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());
         host::task::spawn_in(&mut connections, async move {
-            match tls {
-                None => connection::serve(stream, client, handler, permit, shutdown).await,
-                Some(tls) => {
-                    if let Some(stream) = tls.accept(stream).await {
-                        connection::serve(stream, client, handler, permit, shutdown).await;
-                    }
-                }
-            }
+            let stream: Box<dyn Stream> = match tls {
+                None => Box::new(stream),
+                Some(tls) => match tls.accept(stream).await {
+                    Some(encrypted) => Box::new(encrypted),
+                    None => return,
+                },
+            };
+            connection::serve(stream, client, handler, permit, shutdown).await;
         });
     }
     drop(listeners);

@@ -15,18 +15,17 @@ use envoy_types::pb::{
     },
     google::{protobuf::Any, rpc},
 };
-use net::port_trouble::AgentPort;
+use net::{http_server, port_trouble::AgentPort};
 use problem::Problem;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
     time::Instant,
 };
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::{
     Request as TonicRequest, Response as TonicResponse, Status, Streaming,
-    codegen::tokio_stream::wrappers::ReceiverStream,
-    transport::{Server, server::TcpIncoming},
+    codegen::tokio_stream::wrappers::ReceiverStream, service::Routes,
 };
 use tracing::debug;
 
@@ -62,7 +61,7 @@ pub(super) struct XdsServer {
     pub(super) problem: Option<Problem>,
     node: String,
     resources_tx: watch::Sender<Option<Arc<Resources>>>,
-    task: Option<AbortOnDropHandle<Result<(), tonic::transport::Error>>>,
+    task: Option<AbortOnDropHandle<()>>,
 }
 
 impl XdsServer {
@@ -97,12 +96,19 @@ impl XdsServer {
             resources_rx: self.resources_tx.subscribe(),
             status: self.status.clone(),
         });
-        let server = Server::builder()
+        let routes = Routes::new(service.max_decoding_message_size(REQUEST_BYTES_MAX));
+        let mut protocols = http_server::protocols().http2_only();
+        protocols
+            .http2()
             .max_concurrent_streams(CONNECTION_STREAMS_MAX)
-            .http2_keepalive_interval(Some(PING_INTERVAL))
-            .http2_keepalive_timeout(Some(PING_TIMEOUT))
-            .add_service(service.max_decoding_message_size(REQUEST_BYTES_MAX))
-            .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT);
+        let server = http_server::serve(
+            listener,
+            routes.into_axum_router(),
+            protocols,
+            CancellationToken::new(),
+        );
         self.task = Some(AbortOnDropHandle::new(host::task::spawn(server)));
     }
 

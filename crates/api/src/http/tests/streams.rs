@@ -127,7 +127,7 @@ async fn connect(
 ) -> (DuplexStream, JoinHandle<()>) {
     let ((mut client, stream), stop) = (tokio::io::duplex(buffer), CancellationToken::new());
     let task = tokio::spawn(connection::serve(
-        stream,
+        Box::new(stream),
         None,
         handler.clone(),
         permit,

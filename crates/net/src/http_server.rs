@@ -1,0 +1,104 @@
+//! The HTTP server of xDS, `haproxy-api` and the sample service. The API has its own, with limits for strangers.
+//!
+//! `axum::serve` and tonic's server would each compile hyper's HTTP/1.1 and HTTP/2 again, in each calling crate.
+
+use std::pin::pin;
+
+use axum::{Router, serve::Listener};
+use futures_util::future::BoxFuture;
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto::Builder,
+    service::TowerToHyperService,
+};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+/// The protocols of a server, and their limits.
+pub type Protocols = Builder<TokioExecutor>;
+
+/// HTTP/1.1 and HTTP/2, with hyper's limits.
+pub fn protocols() -> Protocols {
+    let mut protocols = Builder::new(TokioExecutor::new());
+    protocols.http2().timer(TokioTimer::new());
+    protocols
+}
+
+/// Serves until the `shutdown`, and then waits for the open requests. Dropping the future closes only the listener.
+pub fn serve(
+    mut listener: TcpListener,
+    router: Router,
+    protocols: Protocols,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let connections = TaskTracker::new();
+        // This `accept` pauses after an error, such as a lack of descriptors, and tries again.
+        while let Some((stream, _)) = shutdown
+            .run_until_cancelled(Listener::accept(&mut listener))
+            .await
+        {
+            let connection =
+                serve_connection(stream, router.clone(), protocols.clone(), shutdown.clone());
+            host::task::spawn_tracked(&connections, connection);
+        }
+        drop(listener);
+        connections.close();
+        connections.wait().await;
+    })
+}
+
+async fn serve_connection(
+    stream: TcpStream,
+    router: Router,
+    protocols: Protocols,
+    shutdown: CancellationToken,
+) {
+    // It fails only for a connection that has ended already.
+    let _ = stream.set_nodelay(true);
+    let service = TowerToHyperService::new(router);
+    let mut connection = pin!(protocols.serve_connection(TokioIo::new(stream), service));
+    // An error concerns only this client.
+    if shutdown
+        .run_until_cancelled(connection.as_mut())
+        .await
+        .is_none()
+    {
+        connection.as_mut().graceful_shutdown();
+        let _ = connection.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn shutdown_lets_an_open_request_finish() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let [has_begun, shutdown] = [(); 2].map(|()| CancellationToken::new());
+        let begin = has_begun.clone();
+        let echo = move |body: axum::body::Body| async move {
+            begin.cancel();
+            axum::body::to_bytes(body, 4).await.unwrap()
+        };
+        let router = Router::new().fallback(echo);
+        let server = tokio::spawn(serve(listener, router, protocols(), shutdown.clone()));
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client
+            .write_all(b"POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\n")
+            .await
+            .unwrap();
+        has_begun.cancelled().await;
+
+        shutdown.cancel();
+        client.write_all(b"late").await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("\r\n\r\nlate"), "{response}");
+        server.await.unwrap();
+    }
+}
