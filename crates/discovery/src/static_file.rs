@@ -140,7 +140,7 @@ pub fn parse(
     config: &StaticConfig,
     now: Timestamp,
 ) -> Result<StaticServices, StaticError> {
-    let targets: Option<List<StaticTarget>> = serde_json::from_str(text).map_err(|error| {
+    let targets: Option<List<StaticTarget>> = host::json::decode(text).map_err(|error| {
         let (line, column) = (error.line(), error.column());
         let problem = user_file::without_value(&error.to_string());
         let place = format!(" at line {line} column {column}");

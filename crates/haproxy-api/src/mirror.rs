@@ -72,7 +72,7 @@ impl StateDocument {
     /// # Errors
     /// If it is not a state document, or none of its records can be decoded.
     pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let head: StateHeader = serde_json::from_str(text)?;
+        let head: StateHeader = host::json::decode(text)?;
         let last_changed = head.last_changed.parse().unwrap_or(Timestamp::EPOCH);
         let mut state = State::new(&head.hostname, &head.cluster_name);
         let records = json::decode_state(text.as_bytes())?;
@@ -114,7 +114,7 @@ impl PostedState {
     /// # Errors
     /// If the message or its state cannot be decoded.
     pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let envelope: Envelope<'_> = serde_json::from_str(text)?;
+        let envelope: Envelope<'_> = host::json::decode(text)?;
         let state = StateDocument::read(envelope.state.get(), now)?;
         let service = envelope.event.get("Service");
         Ok(Self {

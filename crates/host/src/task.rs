@@ -3,7 +3,7 @@
 //! Tokio compiles about 4 kB for each type of task. The functions that spawn box their task, so all tasks with one type of
 //! output share that code. The path of a request calls Tokio itself, which saves the allocation.
 
-use std::{future::pending, panic::resume_unwind, pin::Pin};
+use std::{any::Any, future::pending, panic::resume_unwind, pin::Pin};
 
 use tokio::{
     sync::watch,
@@ -45,9 +45,12 @@ pub fn spawn_blocking<T: Send + 'static>(
 
 /// Runs blocking work on another thread, and returns its result. A panic continues in the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let result = spawn_blocking(work).await;
+    // With a boxed result, all callers share one type of task.
+    let result = spawn_blocking(|| -> Box<dyn Any + Send> { Box::new(work()) }).await;
     match result.map_err(JoinError::try_into_panic) {
-        Ok(value) => value,
+        Ok(value) => *value
+            .downcast()
+            .expect("invariant: it is the result of `work`"),
         Err(Ok(panic)) => resume_unwind(panic),
         // The runtime is shutting down, and drops the caller, too.
         Err(Err(_)) => pending().await,

@@ -49,7 +49,7 @@ impl StoredKeys {
 
     /// Parses the serialised form; `None` if it is invalid or of a newer version.
     pub fn decode(text: &str) -> Option<Self> {
-        let mut form: DocumentForm = serde_json::from_str(text).ok()?;
+        let mut form: DocumentForm = host::json::decode(text).ok()?;
         let token = form.token.take().and_then(decode_key);
         Some(Self {
             document: form.document()?,

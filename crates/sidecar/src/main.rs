@@ -90,7 +90,7 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         }
         #[cfg(target_os = "linux")]
         Some(Command::ProxyWorker { settings, succeed }) => {
-            let settings = serde_json::from_str(settings)?;
+            let settings = host::json::decode(settings)?;
             let outcome = worker::run(&settings, *succeed, |level, format, logs| {
                 logging::start_with(level, format, move || logs.clone());
             });

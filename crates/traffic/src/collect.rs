@@ -135,7 +135,7 @@ fn read(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> 
         JoinErrorKind::Unsupported => "its agent does not count traffic".to_owned(),
         _ => error.reason,
     })?;
-    serde_json::from_str(answer.get()).map_err(|_| "malformed response".to_owned())
+    host::json::decode(answer.get()).map_err(|_| "malformed response".to_owned())
 }
 
 /// Returns the bytes that one summary costs the network.

@@ -42,7 +42,7 @@ impl ClusterTraffic {
 /// Returns the second question and its receivers.
 fn plan(hour: &Hour, mut question: Question, peers: &Peers) -> (Question, Vec<Member>) {
     let reports = Vec::from_iter(peers.iter().filter_map(|(member, answer)| {
-        let report: HostReport = serde_json::from_str(answer.as_ref().ok()?.get()).ok()?;
+        let report: HostReport = host::json::decode(answer.as_ref().ok()?.get()).ok()?;
         Some((member, report.services))
     }));
     let own = hour.report(&question).services;

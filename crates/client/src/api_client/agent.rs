@@ -59,7 +59,7 @@ impl<T: DeserializeOwned> Document<T> {
 
     /// Deserialises the document as another type, such as one that keeps all keys.
     pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Failure> {
-        serde_json::from_str(&self.text).map_err(|error| {
+        host::json::decode(&self.text).map_err(|error| {
             let problem =
                 Problem::failed("agent", format!("unexpected response from {}", self.url))
                     .because(error)
@@ -271,7 +271,7 @@ pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
 
 /// Extracts the message of an error document as one printable line.
 fn message(document: &str) -> Option<String> {
-    let value: serde_json::Value = serde_json::from_str(document).ok()?;
+    let value: serde_json::Value = host::json::decode(document).ok()?;
     Some(printable(value.get("message")?.as_str()?))
 }
 

@@ -83,7 +83,7 @@ impl Options {
         let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
         match event.name.as_str() {
             "reset" => tell(MISSED),
-            "change" => match serde_json::from_str::<Change>(&event.data) {
+            "change" => match host::json::decode::<Change>(&event.data) {
                 Ok(change) if !is_wanted(&change.instance.name) => {}
                 // Line ends in JSON can only occur between tokens.
                 Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,

@@ -133,7 +133,7 @@ impl<'a> RawFields<'a> {
             return (Kind::Go, Self::default());
         }
         let text = str::from_utf8(meta).unwrap_or_default();
-        match serde_json::from_str::<Self>(text) {
+        match host::json::decode::<Self>(text) {
             Ok(fields) if raw(fields.generation) == GENERATION => (Kind::Ours, fields),
             Ok(fields) => (Kind::Go, fields),
             Err(_) => (Kind::Foreign, Self::default()),
@@ -175,7 +175,7 @@ impl<'a> MemberMeta<'a> {
         let (kind, fields) = RawFields::parse(meta);
         let cluster_name = match unquoted(fields.cluster_name) {
             name if name.contains('\\') => {
-                Cow::Owned(serde_json::from_str(raw(fields.cluster_name)).unwrap_or_default())
+                Cow::Owned(host::json::decode(raw(fields.cluster_name)).unwrap_or_default())
             }
             name => Cow::Borrowed(name),
         };

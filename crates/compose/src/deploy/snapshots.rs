@@ -62,7 +62,7 @@ impl Snapshot {
             image: image.to_owned(),
             name: container.name().to_owned(),
             id: container.id,
-            description: serde_json::from_str(label)?,
+            description: host::json::decode(label)?,
         })
     }
 
@@ -121,7 +121,7 @@ impl Snapshot {
             host_settings = host_settings.replace(old, new);
         }
         let mut settings = described["Config"].clone();
-        settings["HostConfig"] = serde_json::from_str(&host_settings).unwrap_or_default();
+        settings["HostConfig"] = host::json::decode(&host_settings).unwrap_or_default();
         settings["Image"] = json!(self.image);
         settings["Labels"][LABEL] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();

@@ -83,7 +83,7 @@ impl Choice {
     /// Returns `None` for a file that this command has not made.
     pub fn of_file(text: &str) -> Option<Self> {
         let choice = text.lines().find_map(|line| line.strip_prefix(MARK))?;
-        serde_json::from_str(choice).ok()
+        host::json::decode(choice).ok()
     }
 
     pub(crate) fn is_of_0_4_0(&self) -> bool {

@@ -89,7 +89,7 @@ impl SettingsByService {
     pub fn parse(text: &str) -> Result<Self, String> {
         invisible::check_lines(text)
             .map_err(|(line, invisible)| format!("line {line}: {invisible}"))?;
-        let service_settings: Self = serde_json::from_str(text)
+        let service_settings: Self = host::json::decode(text)
             .map_err(|error| user_file::without_value(&error.to_string()))?;
         for (service, settings) in &service_settings.0 {
             let detection = settings.outlier_detection.clone().unwrap_or_default();

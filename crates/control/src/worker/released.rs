@@ -45,7 +45,7 @@ pub(super) fn versions() -> Vec<Version> {
             to_proxy: Vec::new(),
         };
         for line in std::fs::read_to_string(&path).unwrap().lines() {
-            match serde_json::from_str(line).unwrap() {
+            match host::json::decode(line).unwrap() {
                 Line::FromProxy(message) => version.from_proxy.push(message),
                 Line::Sockets(count) => version.sockets = count,
                 Line::ToProxy(message) => version.to_proxy.push(message),

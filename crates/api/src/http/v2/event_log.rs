@@ -169,7 +169,7 @@ impl EventLog {
         drop(journals);
         let changes = events.iter().filter_map(|event| {
             let (_, data) = str::from_utf8(event).ok()?.split_once("\ndata: ")?;
-            serde_json::from_str(data).ok()
+            host::json::decode(data).ok()
         });
         encode(&Changes::<&RawValue> {
             first: (kept > 0).then(|| self.id(last + 1 - kept as u64)),

@@ -197,7 +197,7 @@ impl KeyAgent {
     pub(super) fn scripted(config: Config, hosts: Vec<Host>) -> Self {
         Self {
             agent: Agent::of(&Connection::default()).unwrap(),
-            settings: serde_json::from_str(r#"{"settings":[]}"#).unwrap(),
+            settings: host::json::decode(r#"{"settings":[]}"#).unwrap(),
             config,
             hosts,
             exclusion: None,
