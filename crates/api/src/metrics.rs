@@ -12,7 +12,7 @@ mod process;
 pub mod statsd;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     fmt::{self, Display, Write as _},
     sync::{
         Arc,
@@ -159,7 +159,7 @@ impl Metrics {
 
     fn catalog(&self, text: &mut MetricsText) {
         let snapshot = self.views_rx.borrow().catalog.clone();
-        let mut by_status: BTreeMap<Status, u64> = BTreeMap::new();
+        let mut by_status: HashMap<Status, u64> = HashMap::new();
         for service in snapshot.services() {
             *by_status.entry(service.status).or_default() += 1;
         }

@@ -31,7 +31,7 @@ struct SettingFlags(Flags);
 impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
         let mut flags = Vec::from_iter(VARIABLES.iter().filter_map(|variable| variable.flag));
-        flags.sort_by_key(|flag| flag.position);
+        flags.sort_unstable_by_key(|flag| flag.position);
         command.args(flags.into_iter().map(|flag| {
             let arg = Arg::new(flag.long).long(flag.long).short(flag.short);
             let arg = match flag.argument {

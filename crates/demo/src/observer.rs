@@ -1,7 +1,10 @@
 //! Comparison of all agents' views: one line per change, with the time from the first agent that reported it to the
 //! last. Pure.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Instant,
+};
 
 use api::schema::InstanceStatus;
 use catalog::Status;
@@ -33,7 +36,7 @@ pub(super) struct Observer {
     /// Whether every agent has responded once. Before that, "all agents" would mean the first one to start.
     complete: bool,
     /// Last status that all agents agreed on.
-    agreed: BTreeMap<(String, String), Status>,
+    agreed: HashMap<(String, String), Status>,
     pending: BTreeMap<(String, String), PendingChange>,
 }
 
@@ -44,7 +47,7 @@ impl Observer {
             names,
             views,
             complete: false,
-            agreed: BTreeMap::new(),
+            agreed: HashMap::new(),
             pending: BTreeMap::new(),
         }
     }

@@ -3,7 +3,7 @@
 //! The sources write it; the API, the metrics and `sidecar explain` read it. No decision depends on it.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -117,7 +117,7 @@ pub(crate) struct StatusReporter {
     sources_tx: watch::Sender<Sources>,
     pub(crate) outage: Reporter,
     /// Problems of containers, pods and files, by their key.
-    subjects: BTreeMap<String, Reporter>,
+    subjects: HashMap<String, Reporter>,
 }
 
 impl StatusReporter {

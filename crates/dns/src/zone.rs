@@ -15,7 +15,7 @@
 
 use std::{
     borrow::Cow,
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     net::IpAddr,
     sync::Arc,
 };
@@ -118,7 +118,7 @@ fn port_owners<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a s
     // A vacant port in tcp mode has no route that would name its owner.
     let excluded = routes.excluded.iter();
     let excluded = excluded.map(|claim| (claim.protocol, claim.service_port, &*claim.service));
-    let excluded = BTreeSet::from_iter(excluded);
+    let excluded: HashSet<_> = excluded.collect();
     for service in snapshot.services().filter(|record| !record.is_tombstone()) {
         let is_owned = |port: &catalog::Port| {
             port.protocol().is_some_and(|protocol| {

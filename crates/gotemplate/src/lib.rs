@@ -44,7 +44,7 @@ mod time_format;
 mod time_methods;
 mod value;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 pub use error::{ExecError, Limit, ParseError};
 pub use function::{Functions, Parameter};
@@ -72,7 +72,7 @@ pub struct Template {
     name: String,
     source: String,
     /// The template called `name`, and every `define` and `block`.
-    templates: BTreeMap<String, ast::List>,
+    templates: HashMap<String, ast::List>,
 }
 
 impl Template {

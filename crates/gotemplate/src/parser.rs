@@ -3,7 +3,7 @@
 //! The reference is Go's `text/template/parse/parse.go`. Unlike in Go, `else if` adds a branch to the same node
 //! instead of a nested node, so a long chain is not deeply nested.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use crate::ast::{Branch, Call, Condition, List, Node, Pipeline, Range, Span};
 use crate::error::ParseError;
@@ -21,7 +21,7 @@ pub(crate) fn parse(
     name: &str,
     source: &str,
     functions: &[&str],
-) -> Result<BTreeMap<String, List>, ParseError> {
+) -> Result<HashMap<String, List>, ParseError> {
     if source.len() > SOURCE_BYTES_MAX {
         return Err(ParseError::TooLarge {
             template: name.to_owned(),
@@ -39,7 +39,7 @@ pub(crate) fn parse(
         variables: vec!["$".to_owned()],
         range_depth: 0,
         depth: 0,
-        templates: BTreeMap::new(),
+        templates: HashMap::new(),
     };
     parser.file()?;
     Ok(parser.templates)
@@ -55,7 +55,7 @@ pub(crate) struct Parser<'s> {
     pub(crate) variables: Vec<String>,
     range_depth: u32,
     depth: u32,
-    templates: BTreeMap<String, List>,
+    templates: HashMap<String, List>,
 }
 
 /// End of a list of nodes.

@@ -1,7 +1,7 @@
 //! The local ports of a guest: which port of which service each leads to, and its route. Pure.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     fmt,
     str::FromStr,
     sync::Arc,
@@ -215,7 +215,7 @@ pub(crate) struct LocalPorts<'a> {
     pub(crate) routes: Routes,
     /// The service that has each local port, with its own port. It keeps that while it is down: its clients must not reach
     /// another service.
-    holders: BTreeMap<PortKey, (String, Option<u16>)>,
+    holders: HashMap<PortKey, (String, Option<u16>)>,
 }
 
 impl<'a> LocalPorts<'a> {
@@ -238,7 +238,7 @@ impl<'a> LocalPorts<'a> {
                 host: offered.host,
                 ..Routes::default()
             },
-            holders: BTreeMap::new(),
+            holders: HashMap::new(),
         };
         for forward in forwards {
             local.grant(forward, only, offers);

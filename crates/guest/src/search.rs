@@ -1,7 +1,7 @@
 //! The short connections of a guest: those that find a member, and those that test which other hosts it reaches.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     io,
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -220,7 +220,7 @@ enum Reach {
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     /// By the authority of an address.
-    reach: BTreeMap<String, Reach>,
+    reach: HashMap<String, Reach>,
     running: Attempts,
 }
 

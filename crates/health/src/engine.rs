@@ -10,7 +10,11 @@ mod monitor;
 mod problems;
 mod task;
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use catalog::{Service, Status};
 use tokio::{sync::mpsc, time::Instant};
@@ -86,7 +90,7 @@ struct HealthChecker<P> {
     address: OwnAddress,
     probe: P,
     inventory: Inventory,
-    monitored: BTreeMap<String, MonitoredInstance>,
+    monitored: HashMap<String, MonitoredInstance>,
     /// Names of listeners, by the ID of their instance.
     listeners: BTreeMap<String, String>,
     /// Instances that flap damping keeps unhealthy although their checks pass, with the end of the
@@ -140,7 +144,7 @@ impl<P: Probe> HealthChecker<P> {
             defaults,
             probe,
             inventory: Inventory::default(),
-            monitored: BTreeMap::new(),
+            monitored: HashMap::new(),
             listeners: BTreeMap::new(),
             damped_until: BTreeMap::new(),
             generation: 0,

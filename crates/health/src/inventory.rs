@@ -5,7 +5,7 @@
 //! complete, so a source that starts over (or breaks off in the middle) never makes an instance
 //! disappear.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use catalog::Service;
 use discovery::{Instance, SourceEvent, SourceName};
@@ -49,7 +49,7 @@ pub(super) struct Inventory {
     /// agree all the same, the first source's instance counts, and the other's replaces it when it
     /// goes.
     by_id: BTreeMap<String, BTreeMap<SourceName, Instance>>,
-    listings: BTreeMap<SourceName, SourceListing>,
+    listings: HashMap<SourceName, SourceListing>,
 }
 
 /// Progress of a source's listing.

@@ -1,7 +1,7 @@
 //! Combines the histories of all agents: each event once, with the time until all agents knew it. Pure.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
     time::Duration,
 };
@@ -115,11 +115,11 @@ impl ClusterEvent {
 }
 
 /// Times of the first observation of each change of a host's state.
-type Losses = BTreeMap<(String, u8), Vec<Timestamp>>;
+type Losses = HashMap<(String, u8), Vec<Timestamp>>;
 
 /// Groups the observations of the same change of a host's state.
 fn losses(reports: &[Report]) -> Losses {
-    let mut observed: BTreeMap<_, Vec<(Timestamp, &str)>> = BTreeMap::new();
+    let mut observed: HashMap<_, Vec<(Timestamp, &str)>> = HashMap::new();
     for report in reports {
         for event in &report.events {
             if let Incident::Host { state } = event.incident {

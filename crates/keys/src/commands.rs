@@ -1,7 +1,7 @@
 //! The commands `invite` and `expel`, as the agent of the operator's host carries them out.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap, HashSet},
     fmt,
     net::IpAddr,
     sync::Arc,
@@ -485,14 +485,14 @@ async fn record(
     let live = members
         .into_iter()
         .filter_map(|member| Some((member_meta::host_key(&member.meta)?, member.name)));
-    let live: BTreeMap<Fingerprint, String> = live.collect();
+    let live: HashMap<Fingerprint, String> = live.collect();
     store
         .update_async(move |trust| {
             if trust.roster.expulsions.len() >= EXPULSIONS_MAX {
                 return Err(CommandError::TooManyExpulsions);
             }
             // The old disk of a reinstalled host is not a host that is away.
-            let live_names = BTreeSet::from_iter(live.values());
+            let live_names: HashSet<_> = live.values().collect();
             let hosts = &mut trust.roster.hosts;
             hosts.retain(|key, host| live.contains_key(key) || !live_names.contains(&host.name));
             let cancelled = open_invitations(&trust.roster);

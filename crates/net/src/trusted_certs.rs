@@ -128,7 +128,7 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
         }));
     }
     // Directories contain links and the file itself.
-    loaded.certs.sort_by(|a, b| a.cmp(b));
+    loaded.certs.sort_unstable_by(|a, b| a.cmp(b));
     loaded.certs.dedup();
     Ok(loaded.certs)
 }

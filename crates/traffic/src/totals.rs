@@ -1,6 +1,6 @@
 //! Calls and errors of this host's clients since the start of the agent, for metrics. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 
 use proxy::calls::Calls;
 use routes::Routes;
@@ -24,7 +24,7 @@ pub(crate) struct Totals(pub(crate) BTreeMap<String, Total>);
 impl Totals {
     /// Adds a reading, and forgets the services that have neither an entry in it nor a route.
     pub(crate) fn record(&mut self, reading: &[Calls], routes: &Routes) {
-        let mut current = BTreeSet::from_iter(routed(routes));
+        let mut current: HashSet<_> = routed(routes).collect();
         current.extend(reading.iter().map(|calls| calls.service.as_str()));
         self.0.retain(|name, _| current.contains(name.as_str()));
         for calls in reading {

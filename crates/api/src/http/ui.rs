@@ -2,7 +2,7 @@
 //! API, so this module holds no state. Files in a directory of the operator can replace the embedded ones.
 
 use std::{
-    collections::BTreeMap,
+    collections::HashMap,
     fs::File as OnDisk,
     io::{self, Read as _},
     path::Path,
@@ -48,7 +48,7 @@ impl File {
 #[derive(Debug)]
 pub struct Page {
     /// Replacements of embedded files, by file name.
-    replacements: BTreeMap<&'static str, Bytes>,
+    replacements: HashMap<&'static str, Bytes>,
     /// Computed when the page is first requested.
     version: OnceLock<u64>,
 }
@@ -82,8 +82,8 @@ impl Page {
     }
 }
 
-fn replacements(directory: &Path) -> BTreeMap<&'static str, Bytes> {
-    let mut replacements = BTreeMap::new();
+fn replacements(directory: &Path) -> HashMap<&'static str, Bytes> {
+    let mut replacements = HashMap::new();
     for file in FILES {
         let path = directory.join(file.name);
         match read(&path) {

@@ -1,9 +1,6 @@
 //! Samples the stacks of a process's threads with the kernel's perf events.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    fs, io,
-};
+use std::{collections::HashMap, fs, io};
 
 use perf_event::{Builder, SampleFlag, data::Record, events::Software};
 
@@ -26,7 +23,7 @@ pub(super) struct Sampler {
     process: u32,
     image: Image,
     program: fs::File,
-    threads: BTreeMap<i32, perf_event::Sampler>,
+    threads: HashMap<i32, perf_event::Sampler>,
     stacks: HashMap<Stack, u64>,
 }
 
@@ -38,7 +35,7 @@ impl Sampler {
             process,
             image,
             program,
-            threads: BTreeMap::new(),
+            threads: HashMap::new(),
             stacks: HashMap::new(),
         };
         let threads = sampler.thread_ids().map_err(unreadable)?;

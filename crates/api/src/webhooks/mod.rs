@@ -13,7 +13,11 @@ mod delivery;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt,
+    sync::Arc,
+};
 
 use catalog::Change;
 use schemars::JsonSchema;
@@ -79,7 +83,7 @@ pub struct Dispatcher {
     settings: Arc<Settings>,
     fixed: Listeners,
     /// URL and task by name. Dropping a task aborts it.
-    workers: BTreeMap<String, (String, AbortOnDropHandle<()>)>,
+    workers: HashMap<String, (String, AbortOnDropHandle<()>)>,
 }
 
 impl Dispatcher {
@@ -97,7 +101,7 @@ impl Dispatcher {
         let mut dispatcher = Self {
             settings: Arc::new(settings),
             fixed,
-            workers: BTreeMap::new(),
+            workers: HashMap::new(),
         };
         dispatcher.update(Listeners::new());
         dispatcher

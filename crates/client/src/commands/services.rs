@@ -1,6 +1,6 @@
 //! `sidecar services`: services by health, or instances by service, project, host or status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use api::schema::{
     Counts, Failures, Home, Homes, Instance, InstanceStatus, Instances, Overview, Port,
@@ -355,7 +355,7 @@ pub(super) async fn failed_checks<'a>(
     overview: &Overview,
     services: impl Iterator<Item = &'a ServiceSummary>,
     instances: &[Instance],
-) -> BTreeMap<String, String> {
+) -> HashMap<String, String> {
     let (down, others): (Vec<_>, Vec<_>) = services.partition(|service| service.is_down());
     let mut first = Vec::new();
     for services in [down, others] {
@@ -409,7 +409,7 @@ pub(super) fn suggestion(name: &str, services: &[ServiceSummary]) -> String {
 fn summary(
     services: &[&ServiceSummary],
     down: &[String],
-    checks: &BTreeMap<String, String>,
+    checks: &HashMap<String, String>,
     failing: &Failing,
 ) -> Table {
     let headings = ["SERVICE"].into_iter().chain(Counts::HEADINGS);

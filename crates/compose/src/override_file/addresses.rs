@@ -4,7 +4,7 @@
 //! service, they get fixed ones too, from the end of the range.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::IpAddr,
     str::FromStr,
 };
@@ -19,7 +19,7 @@ use crate::{Failure, override_file::override_entry::Entry, plan::Plan};
 #[derive(Debug, Default)]
 pub struct Addresses {
     /// Network and address, by the stand-in's name in the override file.
-    given: BTreeMap<String, Vec<(String, IpAddr)>>,
+    given: HashMap<String, Vec<(String, IpAddr)>>,
     /// A network without room for all.
     full: Option<String>,
 }

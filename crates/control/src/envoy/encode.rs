@@ -4,7 +4,7 @@
 //! panic threshold of 0, because Envoy would send traffic to draining endpoints in panic mode.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, HashSet},
     net::SocketAddr,
     time::Duration,
 };
@@ -169,7 +169,7 @@ pub(super) struct EndpointShare {
 
 pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointShare>) -> Vec<u8> {
     // Omit weights if all are equal, as Go Sidecar does.
-    let weights: BTreeSet<u32> = endpoints.values().map(|share| share.weight).collect();
+    let weights: HashSet<u32> = endpoints.values().map(|share| share.weight).collect();
     let weight = |share: &EndpointShare| number((weights.len() > 1).then_some(share.weight));
     let encode = |(at, share): (&SocketAddr, &EndpointShare)| {
         let health = if share.drains {

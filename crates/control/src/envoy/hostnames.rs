@@ -2,7 +2,7 @@
 //! a host's name does not resolve, its endpoints keep their own addresses.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     net::IpAddr,
     sync::Arc,
     time::Duration,
@@ -26,7 +26,7 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct HostResolver {
     resolver: Resolver,
-    known: BTreeMap<String, CachedHost>,
+    known: HashMap<String, CachedHost>,
     lookups: JoinSet<(String, Result<IpAddr, String>)>,
     slots: Arc<Semaphore>,
 }
@@ -45,7 +45,7 @@ impl HostResolver {
     pub(super) fn new(resolver: Resolver) -> Self {
         Self {
             resolver,
-            known: BTreeMap::new(),
+            known: HashMap::new(),
             lookups: JoinSet::new(),
             slots: Arc::new(Semaphore::new(LOOKUPS_MAX)),
         }
@@ -113,7 +113,7 @@ impl HostResolver {
     }
 
     /// Returns the known addresses by host name.
-    pub(super) fn addresses(&self) -> BTreeMap<String, IpAddr> {
+    pub(super) fn addresses(&self) -> HashMap<String, IpAddr> {
         let hosts = self.known.iter();
         hosts
             .filter_map(|(name, host)| Some((name.clone(), host.address?)))
@@ -132,7 +132,7 @@ mod tests {
         hosts.want(&BTreeSet::from(["10.0.0.7", "not a name"]));
         assert_eq!(hosts.lookups.len(), 2);
         hosts.settle().await;
-        let expected = BTreeMap::from([("10.0.0.7".to_owned(), "10.0.0.7".parse().unwrap())]);
+        let expected = HashMap::from([("10.0.0.7".to_owned(), "10.0.0.7".parse().unwrap())]);
         assert_eq!(hosts.addresses(), expected);
         hosts.want(&BTreeSet::from(["10.0.0.7"]));
         assert_eq!(hosts.lookups.len(), 0, "the answer is still good");

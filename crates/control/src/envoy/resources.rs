@@ -14,7 +14,7 @@
 //! of its bytes, so the same content has the same version on every host and after every restart.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
 };
@@ -195,7 +195,7 @@ pub struct Composer {
     draining: Draining,
     service_settings: Arc<SettingsByService>,
     /// Addresses of hosts, in hostname mode.
-    hosts: Arc<BTreeMap<String, IpAddr>>,
+    hosts: Arc<HashMap<String, IpAddr>>,
     resources: Resources,
 }
 
@@ -251,7 +251,7 @@ impl Composer {
     }
 
     /// Applies new addresses of hosts. Returns whether resources have changed.
-    pub fn set_hosts(&mut self, hosts: Arc<BTreeMap<String, IpAddr>>) -> bool {
+    pub fn set_hosts(&mut self, hosts: Arc<HashMap<String, IpAddr>>) -> bool {
         let differs = |endpoint: &Endpoint| {
             self.hosts.get(&endpoint.hostname) != hosts.get(&endpoint.hostname)
         };

@@ -347,7 +347,7 @@ impl Subscription {
                 !stays
             });
         }
-        due.sort_by(|a, b| a.0.cmp(&b.0));
+        due.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         due.dedup_by(|a, b| a.0 == b.0);
         let state = &mut self.kinds[kind.index()];
         for name in settled {

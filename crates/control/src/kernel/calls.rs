@@ -5,7 +5,7 @@
 //! removal is lost. The programs see no failures, and no end of a UDP flow.
 
 use std::{
-    collections::BTreeMap,
+    collections::HashMap,
     path::Path,
     sync::{Arc, Mutex},
 };
@@ -40,7 +40,7 @@ struct Reader {
     endpoints: Box<dyn Table<EndpointKey, u64>>,
     endpoint_totals: Increase<EndpointKey>,
     /// Totals of the entries that the last reading has left.
-    totals: BTreeMap<CallKey, u64>,
+    totals: HashMap<CallKey, u64>,
     /// Routes of the last reading. They name the last calls to a port that has lost its route.
     routes: Routes,
 }
@@ -55,7 +55,7 @@ impl CallCounters {
             ],
             endpoints: Box::new(open(directory.join(ENDPOINTS))?),
             endpoint_totals: Increase::default(),
-            totals: BTreeMap::new(),
+            totals: HashMap::new(),
             routes: Routes::default(),
         };
         reader.read(Routes::default())?;
@@ -154,12 +154,12 @@ mod tests {
     const UDP: u64 = u64::from_ne_bytes([80, 0, 17, 0, 0, 0, 0, 0]);
 
     fn reader() -> Reader {
-        let map = || Box::new(Limited(BTreeMap::new(), 8));
+        let map = || Box::new(Limited(Default::default(), 8));
         Reader {
             maps: [map(), map()],
-            endpoints: Box::new(Limited(BTreeMap::new(), 8)),
+            endpoints: Box::new(Limited(Default::default(), 8)),
             endpoint_totals: Increase::default(),
-            totals: BTreeMap::new(),
+            totals: HashMap::new(),
             routes: Routes::default(),
         }
     }

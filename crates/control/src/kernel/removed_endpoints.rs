@@ -4,7 +4,7 @@
 //! agent: its connections continue. Otherwise it is *dead*: its connections are closed. **Invariant:** pure.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::{IpAddr, SocketAddr},
     time::{Duration, Instant},
 };
@@ -33,7 +33,7 @@ pub struct RemovedEndpoints {
     /// Dead endpoints, with the time of their death.
     dead: BTreeMap<ServiceEndpoint, Instant>,
     /// Dead endpoints whose connections have to be closed, with the remaining number of times.
-    closings: BTreeMap<ServiceEndpoint, u8>,
+    closings: HashMap<ServiceEndpoint, u8>,
     /// The local and the advertised address of a host behind NAT. Kept, as connections outlast a change of the way.
     nat: Option<(IpAddr, IpAddr)>,
 }
@@ -165,7 +165,7 @@ fn has_agent(snapshot: &Snapshot, hostname: &str) -> bool {
 }
 
 /// Instance at each address.
-fn holders(snapshot: &Snapshot) -> BTreeMap<SocketAddr, InstanceKey> {
+fn holders(snapshot: &Snapshot) -> HashMap<SocketAddr, InstanceKey> {
     let services = snapshot.services();
     let there =
         services.filter(|service| is_there(service) || !has_agent(snapshot, &service.hostname));

@@ -15,7 +15,11 @@ mod sharing;
 mod sockets;
 mod tracked;
 
-use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    convert::Infallible,
+    time::Duration,
+};
 
 use docker::{
     Container, DockerClient, EngineError, EngineEvent, EventAction, Listing, Network, Unreadable,
@@ -93,7 +97,7 @@ pub(super) struct DockerWatcher {
     poll_at: Option<Instant>,
     turns: Turns,
     /// Networks that were inspected since the latest listing, by name.
-    networks: BTreeMap<String, Network>,
+    networks: HashMap<String, Network>,
     /// The latest event of all sessions, by the engine's clock, in nanoseconds since the epoch.
     latest_event: Option<i64>,
     /// End of the time in which events of this session may be older than its listing.
@@ -131,7 +135,7 @@ impl DockerWatcher {
             way_tests: WayTests::default(),
             poll_at: None,
             turns: Turns::default(),
-            networks: BTreeMap::new(),
+            networks: HashMap::new(),
             latest_event: None,
             replay_until: None,
             listed_at: None,

@@ -615,7 +615,7 @@ impl Node {
     pub fn members(&self) -> Vec<Member> {
         let live = self.table.iter().filter(|entry| entry.is_live());
         let mut members: Vec<Member> = live.map(table::MemberEntry::member).collect();
-        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         members
     }
 

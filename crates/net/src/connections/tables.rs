@@ -1,7 +1,7 @@
 //! The tables `/proc/PID/net/tcp` and `tcp6`, which list the sockets in the network of a process.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap, HashSet},
     fs,
     net::SocketAddr,
     os::unix::fs::MetadataExt as _,
@@ -35,7 +35,7 @@ pub(super) enum Filter {
 #[derive(Default)]
 struct Survey {
     /// A process of each container with a network of its own, by the beginning of the container's ID.
-    containers: BTreeMap<String, u32>,
+    containers: HashMap<String, u32>,
     /// Sockets of this host at which a program accepts connections.
     listeners: Vec<SocketAddr>,
 }
@@ -66,7 +66,9 @@ impl Survey {
 fn survey() -> Survey {
     let sockets = read("self").unwrap_or_default().into_iter();
     let listening = sockets.filter(|socket| socket.state == LISTEN);
-    let mut listening = BTreeMap::from_iter(listening.map(|socket| (socket.inode, socket.local)));
+    let mut listening: HashMap<_, _> = listening
+        .map(|socket| (socket.inode, socket.local))
+        .collect();
     let own_network = network("self");
     let mut survey = Survey::default();
     for process in processes().take(PROCESSES_MAX) {
@@ -97,7 +99,7 @@ pub fn of_process(process: u32) -> Vec<(u16, u16)> {
     if other.is_none() || other != network("self") {
         return Vec::new();
     }
-    let inodes = BTreeSet::from_iter(socket_inodes(process));
+    let inodes: HashSet<_> = socket_inodes(process).collect();
     let mut sockets = read("self").unwrap_or_default();
     sockets.retain(|socket| {
         socket.state != LISTEN && (inodes.is_empty() || inodes.contains(&socket.inode))

@@ -2,7 +2,7 @@
 //! [`super::tunnel::Tunnels::may_use`] decides who gets which.
 
 use std::{
-    collections::BTreeMap,
+    collections::HashMap,
     sync::{Arc, Mutex},
 };
 
@@ -14,7 +14,7 @@ use crate::lock;
 
 /// The targets by their tags.
 #[derive(Debug, Default)]
-pub(super) struct TunnelTargets(Mutex<BTreeMap<u64, (Protocol, Arc<Upstream>)>>);
+pub(super) struct TunnelTargets(Mutex<HashMap<u64, (Protocol, Arc<Upstream>)>>);
 
 impl TunnelTargets {
     pub(super) fn get(&self, tag: u64) -> Option<(Protocol, Arc<Upstream>)> {
@@ -29,12 +29,12 @@ impl TunnelTargets {
             let onward = target.onward?;
             Some((*tag, (onward.protocol, onward.into())))
         });
-        let wanted: BTreeMap<_, _> = own.chain(onward).collect();
+        let wanted: HashMap<_, _> = own.chain(onward).collect();
         let mut targets = lock(&self.0);
         let is_gone = |tag: &u64, (protocol, upstream): &mut (Protocol, Arc<Upstream>)| {
             wanted.get(tag) != Some(&(*protocol, upstream.destination))
         };
-        for (_, (_, gone)) in targets.extract_if(.., is_gone) {
+        for (_, (_, gone)) in targets.extract_if(is_gone) {
             gone.retire();
         }
         for (tag, (protocol, destination)) in wanted {

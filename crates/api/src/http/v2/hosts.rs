@@ -6,7 +6,7 @@
 //! Once such a host has no live instance, it is `left` if all were withdrawn, and `dead` if a tombstone was inferred.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     sync::{Arc, Mutex},
     time::SystemTime,
 };
@@ -117,7 +117,10 @@ impl Hosts {
 }
 
 fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::Hosts {
-    let members = BTreeMap::from_iter(members.iter().map(|member| (&*member.name, member)));
+    let members: HashMap<_, _> = members
+        .iter()
+        .map(|member| (&*member.name, member))
+        .collect();
     let dead = snapshot.departed.values().filter(|host| host.is_dead());
     let mut names = BTreeSet::from_iter(members.keys().copied());
     names.extend(snapshot.hosts.keys().map(|name| &**name));

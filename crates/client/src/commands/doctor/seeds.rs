@@ -85,7 +85,7 @@ async fn clock_offset(address: Address) -> Option<f64> {
 
 /// Compares the local clock with those of the seeds, by the lower median, as the cluster does.
 fn clock(mut offsets: Vec<f64>) -> Option<Finding> {
-    offsets.sort_by(f64::total_cmp);
+    offsets.sort_unstable_by(f64::total_cmp);
     let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;
     let (side, seconds) = (
         if median < 0.0 { "ahead of" } else { "behind" },

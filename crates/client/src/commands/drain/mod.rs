@@ -6,8 +6,8 @@ mod host;
 use std::time::Duration;
 
 use ::host::{
-    text::{some_of, to_millis},
     text::values::{parse_duration, print_duration},
+    text::{some_of, to_millis},
 };
 use api::schema::{Applied, Commanded, Instance, InstanceStatus};
 use clap::Args;

@@ -1,6 +1,6 @@
 //! Names for the well-known ports of services. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use api::schema::{Instances, RouteObstacle, Routes};
 use catalog::{Protocol, Timestamp};
@@ -36,9 +36,11 @@ fn add(entries: &mut Entries, protocol: Protocol, instances: &Instances, routing
     let lost = excluded.filter(|claim| {
         claim.reason == RouteObstacle::PortOwned && claim.protocol.as_str() == protocol
     });
-    let lost = BTreeSet::from_iter(lost.map(|claim| (&claim.service, claim.service_port)));
+    let lost: HashSet<_> = lost
+        .map(|claim| (&claim.service, claim.service_port))
+        .collect();
     let never = Timestamp::from_unix_nanos(i128::from(i64::MAX));
-    let mut oldest: BTreeMap<&str, Timestamp> = BTreeMap::new();
+    let mut oldest: HashMap<&str, Timestamp> = HashMap::new();
     let mut owners: BTreeMap<u16, (Timestamp, &str)> = BTreeMap::new();
     let instances = instances.instances.iter();
     for instance in instances.filter(|instance| !instance.is_gone()) {

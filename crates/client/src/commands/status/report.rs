@@ -1,7 +1,7 @@
 //! The content of `sidecar status`, which is also its JSON. Pure.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::{IpAddr, SocketAddr},
 };
 
@@ -25,7 +25,7 @@ pub(super) struct Documents {
     pub(super) instances: Vec<Instance>,
     pub(super) hosts: Vec<Host>,
     /// Evidence of a failed check, by service.
-    pub(super) checks: BTreeMap<String, String>,
+    pub(super) checks: HashMap<String, String>,
     pub(super) failing: Failing,
     /// Addresses to which the APIs of this machine's agents are bound.
     pub(super) bound: Vec<SocketAddr>,

@@ -316,7 +316,7 @@ fn versions_are_hashes_of_contents() {
 fn resolved_host_names_replace_addresses() {
     let mut composer = composed(&[web(1)]);
     assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
-    let hosts = BTreeMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
+    let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
     assert!(composer.set_hosts(Arc::new(hosts)));
     assert_eq!(endpoints(&composer, "web:80")[0].0, "10.9.9.9:80");
     assert!(composer.set_hosts(Arc::default()));
@@ -333,7 +333,7 @@ fn host_names_of_the_reserve_are_resolved() {
     let mut composer = Composer::new(BIND);
     composer.follow(&Arc::new(routes), &snapshot);
     assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
-    let hosts = BTreeMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
+    let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
     assert!(composer.set_hosts(Arc::new(hosts)));
 }
 

@@ -8,7 +8,7 @@
 //! endpoint is still wanted, so its connections and its place in the rotation are preserved.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fmt,
     net::SocketAddr,
     str::FromStr,
@@ -298,7 +298,7 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
     );
 
     let placed = placed.iter();
-    let owners: BTreeMap<Pool, u16> = placed
+    let owners: HashMap<Pool, u16> = placed
         .flat_map(|(port, pool)| pool.with_grpc().map(|pool| (pool, *port)))
         .collect();
     let nothing = BTreeSet::new();
@@ -306,7 +306,7 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
         let targets = owners
             .get(pool)
             .map_or(&nothing, |port| &wanted[port].targets);
-        let mut kept = BTreeSet::new();
+        let mut kept = HashSet::new();
         for target in targets {
             match find(servers, target) {
                 Some((name, server)) => {
@@ -361,7 +361,7 @@ fn assign_pools(
         }
     }
     let values = observed.ports.values().flatten();
-    let led_to: BTreeSet<Pool> = values.filter_map(|value| value.parse().ok()).collect();
+    let led_to: HashSet<Pool> = values.filter_map(|value| value.parse().ok()).collect();
     let is_free = |pool: &Pool| !led_to.contains(pool) && !taken.contains(pool);
     let free = observed.pools.iter().filter(|(pool, _)| is_free(pool));
     let (mut empty, mut used): (Vec<_>, Vec<_>) = free.partition(|(_, servers)| servers.is_empty());

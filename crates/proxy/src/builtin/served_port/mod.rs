@@ -3,7 +3,7 @@
 pub(super) mod observed_protocol;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     fmt::Display,
     net::SocketAddr,
     sync::{
@@ -108,12 +108,12 @@ impl ServedPort {
     pub(super) fn follow(&self, route: &Route) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
         // Containers in one network, or one that has gone and its successor, may have one address.
-        let mut residences = BTreeMap::<_, Option<_>>::new();
+        let mut residences = HashMap::<_, Option<_>>::new();
         for endpoint in route.instances() {
             let residence = residences.entry(endpoint.address).or_default();
             *residence = endpoint.residence.max(*residence);
         }
-        let mut holders = BTreeMap::new();
+        let mut holders = HashMap::new();
         // The weight 0 marks the reserve.
         let reserve = route.reserve.iter().map(|endpoint| (endpoint, 0));
         let endpoints = route.endpoints.iter();
