@@ -1,8 +1,7 @@
 //! Control of the data planes: which of them run, the order in which they take ports, and the drivers of the proxy process,
 //! the kernel, HAProxy and Envoy.
 //!
-//! No byte of a client passes this code. It is a crate apart from `proxy` because that one is compiled for speed, which
-//! would make this code half as large again.
+//! No byte of a client passes this code. It is a crate apart from `proxy`, so that it can be compiled for size alone.
 
 pub mod closed_ports;
 pub mod envoy;

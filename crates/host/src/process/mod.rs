@@ -1,4 +1,4 @@
-//! Settings of this process in the kernel: descriptor limit, and signal at the end of the parent.
+//! This process and its surroundings. Here are its settings in the kernel: descriptor limit, and signal at the end of the parent.
 
 pub mod container;
 pub mod control_groups;

@@ -1,4 +1,4 @@
-//! Counts, lists and times in texts for people. Pure.
+//! Text for people, such as counts, lists and times, and the text that they write. Pure.
 
 pub mod invisible;
 pub mod suggest;
