@@ -44,6 +44,7 @@ use catalog::LocalHost;
 use cluster::{status::ClusterStatus, writer::WriterCommand};
 use config::{AgentFlags, Config, advertise::AddressSelector};
 use discovery::{Sources, docker::jobs::Jobs};
+use futures_util::future::LocalBoxFuture;
 use health::Checks;
 use host::{
     journal::{Cursor, Journal, SharedJournal},
@@ -119,17 +120,20 @@ struct RunningAgent {
 ///
 /// # Errors
 /// If gossip cannot start: its port is in use, or its keys or metadata are invalid.
-pub async fn run(
+pub fn run<'a>(
     config: Config,
     version: Version<'static>,
-    flags: &AgentFlags,
+    flags: &'a AgentFlags,
     mut signals: Signals,
-) -> anyhow::Result<()> {
-    let mut next = Some(config);
-    while let Some(config) = next {
-        next = run_member(config, version, flags, &mut signals).await?;
-    }
-    Ok(())
+) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    // Without the box, the calling crate would compile the start a second time.
+    Box::pin(async move {
+        let mut next = Some(config);
+        while let Some(config) = next {
+            next = run_member(config, version, flags, &mut signals).await?;
+        }
+        Ok(())
+    })
 }
 
 /// Runs the agent under one name and join line. Returns the next configuration if one of them has changed.

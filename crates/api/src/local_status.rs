@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use host::collect::CollectMap as _;
 use tokio::sync::watch;
 
 use cluster::status::ClusterStatus;
@@ -63,7 +64,7 @@ impl LocalStatus {
         let sources = self.sources_rx.borrow().sources.clone().into_iter();
         sources
             .map(|(name, status)| (name.as_str().to_owned(), status))
-            .collect()
+            .collect_map()
     }
 
     /// Current problems, failures first.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use hickory_proto::rr::RecordType;
+use host::collect::CollectMap as _;
 use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -76,10 +77,10 @@ impl SharedStatus {
         let kinds = kinds.chain(["other"]).zip(&self.queries);
         let queries = kinds.map(|(kind, counts)| {
             let outcomes = OUTCOMES.into_iter().zip(counts.iter().map(count));
-            (kind, outcomes.collect())
+            (kind, outcomes.collect_map())
         });
         DnsStatus {
-            queries: queries.collect(),
+            queries: queries.collect_map(),
             truncated: count(&self.truncated),
             unsent: count(&self.unsent),
             ..self.lock().clone()

@@ -145,11 +145,14 @@ impl Value {
         entries: impl IntoIterator<Item = (K, Self)>,
         missing: Self,
     ) -> Self {
-        let entries = entries
-            .into_iter()
-            .map(|(key, value)| (key.into(), value))
-            .collect();
-        Self::Map(Arc::new(Map { entries, missing }))
+        let mut map = Map {
+            entries: BTreeMap::new(),
+            missing,
+        };
+        for (key, value) in entries {
+            map.entries.insert(key.into(), value);
+        }
+        Self::Map(Arc::new(map))
     }
 
     /// Creates an object.

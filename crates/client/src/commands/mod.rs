@@ -29,6 +29,7 @@ mod watch;
 
 use ::config::AgentFlags;
 use clap::Subcommand;
+use futures_util::future::LocalBoxFuture;
 pub use preview::preview_lines;
 
 pub use self::config::print_config;
@@ -107,7 +108,17 @@ async fn until_interrupted(
 ///
 /// # Errors
 /// If the command fails.
-pub async fn run(
+pub fn run<'a>(
+    command: &'a ClientCommand,
+    agent: &'a AgentFlags,
+    whole: fn() -> clap::Command,
+    output: &'a mut Output,
+) -> LocalBoxFuture<'a, Result<Exit, Failure>> {
+    // Without the box, the calling crate would compile the commands a second time.
+    Box::pin(dispatch(command, agent, whole, output))
+}
+
+async fn dispatch(
     command: &ClientCommand,
     agent: &AgentFlags,
     whole: fn() -> clap::Command,

@@ -16,7 +16,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
+use host::{
+    collect::CollectMap as _,
+    files::state_file::{Kind, StateDirectory, StateFile, is_copied},
+};
 use memberlist::{ClusterId, Handle, Lost, Member, Membership};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -252,7 +255,7 @@ impl KnownMembers {
                 };
                 (lost.name, entry)
             });
-            entries.collect::<BTreeMap<_, _>>()
+            entries.collect_map()
         };
         let left = entries(left, &self.written.left);
         let mut members = entries(failed, &self.written.members);

@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
+use host::collect::CollectMap as _;
 use serde::{Deserialize, Serialize};
 
 /// Seconds without a renewal after which a lock ends.
@@ -89,7 +90,7 @@ impl Table {
         let silent = locks.filter(|lock| lock.silent_seconds >= SILENCE_PROBED);
         silent
             .map(|lock| (lock.holder.clone(), lock.address))
-            .collect()
+            .collect_map()
     }
 
     /// Lets a second pass. The hosts `without_agent` may still run their jobs. Returns the ended locks, as job and holder.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use catalog::PortClaim;
 use host::{
+    collect::CollectMap as _,
     files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
@@ -47,7 +48,7 @@ pub fn load(directory: &StateDirectory) -> StoredClaims {
     let entries = document.into_iter().flat_map(|document| document.claims);
     entries
         .map(|entry| (entry.claim, entry.local_state))
-        .collect()
+        .collect_map()
 }
 
 /// Stores each change until `shutdown`.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use discovery::docker::project::STAND_IN;
+use host::collect::CollectMap as _;
 use problem::{Problem, shell_word};
 
 use self::{files::Files, process::run, variables::Variables};
@@ -179,7 +180,7 @@ impl Compose {
         let pairs = listed.lines().filter_map(|line| line.split_once(' '));
         Ok(pairs
             .map(|(name, hash)| (name.to_owned(), hash.to_owned()))
-            .collect())
+            .collect_map())
     }
 
     async fn config(&self, files: &[PathBuf]) -> Result<Validated, String> {

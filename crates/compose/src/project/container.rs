@@ -13,6 +13,7 @@ use discovery::docker::{
 };
 use docker::{ContainerMount, ContainerState, Description, HealthState};
 use documents::selection::short_id;
+use host::collect::CollectMap as _;
 
 use crate::project::{
     contents::{may_hold_data, resolved},
@@ -123,7 +124,7 @@ impl LocalContainer {
             links: networks
                 .links()
                 .filter_map(|link| targets::parse_link(link, project))
-                .collect(),
+                .collect_map(),
             targets: networks
                 .aliases()
                 .filter_map(|alias| targets::parse_alias(alias, project))

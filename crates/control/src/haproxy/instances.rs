@@ -20,6 +20,7 @@ use std::{
 };
 
 use catalog::{ProxyMode, Service, Snapshot};
+use host::collect::CollectMap as _;
 
 use routes::Routes;
 
@@ -123,7 +124,7 @@ impl TemplateCatalog {
         let mut catalog = Self {
             vacant: vacant
                 .map(|(port, route)| (*port, harmless(&route.service)))
-                .collect(),
+                .collect_map(),
             ..Self::default()
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
@@ -207,7 +208,7 @@ impl TemplateCatalog {
         let ports = first.routed.iter().map(|(port, at)| (*port, at.port()));
         Some(TemplateService {
             mode: reference.mode().unwrap_or_default(),
-            ports: ports.collect(),
+            ports: ports.collect_map(),
             instances,
         })
     }

@@ -9,6 +9,7 @@ use std::{
 
 use aya::maps::{MapData, MapError};
 use catalog::{Protocol, ProxyMode, Snapshot};
+use host::collect::CollectMap as _;
 use tracing::debug;
 
 use super::{
@@ -148,7 +149,7 @@ impl Balancer {
         let ineligible = self.ineligible.iter();
         let tcp = ineligible.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         tcp.map(|((_, port), reason)| (*port, reason.to_string()))
-            .collect()
+            .collect_map()
     }
 
     /// Connections by ServicePort.
@@ -170,7 +171,7 @@ impl Balancer {
             };
             (port.1, status)
         });
-        ports.collect()
+        ports.collect_map()
     }
 
     /// Route of a port, if it is in tcp mode.

@@ -31,8 +31,8 @@ use super::{
     socket::{self, SocketError},
 };
 use crate::kernel;
-use host::process::ends_with_parent;
 use host::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
+use host::{collect::CollectMap as _, process::ends_with_parent};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     plane::Predecessor,
@@ -315,7 +315,7 @@ pub async fn predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
         .filter(|(_, port)| port.listen == ListenState::Listening);
     Predecessor::Running(
         open.map(|(number, port)| (*number, port.intake()))
-            .collect(),
+            .collect_map(),
     )
 }
 

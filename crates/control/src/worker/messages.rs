@@ -14,6 +14,7 @@ use std::{
     sync::Arc,
 };
 
+use host::collect::CollectMap as _;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -106,7 +107,9 @@ impl HandoverState {
             let wanted = routes
                 .iter()
                 .filter(|(_, route)| route.placement != Placement::External && is_wanted(route));
-            wanted.map(|(port, route)| (*port, route.clone())).collect()
+            wanted
+                .map(|(port, route)| (*port, route.clone()))
+                .collect_map()
         };
         let direct = routes.without_tunnels();
         Self {
@@ -207,7 +210,7 @@ impl RoutesChange {
             homes: (before.homes != new.homes).then(|| new.homes.clone()),
             named: named
                 .map(|(name, service)| (name.clone(), service.clone()))
-                .collect(),
+                .collect_map(),
             unnamed: unnamed.cloned().collect(),
             set,
             remove,

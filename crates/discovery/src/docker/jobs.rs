@@ -10,6 +10,7 @@ use std::{
 };
 
 use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction};
+use host::collect::CollectMap as _;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -129,7 +130,7 @@ fn job_containers(containers: &[Container]) -> Listed {
         };
         is_job.then(|| (container.id.clone(), described))
     };
-    containers.iter().filter_map(describe).collect()
+    containers.iter().filter_map(describe).collect_map()
 }
 
 impl Jobs {

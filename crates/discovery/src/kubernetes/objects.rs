@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use catalog::{Protocol, Timestamp};
+use host::collect::CollectMap as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -237,7 +238,7 @@ fn labels(object: &Value) -> Labels {
     let labels = object.as_object().into_iter().flatten();
     labels
         .map(|(name, value)| (name.clone(), text(value)))
-        .collect()
+        .collect_map()
 }
 
 fn text(value: &Value) -> String {

@@ -19,6 +19,7 @@ use std::{
 };
 
 use catalog::Protocol;
+use host::collect::CollectMap as _;
 use routes::PortKey;
 use tokio::sync::watch;
 use tracing::debug;
@@ -83,7 +84,7 @@ impl Redirects {
             guard: Guard::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
-            last_udp: udp_redirections(&inherited).collect(),
+            last_udp: udp_redirections(&inherited).collect_map(),
             fault: None,
             changes: None,
             sweeps_tx: None,
@@ -334,7 +335,7 @@ fn read_targets(table: &str) -> Result<Targets, NftError> {
             read_location(value)?.port(),
         ))
     });
-    Ok(targets.collect())
+    Ok(targets.collect_map())
 }
 
 fn fill(ruleset: &Ruleset, batch: &mut Batch) {
