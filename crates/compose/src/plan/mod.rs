@@ -194,6 +194,11 @@ impl<'a> Plan<'a> {
         self.added_name(name, "stand-in")
     }
 
+    /// Name of the stand-in that publishes the ports of a service with the label `SidecarIngress`.
+    pub fn ingress_of(&self, name: &str) -> String {
+        self.added_name(name, "ingress")
+    }
+
     /// Name of a service that the override file adds for another.
     pub(crate) fn added_name(&self, name: &str, suffix: &str) -> String {
         let mut added = format!("{name}-{suffix}");

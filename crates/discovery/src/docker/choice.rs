@@ -62,6 +62,12 @@ pub struct ChoiceBody {
     /// The services whose data is on this host, for the time after a `down`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<DataService>,
+    /// Local services that `sidecar deploy` has accepted although they listened at no port.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub portless: BTreeSet<String>,
+    /// All else that this command has seen of earlier releases.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub releases: Value,
 }
 
 /// A service that may have stored data on a host.
