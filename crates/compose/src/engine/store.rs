@@ -192,6 +192,9 @@ fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Cho
         }
         choice.services.insert(name.clone());
         choice.announced = BTreeSet::from_iter(container.announced.iter().cloned());
+        if container.is_http && service.label("ProxyMode").is_none() {
+            choice.http.insert(name.clone());
+        }
         if container.is_accepted_copy {
             choice.copies.insert(name.clone());
         }

@@ -75,6 +75,8 @@ pub struct LocalContainer {
     pub(crate) addresses: Vec<IpAddr>,
     /// The addresses in its settings.
     pub(crate) fixed_addresses: Vec<IpAddr>,
+    /// Whether it has the label that `--http` sets.
+    pub(crate) is_http: bool,
 }
 
 impl LocalContainer {
@@ -131,6 +133,7 @@ impl LocalContainer {
                 .collect(),
             addresses: networks.addresses().collect(),
             fixed_addresses,
+            is_http: label("ProxyMode") == "http",
         }
     }
 

@@ -193,3 +193,17 @@ fn service_that_a_rollback_has_removed_is_chosen_again_when_it_returns() {
         [names("db web"), names("worker")]
     );
 }
+
+#[test]
+fn pruned_choice_keeps_the_modes_that_the_file_does_not_set() {
+    let project =
+        project(json!({ "api": {}, "web": { "labels": { "ProxyMode": "http" } }, "db": {} }));
+    let containers = ["api", "web", "db"].map(|name| LocalContainer {
+        service: name.into(),
+        has_labels: true,
+        is_http: name != "db",
+        ..LocalContainer::default()
+    });
+    let choice = last_choice(None, None, &project, &containers).unwrap();
+    assert_eq!(choice.http, names("api"));
+}
