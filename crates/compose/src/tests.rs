@@ -5,6 +5,7 @@ mod data;
 mod data_model;
 mod deploy;
 mod homes;
+mod ingress;
 mod recreation;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,6 +6,7 @@ mod example;
 mod files;
 mod guest;
 mod homes;
+mod ingress;
 mod jobs;
 mod ports;
 mod releases;

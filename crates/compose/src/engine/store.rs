@@ -125,6 +125,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
                 service: name.clone(),
                 networks,
                 stand_in,
+                ingress: plan.has_ingress(name).then(|| plan.ingress_of(name)),
             });
         }
     }

@@ -110,6 +110,9 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
         if plan.doubles.contains(name.as_str()) {
             names.push(plan.double_of(name));
         }
+        if plan.has_ingress(name) {
+            names.push(plan.ingress_of(name));
+        }
         let has_address = plan.project.is_own_network(network)
             && attachment.has_fixed_address_like(subnet.addr());
         if plan.choice.stand_ins.contains_key(name) && !has_address {

@@ -44,6 +44,9 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             if plan.is_wanted(name) && !service.profiles.is_empty() {
                 text += "    profiles: !reset []\n";
             }
+            if plan.has_ingress(name) {
+                text += "    ports: !reset []\n";
+            }
         } else {
             let settings = match plan.choice.stand_ins.get(name) {
                 Some(choice) => addresses.apply(name, replacement(base(name), plan, name, choice)),
@@ -62,6 +65,13 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
                 false => base(name).absent(),
             };
             text += &settings.text(&added, "");
+        }
+        let added = plan.ingress_of(name);
+        if plan.has_ingress(name) {
+            let settings = addresses.apply(&added, ingress(base(name), plan, name));
+            text += &settings.text(&added, "");
+        } else if plan.has_ingress_container(name) {
+            text += &base(name).absent().text(&added, "");
         }
     }
     for (name, settings) in builds::builders(plan) {
@@ -114,6 +124,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
             settings.set_aliases(network, plan.link_aliases(name, network));
         }
     }
+    leave_ports_to_ingress(&mut settings, plan, name);
     // The names resolve from its first moment, also if it is started alone.
     for callee in project
         .callees(name)
@@ -146,6 +157,22 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
         }
     }
     settings
+}
+
+fn leave_ports_to_ingress(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
+    let service = &plan.project.services[name];
+    if plan.has_ingress(name) {
+        for port in service.published_ports().map(port_text) {
+            if !service.expose.contains(&port) && !settings.expose.contains(&port) {
+                settings.expose.push(port);
+            }
+        }
+    }
+    // So `up SERVICE` covers the ingress, and `stop` ends it after the last response. A port can pass in either direction,
+    // since `up` removes all outdated containers before it starts any.
+    if plan.has_ingress(name) || plan.has_ingress_container(name) {
+        settings.start_after(&plan.ingress_of(name));
+    }
 }
 
 /// Settings that all stand-ins have.
@@ -261,8 +288,30 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     if !plan.is_active(name) {
         settings.profiles.clone_from(&service.profiles);
     }
-    // Traefik publishes every container by default.
-    settings.set_label("traefik.enable", "false");
+    settings.hide_from_traefik();
+    settings
+}
+
+/// A stand-in that publishes the ports of a local service. Its settings follow only from those and from the networks.
+fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
+    let service = &plan.project.services[name];
+    settings.image = Some(plan.image_of(&plan.ingress_of(name)).to_owned());
+    settings.entrypoint.truncate(WORDS_BEFORE_PORTS);
+    settings
+        .entrypoint
+        .extend(service.published_ports().map(port_text));
+    settings.ports = service
+        .ports
+        .iter()
+        .map(|port| port.whole.clone())
+        .collect();
+    for (network, attachment) in &service.networks {
+        // These decide in which network the engine publishes the ports.
+        let mut kept = attachment.whole.as_object().cloned().unwrap_or_default();
+        kept.retain(|key, _| key == "priority" || key == "gw_priority");
+        settings.networks.insert(network.clone(), kept.into());
+    }
+    settings.hide_from_traefik();
     settings
 }
 

@@ -24,6 +24,7 @@ pub(crate) struct Entry {
     pub(crate) network_mode: Option<&'static str>,
     pub(crate) networks: Map<String, Value>,
     pub(crate) platform: Value,
+    pub(crate) ports: Vec<Value>,
     pub(crate) profiles: Vec<String>,
     pub(crate) pull_policy: Option<&'static str>,
     pub(crate) restart: Option<&'static str>,
@@ -36,6 +37,11 @@ pub(crate) struct Entry {
 impl Entry {
     pub(crate) fn set_label(&mut self, name: &str, value: &str) {
         self.labels.insert(name.to_owned(), value.into());
+    }
+
+    /// Traefik publishes every container by default.
+    pub(crate) fn hide_from_traefik(&mut self) {
+        self.set_label("traefik.enable", "false");
     }
 
     pub(crate) fn start_after(&mut self, service: &str) {

@@ -8,6 +8,7 @@
 
 pub mod choice;
 pub mod differences;
+mod ingress;
 pub(crate) mod links;
 pub mod objection;
 pub(crate) mod profiles;

@@ -76,8 +76,8 @@ pub struct ComposeService {
     ipc: String,
     pub(crate) volumes_from: Vec<String>,
     pub volumes: Vec<Mount>,
-    expose: Vec<String>,
-    pub(crate) ports: Vec<Port>,
+    pub(crate) expose: Vec<String>,
+    pub(crate) ports: Vec<Copied<Port>>,
 }
 
 impl Project {
@@ -490,19 +490,14 @@ impl ComposeService {
         ports
     }
 
-    fn declared_ports(&self) -> BTreeSet<PortKey> {
-        let published = self.ports.iter().map(|port| {
-            format!(
-                "{}/{}",
-                port.target,
-                port.protocol.as_deref().unwrap_or("tcp")
-            )
-        });
-        let ranges = self.expose.iter().cloned().chain(published);
-        ranges
-            .filter_map(|range| port_range(&range))
-            .flatten()
-            .collect()
+    /// The ports of its container that `ports` names.
+    pub(crate) fn published_ports(&self) -> impl Iterator<Item = PortKey> {
+        self.ports.iter().filter_map(|port| port.key())
+    }
+
+    pub(crate) fn declared_ports(&self) -> BTreeSet<PortKey> {
+        let exposed = self.expose.iter().filter_map(|range| port_range(range));
+        exposed.flatten().chain(self.published_ports()).collect()
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::{collections::HashMap, net::IpAddr, ops::Deref};
 
+use catalog::Protocol;
 use docker::{Exec, Pool};
+use routes::PortKey;
 use serde::{
     Deserialize, Deserializer,
     de::{DeserializeOwned, Error as _},
@@ -110,7 +112,19 @@ pub(crate) struct Port {
     pub(crate) target: u32,
     /// A number or a range; empty if the engine chooses.
     pub(crate) published: String,
-    pub(crate) protocol: Option<String>,
+    protocol: Option<String>,
+}
+
+impl Port {
+    pub(crate) fn protocol(&self) -> &str {
+        self.protocol.as_deref().unwrap_or("tcp")
+    }
+
+    /// The port in the container; `None` if the proxy cannot serve it.
+    pub(crate) fn key(&self) -> Option<PortKey> {
+        let number = self.target.try_into().ok().filter(|number| *number != 0)?;
+        Some((Protocol::parse(self.protocol())?, number))
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]

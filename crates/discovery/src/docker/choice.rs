@@ -95,6 +95,9 @@ pub struct Peer {
     pub networks: BTreeSet<String>,
     /// The service of the override file that its callers connect to.
     pub stand_in: Option<String>,
+    /// The service of the override file that publishes its ports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<String>,
 }
 
 impl StoredChoice {
@@ -254,7 +257,7 @@ impl SpreadProject<'_> {
         Some((compose::qualified_service(container)?, uncovered))
     }
 
-    /// The services whose stand-in does not run, although one of its callers does.
+    /// The services whose stand-in does not run, although one of its callers does, or whose ingress does not.
     fn absent_stand_ins(&self) -> Vec<String> {
         let peers = self.choice.map_or(&[][..], |choice| &choice.peers);
         let running = |service: &str| {
@@ -271,7 +274,16 @@ impl SpreadProject<'_> {
             let caller = callers.find_map(|caller| project::name(running(&caller.service)?))?;
             Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
         };
-        peers.iter().filter_map(absent).collect()
+        let closed = |peer: &Peer| {
+            let name = project::name(running(&peer.service)?)?;
+            running(peer.ingress.as_ref()?)
+                .is_none()
+                .then(|| name.to_owned())
+        };
+        peers
+            .iter()
+            .filter_map(|peer| absent(peer).or_else(|| closed(peer)))
+            .collect()
     }
 
     fn is_of_another_file(&self, container: &Container) -> bool {

@@ -20,6 +20,8 @@ pub const DATA: &str = "SidecarData";
 pub const ACCEPTED_COPY: &str = "copy";
 /// Label of a stand-in, with the name of its service.
 pub const STAND_IN: &str = "SidecarStandIn";
+/// Label of a service whose ports a stand-in publishes.
+pub const INGRESS: &str = "SidecarIngress";
 /// Label of a job that takes a lock, with the services that it depends on and commas between them.
 pub const JOB: &str = "SidecarComposeJob";
 /// Maximum number of named ports of a container. Each takes a socket in every stand-in.

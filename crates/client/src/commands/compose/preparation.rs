@@ -150,6 +150,7 @@ impl Facts {
             &self.cluster,
             containers,
         );
+        plan.check_ingresses()?;
         plan.choice.http.clone_from(&self.http);
         if !options.clears_http() {
             plan.inherit_modes();

@@ -125,10 +125,16 @@ pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
         .local
         .iter()
         .filter_map(|name| note_on_mode(plan, name));
+    let new_ingresses = plan.local.iter().filter(|name| gets_ingress(plan, name));
     let notes = modes
+        .chain(new_ingresses.filter_map(|name| plan.note_on_ingress(name)))
         .chain(notes_on_homes(plan))
         .chain(notes_on_recreation(plan));
     notes.map(|note| printable_message(&note)).collect()
+}
+
+fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {
+    plan.has_ingress(name) && !plan.has_ingress_container(name)
 }
 
 /// Each host has its own `--http`.
@@ -296,6 +302,10 @@ fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
         notes.push(format!(
             "{name} is a job, and may run on another host at the same time: {reason}."
         ));
+    }
+    // A new one is among the cautions.
+    if !gets_ingress(plan, name) {
+        notes.extend(plan.note_on_ingress(name));
     }
     if let Some(label) = service.label("ServiceName") {
         notes.push(format!(

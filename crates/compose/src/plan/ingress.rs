@@ -1,0 +1,116 @@
+//! The services with the label `SidecarIngress`. Pure.
+//!
+//! Only one container can publish a port of the host. So an *ingress*, a stand-in that no release replaces, publishes the ports
+//! of such a service on each host that runs it.
+
+use catalog::ProxyMode;
+use discovery::{
+    docker::project::{INGRESS, PORTS_MAX},
+    parse_switch,
+};
+use problem::Problem;
+
+use crate::{Failure, plan::Plan};
+
+impl Plan<'_> {
+    /// Whether an ingress publishes the ports of a service on this host.
+    pub fn has_ingress(&self, name: &str) -> bool {
+        self.can_have_ingress(name) && self.asks_for_ingress(name)
+    }
+
+    /// Whether the label would give a service an ingress on this host.
+    pub(crate) fn can_have_ingress(&self, name: &str) -> bool {
+        self.publishes_for_cluster(name) && self.obstacle_to_ingress(name).is_none()
+    }
+
+    /// Whether this host has the container of an ingress, wanted or not.
+    pub fn has_ingress_container(&self, name: &str) -> bool {
+        self.container(&self.ingress_of(name))
+            .is_some_and(|container| container.is_stand_in)
+    }
+
+    /// Fails if a local service has the label with an invalid value, or with ports that would lead nowhere.
+    pub fn check_ingresses(&self) -> Result<(), Failure> {
+        for name in &self.local {
+            let label = self.project.services[*name].label(INGRESS);
+            // An unset variable leaves it empty.
+            let Some(value) = label.filter(|value| !value.is_empty()) else {
+                continue;
+            };
+            let cause = match parse_switch(value) {
+                None => Some(format!("its value is {value:?}, expected true or false")),
+                Some(true) if self.publishes_for_cluster(name) => self.obstacle_to_ingress(name),
+                Some(_) => None,
+            };
+            if let Some(cause) = cause {
+                let what =
+                    format!("the label {INGRESS} of {name} cannot work, so nothing was changed");
+                let problem = Problem::failed("compose", what).because(cause);
+                return Err(Failure::of(problem.fix("change that, or remove the label")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the effect of the label on a local service.
+    pub fn note_on_ingress(&self, name: &str) -> Option<String> {
+        if !self.has_ingress(name) {
+            return self.asks_for_ingress(name).then(|| {
+                format!("The label {INGRESS} of {name} has no effect here: it needs `ports`, a replica, and a host that is no guest.")
+            });
+        }
+        let label = self.project.services[name].label("ProxyMode");
+        let (is_http, remedy) = match label.map(ProxyMode::parse) {
+            Some(mode) => (mode != Some(ProxyMode::Tcp), "ProxyMode=http".to_owned()),
+            None => (self.choice.http.contains(name), format!("`--http {name}`")),
+        };
+        let address = if is_http {
+            "The visitor's address is the last in X-Forwarded-For; TLS and other protocols lose it"
+                .to_owned()
+        } else {
+            format!(
+                "Mode tcp loses the visitor's address; for plain HTTP, {remedy} appends it to X-Forwarded-For"
+            )
+        };
+        Some(format!(
+            "{} publishes the ports of {name}, which sees all visitors come from a private address of its host. {address}.",
+            self.ingress_of(name)
+        ))
+    }
+
+    fn asks_for_ingress(&self, name: &str) -> bool {
+        let label = self.project.services[name].label(INGRESS);
+        label.and_then(parse_switch) == Some(true)
+    }
+
+    /// Elsewhere the label is ignored, since one file serves laptops too, and one anchor several services.
+    fn publishes_for_cluster(&self, name: &str) -> bool {
+        let service = self.project.services.get(name);
+        !self.cluster.is_guest
+            && self.local.contains(name)
+            && service
+                .is_some_and(|service| !service.ports.is_empty() && !service.has_no_replicas())
+    }
+
+    /// The reason why a stand-in would not lead to all published ports of a service.
+    fn obstacle_to_ingress(&self, name: &str) -> Option<String> {
+        let (project, service) = (self.project, &self.project.services[name]);
+        let count = service.declared_ports().len() + project.implied_ports(name).len();
+        Some(if project.is_job(name) {
+            format!("{name} is a job, to which no stand-in leads")
+        } else if service.is_hidden() {
+            format!("{name} has the label SidecarDiscover=false, so no stand-in leads to it")
+        } else if service.networks.is_empty() {
+            let mode = &service.network_mode;
+            format!(
+                "{name} has `network_mode: {mode}`, and a stand-in needs a network of the project"
+            )
+        } else if count > PORTS_MAX {
+            format!("{name} has {count} ports, and a stand-in leads to at most {PORTS_MAX}")
+        } else {
+            let port = service.ports.iter().find(|port| port.key().is_none())?;
+            let (number, protocol) = (port.target, port.protocol());
+            format!("{name} publishes {number}/{protocol}, expected a port of TCP or UDP")
+        })
+    }
+}
