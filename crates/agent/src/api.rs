@@ -160,6 +160,7 @@ impl Agent {
             role: Role::Member(Box::new(MemberCommands {
                 drain_tx: inputs.writer.drain_tx,
                 host_drain_tx: inputs.writer.host_drain_tx,
+                hold_tx: inputs.writer.hold_tx,
                 locks_tx: inputs.locks_tx,
                 departures: Some(inputs.writer.departures),
                 homes: Some(inputs.writer.homes),

@@ -11,8 +11,8 @@ use cluster::{
     route_ack::RoutedState,
     state_machine::{Core, Counters, MemberChange},
     writer::{
-        self, DrainRequest, HostDrainRequest, Inputs, Outputs, Registry, RoutingRequest,
-        WriterCommand, claims_file,
+        self, DrainRequest, HoldRequest, HostDrainRequest, Inputs, Outputs, Registry,
+        RoutingRequest, WriterCommand, claims_file,
     },
 };
 use discovery::SourceName;
@@ -35,6 +35,7 @@ pub(super) struct Writer {
     pub(super) commands_tx: mpsc::Sender<WriterCommand>,
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,
     pub(super) host_drain_tx: mpsc::Sender<HostDrainRequest>,
+    pub(super) hold_tx: mpsc::Sender<HoldRequest>,
     pub(super) routing_tx: mpsc::Sender<RoutingRequest>,
     pub(super) drains_written_rx: watch::Receiver<Written>,
     /// Receives the routes that the data plane has applied.
@@ -57,6 +58,7 @@ impl Agent {
         let (commands_tx, commands_rx) = mpsc::channel(16);
         let (drain_tx, drain_rx) = mpsc::channel(64);
         let (host_drain_tx, host_drain_rx) = mpsc::channel(16);
+        let (hold_tx, hold_rx) = mpsc::channel(16);
         let (routing_tx, routing_rx) = mpsc::channel(64);
         let (routed_tx, routed_rx) = watch::channel(RoutedState::default());
         let (kept_tx, kept_rx) = watch::channel(Kept::default());
@@ -109,6 +111,7 @@ impl Agent {
             gossip_rx: gossip.events_rx,
             drain_rx,
             host_drain_rx,
+            hold_rx,
             routing_rx,
             commands_rx,
             routed_rx,
@@ -118,6 +121,7 @@ impl Agent {
             commands_tx,
             drain_tx,
             host_drain_tx,
+            hold_tx,
             routing_tx,
             drains_written_rx,
             routed_tx,

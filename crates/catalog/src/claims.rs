@@ -67,6 +67,8 @@ impl PortClaim {
 pub enum Claimants {
     /// Those of this service that claim any port.
     OfService(String),
+    /// Those of this service that are part of a project. They claim its name, and need no ServicePort.
+    InProject(String),
     /// Those that hold this port, or act for its holder.
     Holding(Protocol, u16),
     /// Those that wait for this port.
@@ -96,6 +98,9 @@ impl ClaimIndex {
         for (record, step) in [(before, -1), (now, 1)] {
             let Some(record) = record else { continue };
             let key = Arc::new((record.hostname.clone(), record.id.clone()));
+            if record.traits.is_in_project() {
+                self.update_group(Claimants::InProject(record.name.clone()), &key, step);
+            }
             for port in record.port_list() {
                 let Some(claim) = PortClaim::of(record, port) else {
                     continue;
@@ -105,17 +110,22 @@ impl ClaimIndex {
                     _ => Claimants::Holding(claim.protocol, claim.port),
                 };
                 for group in [of_port, Claimants::OfService(claim.service.clone())] {
-                    let entry = (group, key.clone());
-                    match step > 0 {
-                        true => self.claimants.insert_mut(entry),
-                        false => drop(self.claimants.remove_mut(&entry)),
-                    }
+                    self.update_group(group, &key, step);
                 }
                 if let Some(mode) = claim.mode {
                     count(&mut self.modes, (claim.service.clone(), mode), step);
                 }
                 count(&mut self.claims, claim, step);
             }
+        }
+    }
+
+    fn update_group(&mut self, group: Claimants, key: &InstanceKey, step: isize) {
+        let entry = (group, key.clone());
+        if step > 0 {
+            self.claimants.insert_mut(entry);
+        } else {
+            self.claimants.remove_mut(&entry);
         }
     }
 

@@ -205,6 +205,13 @@ impl Service {
         self.status == Status::Alive
     }
 
+    /// Whether other hosts cannot route to one of its ports, because its host has no gossip key.
+    pub fn lacks_tunnel(&self) -> bool {
+        self.port_list()
+            .iter()
+            .any(|port| port.access == crate::Access::Local)
+    }
+
     /// Returns whether it has a port that its engine may give to another container after a restart.
     pub fn has_assigned_port(&self) -> bool {
         self.port_list().iter().any(Port::is_assigned)

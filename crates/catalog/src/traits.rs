@@ -20,6 +20,7 @@ const CLOSE: &str = "close";
 const ANYWHERE: &str = "anywhere";
 const OBSERVED: &str = "observed";
 const REFUSES: &str = "refuses";
+const HELD: &str = "held";
 const UNPROVEN: &str = "unproven";
 const PROVEN: &str = "proven";
 
@@ -187,6 +188,16 @@ impl Traits {
             self.clear_proof();
             self.add(PROVEN, "");
         }
+    }
+
+    /// Whether it drains only because a deploy holds it back. The next agent of its host must not continue that as a drain.
+    pub fn is_held(&self) -> bool {
+        self.value(HELD).is_some()
+    }
+
+    /// See [`Self::is_held`].
+    pub fn set_held(&mut self) {
+        self.add(HELD, "");
     }
 
     /// Whether other hosts must see a failed check during a drain, because it ends connections or sessions.

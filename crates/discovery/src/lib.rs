@@ -92,7 +92,7 @@ pub struct Instance {
     pub listener: Option<String>,
     /// Public TCP ports of a container, in order of the container port; empty for other instances.
     pub bindings: Vec<Binding>,
-    /// TCP ports inside a container, published or only exposed; empty for other instances.
+    /// TCP ports inside a container, published or only exposed; empty for other instances, and for a worker that uses none.
     pub container_ports: BTreeSet<u16>,
     /// Listening TCP sockets of a container of a project, if the agent sees them.
     pub sockets: Vec<SocketAddr>,

@@ -42,6 +42,13 @@ pub struct Turn {
     pub reason: Option<String>,
 }
 
+/// State of the hold of this host's new instances of a service.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Hold {
+    /// Whether the service has a hold now.
+    pub held: bool,
+}
+
 /// Outcome of a drain or undrain of a whole host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct HostCommanded {

@@ -242,6 +242,10 @@ pub struct InstanceDetail {
     pub failure: Option<String>,
     /// Whether this agent routes to the instance, for each ServicePort.
     pub routes: Vec<InstanceRoute>,
+    /// Private TCP ports at which an instance of this host has had calls through the built-in proxy, from any host. Local calls
+    /// count only while it is routed. Missing if none is known.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub called_ports: BTreeSet<u16>,
 }
 
 /// Whether a ServicePort leads to an instance.

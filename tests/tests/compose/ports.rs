@@ -5,8 +5,9 @@ use std::{
     net::{SocketAddr, TcpStream},
 };
 
-use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, sidecar, stripped};
+use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, Request, sidecar, stripped};
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use super::{agents, assert_says};
 use crate::{
@@ -141,6 +142,60 @@ fn failing_healthcheck_keeps_calls_away_only_after_it_has_passed() {
         let explanation = project.attempts("sidecar explain shop/db");
         ensure(explanation.is_err(), explanation)
     });
+}
+
+/// The document of a container of the first host.
+fn detail(agent: &Agent, engine: &Engine, container: &str) -> Result<Value, String> {
+    let id = engine.cli(&format!("ps -q --filter name={container}"));
+    document(agent, &format!("/api/v2/instances/dock/{id}"))
+}
+
+#[test]
+fn agent_gives_a_deploy_portless_services_called_ports_and_holds() {
+    let (lab, engine, agent) = host();
+    let project = shop(&lab, &engine, "expose: ['5432']");
+    let shows = |container: &str, pointer: &str, value: Value| {
+        wait(pointer, || {
+            equals(
+                detail(&agent, &engine, container)?.pointer(pointer),
+                Some(&value),
+            )
+        });
+    };
+    shows("shop-db-1", "/instance/status", json!("Unhealthy"));
+    let volume = engine.cli("volume ls -q --filter label=SidecarComposeChoice");
+    let label = project.types(&format!(
+        "docker volume inspect -f '{{{{.Labels.SidecarComposeChoice}}}}' {volume}"
+    ));
+    let mut choice: Value = serde_json::from_str(&label).unwrap();
+    choice["number"] = json!(99);
+    choice["choice"]["portless"] = json!(["db"]);
+    project.types(&format!(
+        "docker volume create --label 'SidecarComposeChoice={choice}' {volume}9"
+    ));
+    shows("shop-db-1", "/instance/status", json!("Alive"));
+    shows("shop-web-1", "/instance/status", json!("Unhealthy"));
+    listen(&project, "80");
+    listen(&project, "5432");
+    shows("shop-db-1", "/check/kind", json!("Tcp"));
+
+    await_answer(&project, 5432);
+    shows("shop-db-1", "/called_ports", json!([5432]));
+
+    engine.run("next", "-l SidecarCompose=shop/db");
+    shows("next", "/instance/status", json!("Alive"));
+    let [old, new] =
+        ["shop-db-1", "next"].map(|name| engine.cli(&format!("ps -q --filter name={name}")));
+    let take = format!("take?except={old}");
+    for (command, status) in [(&*take, "Draining"), ("end", "Alive"), (&*take, "Draining")] {
+        let path = format!("/api/v2/holds/shop%2Fdb/{command}");
+        let api = SocketAddr::from(([127, 0, 0, 1], agent.api_address().port()));
+        let response = lab.host(0).request(api, &Request::post(&path));
+        assert_eq!(response.unwrap().status, 200);
+        let held = document(&agent, &format!("/api/v2/instances/dock/{new}")).unwrap();
+        assert_eq!(held["instance"]["status"], status);
+    }
+    shows("next", "/instance/status", json!("Alive"));
 }
 
 /// ID and address of the stand-in for `db`.

@@ -378,9 +378,11 @@ fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(header::FORWARDED) || headers.contains_key("x-forwarded-for")
 }
 
-/// Returns `true` for the paths of homes and locks.
+/// Returns `true` for the paths of homes, locks and holds.
 fn concerns_data(path: &str) -> bool {
-    path.starts_with("/api/v2/homes/") || path.starts_with("/api/v2/turns/")
+    path.starts_with("/api/v2/homes/")
+        || path.starts_with("/api/v2/turns/")
+        || path.starts_with("/api/v2/holds/")
 }
 
 /// Returns the bearer token of a request.

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::http::{StatusCode, request::Parts};
-use catalog::{Access, Service, Status};
+use catalog::{Service, Status};
 use cluster::{
     drains::drains_file::Kept,
     writer::{DrainOrder, HostDrainRequest, RoutingRequest},
@@ -72,7 +72,7 @@ pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) ->
     let view = current(api);
     let instances = own_instances(&view);
     let mut routed = instances.clone();
-    routed.retain(|record| is_routed(&view.routes, record) && !lacks_tunnel(record));
+    routed.retain(|record| is_routed(&view.routes, record) && !record.lacks_tunnel());
     let applied = confirm(api, &routed, true, until).await?;
     respond(
         api,
@@ -115,14 +115,6 @@ fn own_instances(view: &View) -> Vec<Arc<Service>> {
 fn are_checks_passed(view: &View) -> bool {
     let mut instances = own_instances(view).into_iter();
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
-}
-
-/// Whether other hosts cannot route to one of its ports, and so never confirm that they do.
-fn lacks_tunnel(record: &Service) -> bool {
-    record
-        .port_list()
-        .iter()
-        .any(|port| port.access == Access::Local)
 }
 
 /// Returns the services of these instances with a ServicePort that no other host serves. A host to which this one cannot

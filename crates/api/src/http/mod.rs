@@ -28,6 +28,7 @@ mod encoded;
 mod envoy_v1;
 mod forget;
 mod handlers;
+mod holds;
 mod homes;
 mod host_drain;
 mod inventories;
@@ -162,6 +163,8 @@ pub struct MemberCommands {
     pub drain_tx: mpsc::Sender<cluster::writer::DrainRequest>,
     /// Destination of these commands for the whole host.
     pub host_drain_tx: mpsc::Sender<cluster::writer::HostDrainRequest>,
+    /// Destination of commands for the holds of a deploy.
+    pub hold_tx: mpsc::Sender<cluster::writer::HoldRequest>,
     /// Destination of requests for the turn of a deploy.
     pub locks_tx: mpsc::Sender<cluster::locks::Request>,
     /// Destination of commands to forget a dead host; `None` without gossip.

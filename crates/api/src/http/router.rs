@@ -74,6 +74,10 @@ pub(super) enum Command {
     TakeTurn(String),
     /// Ends that turn.
     EndTurn(String),
+    /// Takes or renews the hold of this host's new instances of a service.
+    TakeHold(String),
+    /// Ends that hold.
+    EndHold(String),
     /// Drains the whole host.
     DrainHost,
     /// Undrains the whole host.
@@ -154,6 +158,8 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         ["api", "v2", "homes", name, "forget"] => post(Command::ForgetHome(decode(name)?)),
         ["api", "v2", "turns", name, "take"] => post(Command::TakeTurn(decode(name)?)),
         ["api", "v2", "turns", name, "end"] => post(Command::EndTurn(decode(name)?)),
+        ["api", "v2", "holds", name, "take"] => post(Command::TakeHold(decode(name)?)),
+        ["api", "v2", "holds", name, "end"] => post(Command::EndHold(decode(name)?)),
         ["api", "v2", "host", "join"] => post(Command::Join),
         ["api", "v2", "invitations"] => post(Command::Invite),
         ["api", "v2", "guests"] => post(Command::InviteGuest),

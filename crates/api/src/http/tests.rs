@@ -286,6 +286,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         role: Role::Member(Box::new(MemberCommands {
             drain_tx,
             host_drain_tx,
+            hold_tx: mpsc::channel(1).0,
             locks_tx: mpsc::channel(1).0,
             departures: None,
             homes: None,

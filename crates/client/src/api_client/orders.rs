@@ -2,12 +2,12 @@
 
 use std::{fmt, time::Duration};
 
-#[cfg(target_os = "linux")]
-use api::schema::Turn;
 use api::schema::{
     ChangeReport, Commanded, Expelled, ForgottenHost, Guest, HomeChange, HostCommanded, Invitation,
     Joined, encode,
 };
+#[cfg(target_os = "linux")]
+use api::schema::{Hold, Turn};
 use catalog::HomeReason;
 use host::text::values::print_duration;
 use keys::store::command_proof::Proof;
@@ -106,6 +106,20 @@ impl Agent {
     pub(crate) async fn end_turn(&self, service: &str) -> Result<Turn, Failure> {
         let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
         self.command(&path, Duration::ZERO).await?.read()
+    }
+
+    /// Keeps calls from this host's instances of a service, `except` those with these IDs, for the next 5 s.
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure> {
+        let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
+        let path = with_query(&path, &[("except", Some(&except.join(",")))]);
+        self.command::<Hold>(&path, Duration::ZERO).await.map(drop)
+    }
+
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn end_hold(&self, service: &str) -> Result<(), Failure> {
+        let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
+        self.command::<Hold>(&path, Duration::ZERO).await.map(drop)
     }
 
     pub(crate) async fn forget_host(&self, host: &str) -> Result<Document<ForgottenHost>, Failure> {

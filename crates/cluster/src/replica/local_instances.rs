@@ -390,7 +390,7 @@ impl Replica {
     fn drain_status(&self, key: &InstanceKey, until: Option<Timestamp>) -> Option<Commanded> {
         let own = self.instances.get(key)?;
         let status = match own.checked {
-            _ if self.is_drained(key) => Status::Draining,
+            _ if self.is_drained(key) || self.is_held(&own.service) => Status::Draining,
             true if own.serves_as_last() => Status::Alive,
             true => own.service.status,
             false => Status::Unknown,
@@ -426,7 +426,9 @@ impl Replica {
     /// the instance: a check that has passed already would end the drain.
     pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
-        if stored.is_some_and(|stored| stored.status == Status::Draining) {
+        if stored
+            .is_some_and(|stored| stored.status == Status::Draining && !stored.traits.is_held())
+        {
             self.drains.restore(key, now);
         }
     }
@@ -506,9 +508,11 @@ impl Replica {
             .is_some_and(|stored| stored.status == Status::Draining);
         let shows_failure =
             own.service.traits.fails_despite_drain() && own.service.status == Status::Unhealthy;
+        let is_drained = self.is_drained(key);
+        let is_held = !is_drained && own.crash.is_none() && self.is_held(&own.service);
         let status = match (&stored, own.checked) {
-            (_, true) if shows_failure && self.is_drained(key) => Status::Unhealthy,
-            _ if self.is_drained(key) => Status::Draining,
+            (_, true) if shows_failure && (is_drained || is_held) => Status::Unhealthy,
+            _ if is_drained || is_held => Status::Draining,
             (_, true) if own.serves_as_last() => Status::Alive,
             (_, true) => own.service.status,
             // The last known status stands until the first check, so that a restart takes no instance out of service.
@@ -535,6 +539,9 @@ impl Replica {
             created: own.first_created,
             ..own.service.clone()
         };
+        if is_held {
+            record.traits.set_held();
+        }
         // An engine forgets that a check has passed. The record knows it until the container ends, also for the next agent.
         if own.crash.is_some() {
             record.traits.clear_proof();

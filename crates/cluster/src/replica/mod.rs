@@ -18,6 +18,7 @@
 //! status and the age that the cluster knows, and its service keeps its ports. `restart_records` has the exception.
 
 mod departed;
+mod holds;
 mod host_drain;
 mod local_instances;
 mod name_conflict;
@@ -38,11 +39,15 @@ use catalog::{
 };
 use routes::LocalClaims;
 
-pub use self::local_instances::Commanded;
 use self::{
+    holds::Hold,
     local_instances::{LocalInstance, LocalInstances, refresh_interval, spread},
     name_conflict::NameConflict,
     restart_records::{Start, Uptime},
+};
+pub use self::{
+    holds::{HOLDS_MAX, HoldOrder, TooManyHolds},
+    local_instances::Commanded,
 };
 use crate::{
     cluster_time::ClockOffset,
@@ -103,6 +108,7 @@ pub struct Replica {
     /// Next refresh of each instance that needs one, soonest first.
     refreshes: BTreeSet<(Instant, InstanceKey)>,
     drains: Drains,
+    holds: Vec<Hold>,
     local_claims: LocalClaims,
     /// Own instances whose records do not show the current states of their claims yet.
     outdated: BTreeSet<InstanceKey>,
@@ -168,6 +174,7 @@ impl Replica {
             instances: LocalInstances::default(),
             refreshes: BTreeSet::new(),
             drains: Drains::new(None, now),
+            holds: Vec::new(),
             sole_owner_since: now.wall,
             name_conflict: None,
             start: None,
@@ -519,7 +526,8 @@ impl Replica {
         let claims = self.local_claims.next_deadline();
         let start = self.start.and_then(|start| start.due);
         let expiry = self.state.next_expiry();
-        [refresh, expiry, rivalry, drains, claims, start]
+        let hold = self.holds.iter().map(|hold| hold.until).min();
+        [refresh, expiry, rivalry, drains, hold, claims, start]
             .into_iter()
             .flatten()
             .min()

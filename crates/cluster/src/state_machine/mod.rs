@@ -39,7 +39,7 @@ use crate::{
     drains::{Drain, DrainOrder, HostDrain},
     member_meta::{Feature, Kind, MemberMeta},
     readiness::ReturningPeers,
-    replica::{Commanded, RecordBroadcast, Replica},
+    replica::{Commanded, HoldOrder, RecordBroadcast, Replica, TooManyHolds},
     route_ack::{
         AckOutput, Applied, Expected, Peers, RouteAcks, RoutedState, StoredRecord, Subject,
     },
@@ -326,6 +326,19 @@ impl Core {
         self.apply_effects(now);
     }
 
+    /// Starts, renews or ends the hold of a service.
+    pub(crate) fn order_hold(
+        &mut self,
+        service: &str,
+        order: HoldOrder,
+        own: Now,
+    ) -> Result<(), TooManyHolds> {
+        let now = self.time(own);
+        let outcome = self.replica.order_hold(service, order, now);
+        self.apply_effects(now);
+        outcome
+    }
+
     /// Starts to ask all agents for confirmations. The result is an [`Action::Applied`] with the returned number, after
     /// `within` at the latest.
     ///
@@ -603,6 +616,7 @@ impl Core {
     fn apply_effects(&mut self, now: Now) {
         self.replica.enforce_limits(now);
         self.limit_problems.set(self.limit_problems());
+        self.replica.review_holds(now);
         self.replica.review_last(now);
         self.replica.review_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);

@@ -23,7 +23,7 @@ use crate::{
     attachment_state::Attachment,
     drains::drains_file::Kept,
     readiness::{self, ReadinessGate, StartupProgress},
-    replica::Commanded,
+    replica::{Commanded, HoldOrder, TooManyHolds},
     route_ack::{Applied, RoutedState, Routing, Subject},
     state_machine::{
         Action, Core, MemberChange,
@@ -94,6 +94,17 @@ pub struct HostDrainRequest {
     pub reply_tx: oneshot::Sender<Kept>,
 }
 
+/// A command for the hold of a service.
+#[derive(Debug)]
+pub struct HoldRequest {
+    /// Name of the service.
+    pub service: String,
+    /// The change.
+    pub order: HoldOrder,
+    /// Receives the outcome, once the published view shows the change.
+    pub reply_tx: oneshot::Sender<Result<(), TooManyHolds>>,
+}
+
 /// A request to ask all agents whether they route to instances.
 #[derive(Debug)]
 pub struct RoutingRequest {
@@ -114,6 +125,7 @@ enum Input {
     Gossip(memberlist::Event),
     Drain(DrainRequest),
     HostDrain(HostDrainRequest),
+    Hold(HoldRequest),
     Routing(RoutingRequest),
     WriterCommand(WriterCommand),
     Routed(RoutedState),
@@ -131,6 +143,8 @@ pub struct Inputs {
     pub drain_rx: mpsc::Receiver<DrainRequest>,
     /// Requests to drain or undrain the whole host.
     pub host_drain_rx: mpsc::Receiver<HostDrainRequest>,
+    /// Requests to take or end the hold of a service.
+    pub hold_rx: mpsc::Receiver<HoldRequest>,
     /// Requests to ask all agents whether they route to instances.
     pub routing_rx: mpsc::Receiver<RoutingRequest>,
     /// Commands of the agent.
@@ -169,6 +183,8 @@ pub struct Registry {
     applied_txs: BTreeMap<u64, oneshot::Sender<Applied>>,
     /// Callers whose drain of the host is not in a published view yet.
     host_drain_txs: Vec<oneshot::Sender<Kept>>,
+    /// The same for holds.
+    hold_txs: Vec<oneshot::Sender<Result<(), TooManyHolds>>>,
     /// Changes that are not in a published snapshot yet.
     unpublished: Vec<Change>,
     log: ChangeLog,
@@ -193,6 +209,7 @@ impl Registry {
             gate: ReadinessGate::default(),
             applied_txs: BTreeMap::new(),
             host_drain_txs: Vec::new(),
+            hold_txs: Vec::new(),
             unpublished: Vec::new(),
             log: ChangeLog::default(),
         }
@@ -254,6 +271,7 @@ impl Registry {
                 self.core.order_host_drain(request.order, now);
                 self.host_drain_txs.push(request.reply_tx);
             }
+            Input::Hold(request) => self.hold(request, now),
             Input::Routing(request) => {
                 let records = request.instances.iter();
                 let replica = self.core.replica();
@@ -341,6 +359,16 @@ impl Registry {
         };
         // The drain stays in force if the client has disconnected.
         let _ = reply_tx.send(outcome);
+    }
+
+    fn hold(&mut self, request: HoldRequest, now: Now) {
+        let outcome = self.core.order_hold(&request.service, request.order, now);
+        if outcome.is_ok() {
+            self.hold_txs.push(request.reply_tx);
+        } else {
+            // The client may have disconnected.
+            let _ = request.reply_tx.send(outcome);
+        }
     }
 
     fn execute_actions(&mut self) {
@@ -465,6 +493,10 @@ impl Registry {
             // The order stays in force if the client has disconnected.
             let _ = reply_tx.send(self.outputs.kept_tx.borrow().clone());
         }
+        for reply_tx in self.hold_txs.drain(..) {
+            // The hold of a client that has disconnected expires.
+            let _ = reply_tx.send(Ok(()));
+        }
     }
 }
 
@@ -477,6 +509,7 @@ impl Inputs {
             Some(event) = self.gossip_rx.recv() => Some(Input::Gossip(event)),
             Some(request) = self.drain_rx.recv() => Some(Input::Drain(request)),
             Some(request) = self.host_drain_rx.recv() => Some(Input::HostDrain(request)),
+            Some(request) = self.hold_rx.recv() => Some(Input::Hold(request)),
             Some(request) = self.routing_rx.recv() => Some(Input::Routing(request)),
             Ok(()) = self.routed_rx.changed() => Some(Input::Routed(self.routed_rx.borrow_and_update().clone())),
             Ok(()) = self.host_rx.changed() => Some(Input::Tick),

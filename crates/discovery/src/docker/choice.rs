@@ -171,10 +171,23 @@ impl Projects {
     /// Removes the services that the project no longer has from those that a container announces. The container keeps its
     /// label, by which a new host would take the project for another one.
     pub(super) fn drop_removed_services(&self, container: &Container, traits: &mut Traits) {
-        let stored = compose::name_in_compose(container).and_then(|name| self.choices.get(name));
-        if let Some(choice) = stored.and_then(|stored| stored.body.as_ref()) {
+        if let Some(choice) = self.choice_of(container) {
             traits.retain_project_services(|name| choice.has_data.contains_key(name));
         }
+    }
+
+    /// Whether the service of a container is one of [`ChoiceBody::portless`].
+    pub(super) fn is_portless(&self, container: &Container) -> bool {
+        let service = container.label(compose::SERVICE).unwrap_or_default();
+        self.choice_of(container)
+            .is_some_and(|choice| choice.portless.contains(service))
+    }
+
+    fn choice_of(&self, container: &Container) -> Option<&ChoiceBody> {
+        self.choices
+            .get(compose::name_in_compose(container)?)?
+            .body
+            .as_ref()
     }
 
     pub(super) fn has_containers(&self) -> bool {

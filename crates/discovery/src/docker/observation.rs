@@ -61,6 +61,8 @@ pub(super) struct Observation {
     read_at: Option<Instant>,
     /// Its listening TCP sockets, at any address.
     pub(super) listeners: Vec<SocketAddr>,
+    /// Whether it was seen to listen at a TCP port that it declares.
+    pub(super) has_listened: bool,
     process: Option<ContainerProcess>,
     starting_until: Instant,
     /// The counters before the last read; `None` if the next poll has to read.
@@ -108,6 +110,7 @@ impl Observation {
             due_at: now,
             read_at: None,
             listeners: Vec::new(),
+            has_listened: false,
             process: process.map(ContainerProcess),
             starting_until: if is_new { now + START_PERIOD } else { now },
             counts: None,

@@ -348,7 +348,8 @@ impl DockerWatcher {
                     "a process of the container was killed: the container is out of memory"
                 );
             }
-            EventAction::Choice => self.schedule_resync(),
+            // A deploy waits for the effect of its choice.
+            EventAction::Choice => self.resync_at = now,
             EventAction::Reloaded => self.client.read_settings().await?,
             EventAction::Network(_) | EventAction::Created { .. } | EventAction::Other => {}
             EventAction::Unreadable(reason) => {

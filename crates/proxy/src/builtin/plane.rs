@@ -277,7 +277,10 @@ impl BuiltinPlane {
             connections_open: self.shared.capacity.in_use(),
             connections_max: self.shared.capacity.max(),
             udp_sessions_evicted: self.shared.sessions.evicted_total(),
-            tunnels: self.shared.tunnels.status(),
+            tunnels: self
+                .shared
+                .tunnels
+                .status(self.shared.tunnel_targets.called()),
             accept_failures: self.shared.accept_failures.load(Relaxed),
             access_lines_dropped: self
                 .shared

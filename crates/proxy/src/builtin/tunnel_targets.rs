@@ -3,7 +3,8 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex},
+    net::SocketAddr,
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
 };
 
 use catalog::Protocol;
@@ -19,6 +20,19 @@ pub(super) struct TunnelTargets(Mutex<HashMap<u64, (Protocol, Arc<Upstream>)>>);
 impl TunnelTargets {
     pub(super) fn get(&self, tag: u64) -> Option<(Protocol, Arc<Upstream>)> {
         lock(&self.0).get(&tag).cloned()
+    }
+
+    /// Addresses of the TCP targets whose streams have carried data. The order changes only with the targets.
+    pub(super) fn called(&self) -> Vec<SocketAddr> {
+        let targets = lock(&self.0);
+        let called = targets.values().filter(|(protocol, upstream)| {
+            let has_data =
+                upstream.sent_bytes.load(Relaxed) > 0 || upstream.received_bytes.load(Relaxed) > 0;
+            *protocol == Protocol::Tcp && upstream.destination.tunnel.is_none() && has_data
+        });
+        called
+            .map(|(_, upstream)| upstream.destination.address)
+            .collect()
     }
 
     /// Applies the targets of new routes.

@@ -208,6 +208,7 @@ fn forwarded_request_needs_a_token_for_homes_and_locks_only() {
             "/api/v2/homes/db",
             "/api/v2/homes/db/forget",
             "/api/v2/turns/db/take",
+            "/api/v2/holds/db/take",
         ] {
             assert_eq!(outcome(path, header), Err(AccessError::Forwarded));
             assert_eq!(outcome(path, "X-Other"), Ok(()));

@@ -51,6 +51,8 @@ paths! {
     ApiEndpoint::V2(V2Endpoint::Homes) => "/api/v2/homes",
     ApiEndpoint::Command(Command::TakeTurn(_)) => "/api/v2/turns/{service}/take",
     ApiEndpoint::Command(Command::EndTurn(_)) => "/api/v2/turns/{service}/end",
+    ApiEndpoint::Command(Command::TakeHold(_)) => "/api/v2/holds/{service}/take",
+    ApiEndpoint::Command(Command::EndHold(_)) => "/api/v2/holds/{service}/end",
     ApiEndpoint::Command(Command::DrainHost) => "/api/v2/host/drain",
     ApiEndpoint::Command(Command::UndrainHost) => "/api/v2/host/undrain",
     ApiEndpoint::Command(Command::ChangeKeys(KeyChange::Rotate)) => "/api/v2/gossip-keys/rotate",

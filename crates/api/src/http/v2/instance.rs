@@ -1,11 +1,11 @@
 //! `/api/v2/instances/HOST/ID`: all that this agent knows about one instance.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use axum::http::{StatusCode, request::Parts};
 use catalog::{Protocol, Service};
-
-use routes::{Endpoint, Exclusion, Routes};
+use proxy::builtin::PlaneStatus;
+use routes::{Endpoint, Exclusion, Routes, View};
 
 use super::uncached_json;
 use crate::{
@@ -50,7 +50,23 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
         check_at_host: is_own,
         failure: failures.into_values().next(),
         routes: routes.collect(),
+        called_ports: called_ports(service, &view, &api.local.proxy()),
     })))
+}
+
+fn called_ports(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet<u16> {
+    // The addresses of any other instance may be those of a container that runs here.
+    if *service.hostname != *view.catalog.hostname || service.is_tombstone() {
+        return BTreeSet::new();
+    }
+    let ports = service.port_list().iter();
+    let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
+    let addresses =
+        ports.filter_map(|port| Some(SocketAddr::new(Service::address_of(port)?, port.port)));
+    let called = addresses.filter(|address| {
+        proxy.has_called(&service.name, view.host.way_to(Protocol::Tcp, *address))
+    });
+    called.map(|address| address.port()).collect()
 }
 
 /// Returns why a port does not lead to an instance, as an identifier and as a sentence; `None` if it does.

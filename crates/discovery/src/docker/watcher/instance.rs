@@ -142,9 +142,7 @@ impl DockerWatcher {
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
-        if let Some(observation) = &self.tracked.entry(id).observation {
-            instance.sockets.clone_from(&observation.listeners);
-        }
+        self.apply_observation(container, &mut instance);
         instance.guidance = Guidance {
             inspection: problems::logs(container),
             remedy,

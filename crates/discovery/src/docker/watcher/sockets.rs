@@ -16,6 +16,7 @@ use super::{
     },
     DockerWatcher, SessionEnd,
 };
+use crate::Instance;
 
 /// Time for which polls may delay events. The remaining containers stay due.
 const BATCH_TIME: Duration = Duration::from_millis(20);
@@ -38,6 +39,26 @@ impl DockerWatcher {
         let observation = Observation::new(id, process, container.is_new(), Instant::now());
         self.tracked.entry(id).observation = poll(vec![observation]).await.pop();
         self.schedule_poll();
+    }
+
+    /// Adds the sockets of a container to its instance. A worker may inherit `EXPOSE` from the image of a server, so the ports of
+    /// a service that was accepted without a listener count as undeclared until the container listens at one of them.
+    pub(super) fn apply_observation(&mut self, container: &Container, instance: &mut Instance) {
+        let Some(observation) = &mut self.tracked.entry(&container.id).observation else {
+            return;
+        };
+        instance.sockets.clone_from(&observation.listeners);
+        let mut sockets = instance.sockets.iter();
+        observation.has_listened |= sockets.any(|socket| {
+            !socket.ip().to_canonical().is_loopback()
+                && instance.container_ports.contains(&socket.port())
+        });
+        if !observation.has_listened
+            && instance.check.kind.is_none()
+            && self.spread.is_portless(container)
+        {
+            instance.container_ports.clear();
+        }
     }
 
     /// Polls a container out of turn. The caller announces it.

@@ -220,6 +220,7 @@ async fn consecutive_streams_with_half_closes_share_one_handshake() {
     }
     let all_ended = |status: &TunnelStatus| (status.streams_total, status.streams_open) == (6, 0);
     let status = pair.far.until(all_ended).await;
+    assert_eq!(status.called.len(), 1);
     assert_eq!((status.handshakes_total, status.connections_open), (1, 1));
 }
 

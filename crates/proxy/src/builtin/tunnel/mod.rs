@@ -175,7 +175,7 @@ impl Tunnels {
     }
 
     /// `None` without keys.
-    pub(super) fn status(&self) -> Option<TunnelStatus> {
+    pub(super) fn status(&self, called: Vec<SocketAddr>) -> Option<TunnelStatus> {
         self.keyring()?;
         let pools = lock(&self.pools);
         let failures = pools
@@ -192,6 +192,7 @@ impl Tunnels {
             to_instances_bytes: self.counts.to_endpoints_bytes.load(Relaxed),
             to_hosts_bytes: self.counts.to_clients_bytes.load(Relaxed),
             failures: failures.collect_map(),
+            called,
         })
     }
 

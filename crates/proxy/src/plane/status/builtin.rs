@@ -98,6 +98,9 @@ pub struct TunnelStatus {
     pub to_hosts_bytes: u64,
     /// Hosts that have recently rejected a handshake, with the reason.
     pub failures: BTreeMap<SocketAddr, String>,
+    /// TCP ports of instances whose streams have carried data.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub called: Vec<SocketAddr>,
 }
 
 impl PlaneStatus {
@@ -107,6 +110,28 @@ impl PlaneStatus {
             Protocol::Tcp => &self.ports,
             Protocol::Udp => &self.udp,
         }
+    }
+
+    /// Whether a client of any host has reached this TCP port of a local instance of a service.
+    pub fn has_called(&self, service: &str, address: SocketAddr) -> bool {
+        let stand_ins = self.stand_ins.services.iter();
+        let named = stand_ins
+            .filter(|stand_in| stand_in.service == service)
+            .flat_map(|stand_in| &stand_in.ports);
+        let named = named
+            .filter(|((protocol, _), _)| *protocol == Protocol::Tcp)
+            .map(|(_, port)| &port.endpoints);
+        let numbered = self
+            .ports
+            .iter()
+            .filter(|(_, port)| port.service == service)
+            .map(|(_, port)| &port.endpoints);
+        let mut endpoints = named.chain(numbered).flatten();
+        endpoints.any(|endpoint| endpoint.address == address && endpoint.connections_total > 0)
+            || self
+                .tunnels
+                .as_ref()
+                .is_some_and(|tunnels| tunnels.called.contains(&address))
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {

@@ -129,6 +129,20 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
             .json(200, "The turn ends", types.subschema_for::<Turn>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
+        Operation::new("POST /api/v2/holds/{service}/take", "takeHold", &["commands"])
+            .summary("For 5 s, announce this host's instances of a service as draining while others serve; for `sidecar deploy`")
+            .secured()
+            .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
+            .text("query", "except", "IDs of the instances that are not held, with commas between them.")
+            .json(200, "The hold is in force", types.subschema_for::<Hold>())
+            .json(409, "This host has too many holds", named("Error"))
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
+        Operation::new("POST /api/v2/holds/{service}/end", "endHold", &["commands"])
+            .summary("End that hold")
+            .secured()
+            .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
+            .json(200, "The hold has ended", types.subschema_for::<Hold>())
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
             .json(200, "The lists", types.subschema_for::<Admissions>()),

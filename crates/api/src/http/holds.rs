@@ -1,0 +1,62 @@
+//! Commands by which `sidecar deploy` keeps calls from this host's new instances of a service.
+
+use axum::http::{StatusCode, request::Parts};
+use cluster::{
+    replica::{HOLDS_MAX, HoldOrder, TooManyHolds},
+    writer::HoldRequest,
+};
+use documents::selection::{FULL_ID_CHARS, short_id};
+use tokio::{sync::oneshot, time::timeout};
+
+use super::{
+    MemberCommands,
+    commands::COMMAND_TIMEOUT,
+    host_drain::stopping,
+    query::Query,
+    response::{Outcome, json, reject},
+};
+use crate::schema::{Hold, encode};
+
+/// A repetition renews the hold. The limit of a request's head bounds the exceptions.
+pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> Outcome {
+    let query = Query::of(head, &["except"])?;
+    let lists = query.all("except");
+    let ids = lists.iter().flat_map(|list| list.split_terminator(','));
+    let ids = ids.map(|id| {
+        if id.len() == FULL_ID_CHARS {
+            short_id(id)
+        } else {
+            id
+        }
+    });
+    let except = ids.map(str::to_owned).collect();
+    send(member, service, HoldOrder::Take { except }).await
+}
+
+pub(super) async fn end(member: &MemberCommands, service: String, head: &Parts) -> Outcome {
+    Query::of(head, &[])?;
+    send(member, service, HoldOrder::End).await
+}
+
+async fn send(member: &MemberCommands, service: String, order: HoldOrder) -> Outcome {
+    let held = order != HoldOrder::End;
+    let (reply_tx, reply_rx) = oneshot::channel();
+    let request = HoldRequest {
+        service: service.clone(),
+        order,
+        reply_tx,
+    };
+    let exchange = async {
+        member.hold_tx.send(request).await.ok()?;
+        reply_rx.await.ok()
+    };
+    match timeout(COMMAND_TIMEOUT, exchange).await {
+        Ok(Some(Ok(()))) => Ok(json(encode(&Hold { held }))),
+        Ok(Some(Err(TooManyHolds))) => {
+            let message =
+                format!("cannot hold {service}: this host has the maximum of {HOLDS_MAX} holds");
+            reject(StatusCode::CONFLICT, message)
+        }
+        Ok(None) | Err(_) => stopping(),
+    }
+}

@@ -1,0 +1,123 @@
+use catalog::Status::{self, Alive, Draining, Unhealthy};
+use health::LocalUpdate;
+
+use super::*;
+use crate::{
+    drains::DrainOrder,
+    test_cluster::{now, service},
+};
+
+const WEB: &str = "shop/web";
+const DRAIN: DrainOrder = DrainOrder::Drain { timeout: None };
+
+fn web(host: &str, id: &str, status: Status) -> Service {
+    let mut record = service(host, id, 100, status);
+    record.name = WEB.to_owned();
+    record.ports = None;
+    record.traits.set_project("web");
+    record
+}
+
+fn find(replica: &mut Replica, id: &str, status: Status) {
+    let update = LocalUpdate::Present {
+        service: web("me", id, status),
+        checked: true,
+        can_serve: status == Draining,
+        container_names: Vec::new(),
+    };
+    replica.local(update, now(100));
+    replica.review_holds(now(100));
+}
+
+fn take(replica: &mut Replica, service: &str, second: u64) -> Result<(), TooManyHolds> {
+    let except = vec!["old".to_owned()];
+    replica.order_hold(service, HoldOrder::Take { except }, now(second))
+}
+
+/// A replica with the healthy instances `old` and `new`, the second of which has started under a hold.
+fn holding() -> Replica {
+    let mut replica = Replica::new("me", "default", [], now(100));
+    replica.joined(now(100));
+    find(&mut replica, "old", Alive);
+    take(&mut replica, WEB, 100).unwrap();
+    find(&mut replica, "new", Alive);
+    replica
+}
+
+fn status_at(replica: &mut Replica, second: u64) -> Status {
+    replica.review_holds(now(second));
+    replica.record("me", "new").unwrap().status
+}
+
+#[test]
+fn new_instance_drains_from_its_first_record_until_the_hold_expires() {
+    let mut replica = holding();
+    let sent = replica.effects.broadcasts.iter();
+    let sent: Vec<_> = sent.map(|record| (&*record.id, record.status)).collect();
+    assert_eq!(sent, [("old", Alive), ("new", Draining)]);
+    assert_eq!(replica.take_changed_drains(), Some(Vec::new()));
+    take(&mut replica, WEB, 103).unwrap();
+    assert!(replica.next_deadline().unwrap() <= now(108).monotonic);
+    assert_eq!(status_at(&mut replica, 107), Draining);
+    assert_eq!(status_at(&mut replica, 108), Alive);
+}
+
+#[test]
+fn held_instance_serves_when_no_other_can_and_then_goes_on() {
+    for end in [Unhealthy, Draining] {
+        let mut replica = holding();
+        let mut copy = web("b", "copy", Alive);
+        copy.traits.set_data();
+        replica.remote(copy, now(100));
+        replica.remote(web("c", "other", Alive), now(100));
+        find(&mut replica, "old", end);
+        assert_eq!(status_at(&mut replica, 100), Draining);
+        replica.member_down("c", now(101));
+        assert_eq!(status_at(&mut replica, 101), Alive);
+        replica.remote(web("d", "later", Alive), now(102));
+        take(&mut replica, WEB, 102).unwrap();
+        assert_eq!(status_at(&mut replica, 102), Alive);
+    }
+}
+
+#[test]
+fn stopping_instance_is_no_substitute() {
+    let mut replica = holding();
+    find(&mut replica, "old", Draining);
+    assert_eq!(status_at(&mut replica, 100), Alive);
+}
+
+#[test]
+fn hold_and_drain_do_not_end_each_other() {
+    let mut replica = holding();
+    let undrained = replica.order_drain("new", DrainOrder::Undrain, now(101));
+    assert_eq!(undrained.unwrap().status, Draining);
+    replica.order_drain("new", DRAIN, now(101));
+    replica.order_hold(WEB, HoldOrder::End, now(101)).unwrap();
+    assert_eq!(status_at(&mut replica, 101), Draining);
+    replica.order_drain("new", DrainOrder::Undrain, now(102));
+    assert_eq!(status_at(&mut replica, 102), Alive);
+}
+
+#[test]
+fn next_agent_without_stored_drains_restores_a_drain_but_no_hold() {
+    for (order, expected) in [(DrainOrder::Undrain, Alive), (DRAIN, Draining)] {
+        let mut previous = holding();
+        previous.order_drain("new", order, now(100));
+        let mut next = Replica::new("me", "default", [], now(102));
+        next.remote(previous.record("me", "new").unwrap().clone(), now(102));
+        find(&mut next, "new", Alive);
+        next.joined(now(102));
+        assert_eq!(status_at(&mut next, 102), expected);
+    }
+}
+
+#[test]
+fn full_table_refuses_only_further_services() {
+    let mut replica = holding();
+    for number in 1..HOLDS_MAX {
+        take(&mut replica, &number.to_string(), 100).unwrap();
+    }
+    assert_eq!(take(&mut replica, "further", 100), Err(TooManyHolds));
+    assert_eq!(take(&mut replica, WEB, 100), Ok(()));
+}
