@@ -1,5 +1,7 @@
 //! The error of this crate.
 
+use std::fmt;
+
 use docker::EngineError;
 use problem::Problem;
 
@@ -8,16 +10,34 @@ const SOCKET_DENIED: &str = "permission denied while trying to connect to the do
 
 /// Reason for which the command cannot go on.
 #[derive(Debug)]
-pub enum Failure {
+pub struct Failure {
+    pub kind: FailureKind,
+    pub problem: Box<Problem>,
+}
+
+/// The failures that have exit codes of their own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureKind {
     /// The command line is invalid.
-    Usage(String),
+    Usage,
+    /// No agent answers.
+    Unreachable,
+    /// The agent denies access.
+    Refused,
+    /// A container has failed.
+    Unhealthy,
+    /// A host has not confirmed its routes.
+    Unrouted,
     /// A file, a program or the engine has failed.
-    Failed(Box<Problem>),
+    Other,
 }
 
 impl Failure {
     pub(crate) fn of(problem: Problem) -> Self {
-        Self::Failed(Box::new(problem))
+        Self {
+            kind: FailureKind::Other,
+            problem: Box::new(problem),
+        }
     }
 
     /// Creates a failure whose text is not divided into cause and remedy.
@@ -26,7 +46,17 @@ impl Failure {
     }
 
     pub(crate) fn usage(text: impl Into<String>) -> Self {
-        Self::Usage(text.into())
+        Self::no(text).with_kind(FailureKind::Usage)
+    }
+
+    pub(crate) fn with_kind(self, kind: FailureKind) -> Self {
+        Self { kind, ..self }
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.problem.fmt(f)
     }
 }
 
@@ -67,9 +97,11 @@ mod tests {
 
     #[test]
     fn only_a_denied_socket_gets_the_hint_at_sudo() {
-        let advises_sudo = |cause: &str| match failure("cannot list the containers", cause) {
-            Failure::Failed(problem) => problem.advice().contains("sudo"),
-            Failure::Usage(text) => panic!("{text}"),
+        let advises_sudo = |cause: &str| {
+            failure("cannot list the containers", cause)
+                .problem
+                .advice()
+                .contains("sudo")
         };
         for cause in [
             "Got permission denied while trying to connect to the Docker daemon socket at unix:///var/run/docker.sock",

@@ -19,4 +19,4 @@ pub mod stand_in;
 #[cfg(test)]
 mod tests;
 
-pub use self::failure::Failure;
+pub use self::failure::{Failure, FailureKind};

@@ -7,6 +7,7 @@ mod deploy;
 mod homes;
 mod ingress;
 mod recreation;
+mod rollout;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -444,6 +444,8 @@ pub enum Filter<'a> {
     Running,
     /// A container with a mount at this path.
     MountAt(&'a str),
+    /// A container in the network with this name.
+    Network(&'a str),
     /// A pattern for the name of an image.
     Reference(&'a str),
 }
@@ -456,6 +458,7 @@ fn query(filters: &[Filter<'_>]) -> String {
             Filter::Label(label) => ("label", label),
             Filter::Running => ("status", "running"),
             Filter::MountAt(path) => ("volume", path),
+            Filter::Network(name) => ("network", name),
             Filter::Reference(pattern) => ("reference", pattern),
         };
         match &mut lists[key] {

@@ -1,17 +1,19 @@
 //! Connections through `docker system dial-stdio`, which finds the engine as the user's own commands do.
 //!
-//! Each connection is a process, so one is kept for the next request. A request beside another one gets its own, and never waits
+//! Each connection is a process, so it is kept for a later request. A request beside another one gets its own, and never waits
 //! for a slow `stop`. A request that is cancelled ends its connection, so no later one reads its answer.
 
 use std::{
     io,
-    process::Output,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
-use host::programs::program_output::{output_within, piped};
+use host::{
+    lock,
+    programs::program_output::{complaint, output_within, piped},
+};
 use http_body_util::Full;
 use hyper::{Request, header::HOST, http::response::Parts};
 use net::http_connection::{Body, HttpConnection};
@@ -28,12 +30,14 @@ pub(crate) const AUTHORITY: &str = "docker";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the answer to a ping.
 const PING_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of kept connections: one for each service that is replaced at a time.
+const IDLE_MAX: usize = 16;
 
-/// The program `docker`, and the connection that it keeps open.
+/// The program `docker`, and the connections that it keeps open.
 #[derive(Debug)]
 pub(crate) struct CommandLine {
     program: Vec<&'static str>,
-    idle: Mutex<Option<Connection>>,
+    idle: Mutex<Vec<Connection>>,
 }
 
 #[derive(Debug)]
@@ -88,10 +92,10 @@ impl CommandLine {
         }
     }
 
-    /// Returns the kept connection if it answers a ping. Podman and filters close idle ones, and a request that changes
+    /// Returns a kept connection if it answers a ping. Podman and filters close idle ones, and a request that changes
     /// something cannot be repeated once it has failed.
     async fn reuse(&self) -> Option<Connection> {
-        let mut connection = self.idle().take()?;
+        let mut connection = lock(&self.idle).pop()?;
         if !connection.http.is_open().await {
             return None;
         }
@@ -119,10 +123,10 @@ impl CommandLine {
     /// Returns `None` unless the process has failed.
     async fn reason_for_end(&self, process: Child) -> Option<String> {
         let ended = timeout(CHECK_TIMEOUT, process.wait_with_output()).await;
-        let reason = complaint(&ended.ok()?.ok()?)?;
+        let reason = complaint("docker", &ended.ok()?.ok()?)?;
         // `dial-stdio` speaks of a "raw stream". An ordinary command has the words that users know, and a remedy.
         match output_within(&mut self.command(&["ps", "--quiet"]), &[], CHECK_TIMEOUT).await {
-            Ok(Ok(output)) => complaint(&output).or(Some(reason)),
+            Ok(Ok(output)) => complaint("docker", &output).or(Some(reason)),
             _ => Some(reason),
         }
     }
@@ -132,28 +136,14 @@ impl CommandLine {
         command.args(arguments);
         command
     }
-
-    fn idle(&self) -> MutexGuard<'_, Option<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Lease {
     /// Keeps the connection for the next request. The whole answer must have been read.
     pub(crate) fn release(self) {
-        *self.owner.idle() = Some(*self.connection);
+        let mut idle = lock(&self.owner.idle);
+        if idle.len() < IDLE_MAX {
+            idle.push(*self.connection);
+        }
     }
-}
-
-/// The messages of a call that has failed, in one line.
-fn complaint(output: &Output) -> Option<String> {
-    if output.status.success() {
-        return None;
-    }
-    let messages = String::from_utf8_lossy(&output.stderr);
-    let errors: Vec<_> = messages
-        .lines()
-        .filter(|line| !line.contains("level=warning"))
-        .collect();
-    Some(format!("{} (docker, {})", errors.join(" "), output.status))
 }

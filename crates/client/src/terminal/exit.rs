@@ -68,12 +68,6 @@ impl Failure {
     pub(crate) fn is_not_found(&self) -> bool {
         self.problem.code == Some(Code::NotFound)
     }
-
-    /// Whether a restart of the agent would explain it.
-    #[cfg(target_os = "linux")]
-    pub(crate) fn is_passing(&self) -> bool {
-        self.exit == Exit::Unreachable || self.problem.code == Some(Code::Unavailable)
-    }
 }
 
 #[cfg(test)]

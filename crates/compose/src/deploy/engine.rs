@@ -1,39 +1,48 @@
-//! Single actions on the containers of a project.
+//! The real [`Engine`]: Docker and Compose.
 //!
 //! Compose creates and starts each container, since it also copies secrets into it and runs its hooks. No action is cut
 //! short by Ctrl-C, so the caller knows the state that it has to undo.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
-use docker::{DockerClient, EngineError};
-use futures_util::future::join_all;
+use docker::DockerClient;
+use net::container_sockets::ContainerProcess;
 
+use super::{
+    effects::{Engine, Existing},
+    record::Record,
+    snapshots::{self, Snapshot},
+};
 use crate::{
-    Failure, engine,
-    failure::{cause_of, engine_failure, failure},
+    Failure,
+    engine::{self, store::Store},
+    failure::{engine_failure, failure},
     programs::{Compose, process::run_to_end},
-    project::{ComposeService, container::LocalContainer},
+    project::{
+        ComposeService,
+        container::{LocalContainer, SERVICE},
+    },
 };
 
 /// Number of lines of a failed container's log that are shown.
 const LOG_LINES: usize = 15;
-/// Number of containers that stop at a time, as with `docker stop`. Each takes a connection.
-const STOPS_MAX: usize = 50;
 
 /// The engine of this host, and Compose with all files of one project.
 #[derive(Debug)]
-pub struct Engine {
-    pub project: String,
+pub struct DockerEngine {
+    pub(super) project: String,
     pub(super) docker: DockerClient,
     words: Vec<String>,
+    hashes_dependencies: bool,
 }
 
-impl Engine {
+impl DockerEngine {
     pub fn new(docker: &DockerClient, compose: &Compose, project: &str, files: &[PathBuf]) -> Self {
         Self {
             project: project.to_owned(),
             docker: docker.clone(),
             words: compose.with(files),
+            hashes_dependencies: compose.hashes_dependencies,
         }
     }
 
@@ -47,110 +56,144 @@ impl Engine {
         self.compose_for_user(&[&["--ansi=never", "--progress=plain"], arguments].concat())
     }
 
-    /// The containers of these services, running or not.
-    pub async fn containers(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
-        let mut containers = engine::containers(&self.docker, &self.project).await?;
-        containers.retain(|container| services.contains(&container.service.as_str()));
-        Ok(containers)
-    }
-
-    /// The present state of these containers.
-    pub async fn refresh(
+    async fn run_up(
         &self,
-        containers: &[LocalContainer],
-    ) -> Result<Vec<LocalContainer>, Failure> {
-        let mut present = Vec::new();
-        for container in containers {
-            let described = self.docker.describe(&container.id).await;
-            let described = described.map_err(|error| failed_inspection(&error))?;
-            present.push(LocalContainer::new(&self.project, &described));
-        }
-        Ok(present)
-    }
-
-    /// Whether the engine still has all these containers.
-    pub async fn has_all(&self, containers: &[LocalContainer]) -> Result<bool, Failure> {
-        for container in containers {
-            match self.docker.describe(&container.id).await {
-                Ok(_) => {}
-                Err(EngineError::NotFound { .. }) => return Ok(false),
-                Err(error) => return Err(failed_inspection(&error)),
+        flags: &[&str],
+        services: &[&str],
+        existing: Existing,
+    ) -> Result<(), Failure> {
+        let mut words = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
+        match existing {
+            Existing::ReplaceOutdated => {}
+            Existing::ReplaceAll => words.push("--force-recreate".to_owned()),
+            Existing::Keep => words.push("--no-recreate".to_owned()),
+            Existing::ScaleTo(count) => {
+                words.push("--no-recreate".to_owned());
+                words.extend(
+                    services
+                        .iter()
+                        .map(|name| format!("--scale={name}={count}")),
+                );
             }
         }
-        Ok(true)
-    }
-
-    /// Runs `up` for these services alone. `flags` say which containers it may replace.
-    pub async fn up(&self, flags: &[&str], services: &[&str]) -> Result<(), Failure> {
-        let up = ["up", "--detach", "--no-deps", "--no-build", "--pull=never"];
-        let outcome = run_to_end(&self.compose(&[&up, flags, services].concat())).await;
+        words.extend(services.iter().map(ToString::to_string));
+        let outcome = run_to_end(&words).await;
         outcome.map_err(|cause| failure(&format!("cannot start {}", services.join(", ")), &cause))
     }
+}
 
-    /// Starts containers that have run before.
-    pub async fn start(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
-        let mut outcomes = Vec::new();
-        for container in containers {
-            outcomes.push(self.docker.start(&container.id).await);
-        }
-        require_all("start", outcomes)
+impl Engine for DockerEngine {
+    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure> {
+        engine::containers_with_label(&self.docker, &self.project, &format!("{SERVICE}={service}"))
+            .await
     }
 
-    /// Stops containers as Compose does: after the hooks of their service, and with their own grace period.
-    pub async fn stop(
-        &self,
-        containers: &[LocalContainer],
-        service: Option<&ComposeService>,
-    ) -> Result<(), Failure> {
-        let hooks = service.map_or(&[][..], |service| &service.pre_stop);
-        for container in containers
-            .iter()
-            .filter(|container| container.is_up() && !container.is_stand_in)
-        {
-            for hook in hooks {
-                // The hook is that of the new release, and the old container may lack its program.
-                let _ = self.docker.exec(&container.id, &hook.exec()).await;
-            }
-        }
-        let mut outcomes = Vec::new();
-        for batch in containers.chunks(STOPS_MAX) {
-            let stops = batch
-                .iter()
-                .map(|container| self.docker.stop(&container.id));
-            outcomes.extend(join_all(stops).await);
-        }
-        require_all("stop", outcomes)
+    async fn inspect(&self, id: &str) -> Result<LocalContainer, Failure> {
+        let described = self.docker.describe(id).await;
+        let described =
+            described.map_err(|error| engine_failure("cannot inspect a container", &error))?;
+        Ok(LocalContainer::new(&self.project, &described))
     }
 
-    /// Removes containers, and keeps their volumes.
-    pub async fn remove(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
-        let mut outcomes = Vec::new();
-        for container in containers {
-            outcomes.push(self.docker.remove(&container.id).await);
+    fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>> {
+        if !container.is_up() || container.is_stand_in || container.has_host_network {
+            return None;
         }
-        require_all("rm", outcomes)
+        let process =
+            ContainerProcess::find(&container.id, container.process.map(ContainerProcess))?;
+        Some(process.sockets(&container.id)?.tcp)
     }
 
-    /// The end of a container's log; empty if its log driver has none.
-    pub async fn last_lines(&self, container: &LocalContainer) -> Vec<String> {
-        let log = self.docker.log(&container.id, LOG_LINES).await;
+    async fn last_lines(&self, id: &str) -> Vec<String> {
+        let log = self.docker.log(id, LOG_LINES).await;
         log.unwrap_or_default().lines().map(str::to_owned).collect()
     }
-}
 
-fn failed_inspection(error: &EngineError) -> Failure {
-    engine_failure("cannot inspect a container", error)
-}
-
-/// Fails if an action has failed for any container. Users know it by its command of `docker`.
-fn require_all(action: &str, outcomes: Vec<Result<(), EngineError>>) -> Result<(), Failure> {
-    let errors = outcomes.into_iter().filter_map(Result::err);
-    let causes: Vec<_> = errors.map(|error| cause_of(&error)).collect();
-    if causes.is_empty() {
-        return Ok(());
+    async fn up(&self, services: &[&str], mut existing: Existing) -> Result<(), Failure> {
+        if self.hashes_dependencies {
+            // The dependencies have had their steps, so a call that starts nothing leaves them alone.
+            self.run_up(&["--no-start"], services, existing).await?;
+            if matches!(existing, Existing::ReplaceOutdated | Existing::ReplaceAll) {
+                existing = Existing::Keep;
+            }
+        }
+        self.run_up(&["--detach", "--no-deps"], services, existing)
+            .await
     }
-    Err(failure(
-        &format!("`docker {action}` has failed"),
-        &causes.join(" "),
-    ))
+
+    async fn start(&self, id: &str) -> Result<(), Failure> {
+        self.docker
+            .start(id)
+            .await
+            .map_err(|error| engine_failure("`docker start` has failed", &error))
+    }
+
+    async fn stop(
+        &self,
+        container: &LocalContainer,
+        service: Option<&ComposeService>,
+    ) -> Result<(), Failure> {
+        let service = service.filter(|_| container.is_up() && !container.is_stand_in);
+        for hook in service.iter().flat_map(|service| &service.pre_stop) {
+            // The hook is that of the new release, and the old container may lack its program.
+            let _ = self.docker.exec(&container.id, &hook.exec()).await;
+        }
+        self.docker
+            .stop(&container.id)
+            .await
+            .map_err(|error| engine_failure("`docker stop` has failed", &error))
+    }
+
+    async fn remove(&self, id: &str) -> Result<(), Failure> {
+        self.docker
+            .remove(id)
+            .await
+            .map_err(|error| engine_failure("`docker rm` has failed", &error))
+    }
+
+    async fn has_image_of(&self, container: &LocalContainer) -> bool {
+        self.docker.image(&container.image_id).await.is_ok()
+    }
+
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure> {
+        let taken = Snapshot::take(&self.docker, container).await;
+        taken.map_err(|error| engine_failure(&format!("cannot save {}", container.name), &error))
+    }
+
+    async fn create(
+        &self,
+        snapshot: &Snapshot,
+        returned: &mut BTreeMap<String, String>,
+    ) -> Result<String, Failure> {
+        let created = snapshot.create(&self.docker, returned).await;
+        let id = created.map_err(|error| {
+            engine_failure(
+                &format!("cannot bring back {}", snapshot.container.name),
+                &error,
+            )
+        })?;
+        // Its image is about to lose the snapshot's name. The end of the command repeats this, and reports a failure.
+        let _ = snapshots::keep_images(&self.docker, &self.project).await;
+        Ok(id)
+    }
+
+    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+        let removed = self.docker.remove_image(&snapshot.image).await;
+        removed.map_err(|error| {
+            engine_failure(
+                &format!("cannot remove the image {}", snapshot.image),
+                &error,
+            )
+        })
+    }
+
+    async fn store(&self, record: &Record) -> Result<(), Failure> {
+        let store = Store::open(&self.docker, &self.project).await?;
+        // The command has warned that it could not store the choice.
+        let Some(mut body) = store.body().cloned() else {
+            return Ok(());
+        };
+        record.write_to(&mut body);
+        store.replace(&self.project, body).await
+    }
 }

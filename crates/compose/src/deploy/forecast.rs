@@ -3,25 +3,27 @@
 //! Only Compose knows all reasons: settings, images, joined containers, networks and volumes. Its report is a text for people,
 //! so one that mentions none of the running containers is an error, and never means "unchanged".
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use docker::ContainerState;
 use documents::selection::SHORT_ID_CHARS;
 use problem::Problem;
 
-use super::{engine::Engine, release::Release};
+use super::{changes::Changes, engine::DockerEngine, release::Release};
 use crate::{
     Failure, failure::failure, programs::process::run_for_messages,
     project::container::LocalContainer,
 };
 
-/// Returns the IDs of the outdated containers.
-pub async fn outdated(engine: &Engine, release: &Release<'_>) -> Result<BTreeSet<String>, Failure> {
+pub(super) async fn changes(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+) -> Result<Changes, Failure> {
     let services = Vec::from_iter(release.services().filter(|name| release.replicas(name) > 0));
     let mut compared = Vec::from_iter(release.plan.containers);
     compared.retain(|container| services.contains(&container.service.as_str()));
     if services.is_empty() {
-        return Ok(BTreeSet::new());
+        return Ok(Changes::default());
     }
     let mut words = engine.compose(&[
         "--dry-run",
@@ -48,10 +50,8 @@ pub async fn outdated(engine: &Engine, release: &Release<'_>) -> Result<BTreeSet
     parse(&report, &compared)
 }
 
-pub(crate) fn parse(
-    report: &str,
-    containers: &[&LocalContainer],
-) -> Result<BTreeSet<String>, Failure> {
+pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Failure> {
+    let mut changes = Changes::default();
     let mut events = BTreeMap::<&str, Vec<&str>>::new();
     for line in report.lines() {
         let words = line.split_whitespace();
@@ -60,6 +60,7 @@ pub(crate) fn parse(
             (Some("Network"), Some(network), Some("Removed")) => {
                 return Err(changed_network(network));
             }
+            (Some("Network"), _, Some("Creating" | "Created")) => changes.creates_network = true,
             (Some("Container"), Some(name), Some(event)) => {
                 events.entry(name).or_default().push(event);
             }
@@ -81,7 +82,6 @@ pub(crate) fn parse(
         );
         return Err(failure("cannot tell which services have changed", &cause));
     }
-    let mut outdated = BTreeSet::new();
     for container in containers {
         let events = events
             .get(container.name.as_str())
@@ -90,10 +90,10 @@ pub(crate) fn parse(
             || events.contains(&"Removing")
             || has_temporary_name(container)
         {
-            outdated.insert(container.id.clone());
+            changes.outdated.insert(container.id.clone());
         }
     }
-    Ok(outdated)
+    Ok(changes)
 }
 
 /// Whether Compose was killed before it gave the container its name.

@@ -4,7 +4,7 @@ use std::{io, process::Stdio};
 
 use tokio::process::Command;
 
-use super::{engine::Engine, release::Release};
+use super::{engine::DockerEngine, release::Release};
 use crate::{Failure, engine::image, failure::failure};
 
 /// The user's wishes.
@@ -16,6 +16,17 @@ pub struct Policy {
     pub pulls_always: bool,
 }
 
+impl Policy {
+    /// Compose's command. By itself, it leaves out an image with `pull_policy: missing` that the engine has.
+    pub fn pull(self) -> &'static [&'static str] {
+        if self.pulls_always {
+            &["pull", "--policy=always"]
+        } else {
+            &["pull"]
+        }
+    }
+}
+
 /// The services whose images are built.
 pub fn built<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
     let services = release.services();
@@ -23,7 +34,11 @@ pub fn built<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
 }
 
 /// The services whose images are pulled. Call it after the build, which may make the images of other services.
-pub async fn pulled<'a>(engine: &Engine, release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
+pub async fn pulled<'a>(
+    engine: &DockerEngine,
+    release: &Release<'a>,
+    policy: Policy,
+) -> Vec<&'a str> {
     let built = built(release, policy);
     let image_of = |name: &str| release.service(name).image.as_deref();
     let (mut pulled, mut if_missing) = (Vec::new(), Vec::new());
@@ -52,8 +67,12 @@ pub async fn pulled<'a>(engine: &Engine, release: &Release<'a>, policy: Policy) 
 }
 
 /// Runs Compose's `build` or `pull`. Its output goes to standard error, and it has no time limit.
-pub async fn provide(engine: &Engine, action: &str, services: &[&str]) -> Result<(), Failure> {
-    let words = engine.compose_for_user(&[&[action], services].concat());
+pub async fn provide(
+    engine: &DockerEngine,
+    action: &[&str],
+    services: &[&str],
+) -> Result<(), Failure> {
+    let words = engine.compose_for_user(&[action, services].concat());
     let mut command = Command::new(&words[0]);
     command
         .args(&words[1..])
@@ -65,7 +84,7 @@ pub async fn provide(engine: &Engine, action: &str, services: &[&str]) -> Result
         Err(error) => format!("cannot run Compose: {error}"),
     };
     Err(failure(
-        &format!("cannot {action} the images, so nothing was changed"),
+        &format!("cannot {} the images, so nothing was changed", action[0]),
         &cause,
     ))
 }

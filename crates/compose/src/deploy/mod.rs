@@ -1,18 +1,25 @@
-//! The part of `sidecar deploy` that needs no agent.
+//! `sidecar deploy`, apart from its flags and its output.
 //!
-//! `images` builds and pulls, and `forecast` asks Compose which containers are outdated. `steps` then decides the order and
-//! the way of each replacement, from the `settings` of the services. `engine` has the single actions on containers, and
-//! `snapshots` brings back containers that Compose has removed. `client/commands/deploy/` carries out the steps.
+//! `images` builds and pulls. `changes` has the facts from which `steps` and `order` decide, and `survey` gathers them: by a
+//! `forecast` of Compose, and from the `memory` and the `neighbours` of the containers. `rollout` carries out the steps through
+//! the traits of `effects`, and judges a new container by the `ports` of its predecessor.
 //!
-//! A run stores no progress. Each one derives its steps from the containers that exist, and so repairs a killed one.
-//!
-//! Each of its drains ends by itself.
+//! Each run derives its steps from the containers that exist. The way back is in the engine, as a `record` and `snapshots`, so
+//! the next run repairs a killed one. Each drain, hold and turn ends by itself.
 
+pub mod changes;
+pub mod effects;
 pub mod engine;
-pub mod forecast;
+pub(crate) mod forecast;
 pub mod images;
+mod memory;
+mod neighbours;
 mod order;
+pub(crate) mod ports;
+pub mod record;
 pub mod release;
+pub mod rollout;
 mod settings;
 pub mod snapshots;
-pub mod steps;
+mod steps;
+pub mod survey;

@@ -1,21 +1,34 @@
 //! The order of the steps. Pure.
 //!
 //! A service follows its `depends_on`. Jobs come as early as that allows, so that a failed one has replaced little. Among the
-//! others, callees come first, as far as the settings of their callers name them.
+//! others, callees come first, as far as the settings of their callers name them. Replacements of equal rank share a step, unless
+//! one service calls the other or the memory is short.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::release::{Release, Step};
+use super::{
+    changes::Changes,
+    release::{Release, Replacement, Step, Way},
+};
+
+/// Number of services that are replaced at a time, unless the user names one.
+const PARALLEL_MAX: usize = 16;
+/// Memory of the programs that carry out one replacement, in KiB.
+const TASK_MEMORY: u64 = 64 << 10;
 
 /// The steps that each service needs.
 type Actions<'a> = BTreeMap<&'a str, Vec<Step<'a>>>;
 
 /// Puts the steps in order, and adds the checks of the started services.
-pub(super) fn arrange<'a>(release: &Release<'a>, mut open: Actions<'a>) -> Vec<Step<'a>> {
+pub(super) fn arrange<'a>(
+    release: &Release<'a>,
+    changes: &Changes,
+    mut open: Actions<'a>,
+) -> Vec<Step<'a>> {
     open.retain(|_, steps| !steps.is_empty());
     let urgent = urgent(release, &open);
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
-    while let Some(name) = next(release, &open, &urgent) {
+    while let [name, ref equals @ ..] = next(release, &open, &urgent)[..] {
         for step in open.remove(name).unwrap_or_default() {
             match step {
                 Step::Check(services) => unchecked.extend(services),
@@ -23,20 +36,65 @@ pub(super) fn arrange<'a>(release: &Release<'a>, mut open: Actions<'a>) -> Vec<S
                     add_start(release, &mut steps, name);
                     unchecked.extend(Some(name).filter(|name| release.is_local(name)));
                 }
-                Step::StartFirst(_) | Step::StopFirst { .. } => {
+                Step::Replace(mut together) => {
+                    for other in equals {
+                        if let [Step::Replace(more)] = &open[other][..]
+                            && may_join(release, changes, &together, &more[0])
+                        {
+                            together.extend_from_slice(more);
+                            open.remove(other);
+                        }
+                    }
                     // Others are checked at the end: the health of one may depend on a later step.
-                    let is_new_callee =
-                        |other: &mut &str| calls(release, name, other) && is_started(&steps, other);
-                    let callees = Vec::from_iter(unchecked.extract_if(.., is_new_callee));
+                    let is_new_callee = |other: &mut &str| {
+                        is_started(&steps, other)
+                            && together
+                                .iter()
+                                .any(|one| calls(release, one.services[0], other))
+                    };
+                    let callees: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
                     steps.extend((!callees.is_empty()).then_some(Step::Check(callees)));
-                    steps.push(step);
+                    steps.push(Step::Replace(together));
                 }
-                Step::Job(_) | Step::Stop(_) | Step::Remove { .. } => steps.push(step),
+                Step::Job(_) | Step::Retire(_) | Step::Remove { .. } => steps.push(step),
             }
         }
     }
     steps.extend((!unchecked.is_empty()).then_some(Step::Check(unchecked)));
     steps
+}
+
+/// Whether a replacement can run beside others.
+fn may_join(
+    release: &Release<'_>,
+    changes: &Changes,
+    others: &[Replacement<'_>],
+    new: &Replacement<'_>,
+) -> bool {
+    let all = || others.iter().chain([new]);
+    let are_related = |one: &str, other: &str| {
+        one == other || calls(release, one, other) || calls(release, other, one)
+    };
+    let mut services = others.iter().flat_map(|other| &other.services);
+    let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
+    // The engine gives out the lowest free address, so another container would take the one that a neighbour knows.
+    let must_keep_address = all().any(|one| {
+        one.way != Way::StartFirst && changes.neighbours_of(one.services[0]).next().is_some()
+    });
+    let second_copy = |one: &Replacement<'_>| match one.way {
+        Way::StartFirst => changes.memory.used.get(one.services[0]).copied(),
+        Way::StopFirst(_) => Some(0),
+    };
+    let needed: Option<u64> = all().map(|one| Some(second_copy(one)? + TASK_MEMORY)).sum();
+    let has_room = match changes.parallel {
+        Some(number) => others.len() < number.get(),
+        None => {
+            others.len() < PARALLEL_MAX
+                && needed.is_some_and(|needed| needed <= changes.memory.available)
+        }
+    };
+    // Each call of Compose would create the network, and older engines accept one name twice.
+    has_room && !is_related && !must_keep_address && !changes.creates_network
 }
 
 /// One call of Compose starts several services, unless one waits for the health of another: that wait has no time limit there.
@@ -71,19 +129,21 @@ fn urgent<'a>(release: &Release<'a>, open: &Actions<'a>) -> BTreeSet<&'a str> {
     urgent
 }
 
-fn next<'a>(release: &Release<'a>, open: &Actions<'a>, urgent: &BTreeSet<&str>) -> Option<&'a str> {
+/// The services of the highest rank.
+fn next<'a>(release: &Release<'a>, open: &Actions<'a>, urgent: &BTreeSet<&str>) -> Vec<&'a str> {
     let waits = |name: &str, own: &[&str]| {
         let mut dependencies = dependencies(release, name).into_iter();
         dependencies.any(|other| open.contains_key(other) && !own.contains(&other))
     };
-    open.keys().copied().min_by_key(|name| {
-        let joiners_wait = open[name].iter().any(|step| match step {
-            Step::StopFirst { services, .. } => {
+    let rank = |name: &&str| {
+        let joiners_wait = open[*name].iter().any(|step| match step {
+            Step::Replace(replacements) => {
+                let services = &replacements[0].services;
                 services.iter().any(|joiner| waits(joiner, services))
             }
             _ => false,
         });
-        let is_start = matches!(open[name][..], [Step::Start(_)]);
+        let is_start = matches!(open[*name][..], [Step::Start(_)]);
         let has_open_callee = open
             .keys()
             .any(|other| other != name && calls(release, name, other));
@@ -97,7 +157,12 @@ fn next<'a>(release: &Release<'a>, open: &Actions<'a>, urgent: &BTreeSet<&str>) 
             // The entrance of a project has its callees in a file that cannot be seen here.
             release.service(name).has_fixed_port(),
         ]
-    })
+    };
+    let highest = open.keys().map(rank).min();
+    open.keys()
+        .copied()
+        .filter(|name| Some(rank(name)) == highest)
+        .collect()
 }
 
 /// The services in the `depends_on` of one, directly or not.

@@ -1,15 +1,24 @@
 //! A release as this host sees it, and the kinds of steps that lead to it. Pure.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
+use catalog::Protocol;
 use discovery::docker::project::STAND_IN;
+use docker::HealthState;
 use documents::{Instance, Transport};
+use host::text::{counted, some_of};
 
-use super::settings::GRACE_PERIOD;
+use super::{
+    ports::{self, Ports},
+    settings::GRACE_PERIOD,
+};
 use crate::{
     plan::Plan,
     project::{ComposeService, Project, container::LocalContainer},
 };
+
+/// Maximum number of names in a message.
+pub(super) const NAMED_MAX: usize = 8;
 
 /// The project as it is to run on this host.
 #[derive(Debug, Clone, Copy)]
@@ -27,17 +36,43 @@ pub enum Step<'a> {
     Check(Vec<&'a str>),
     /// Runs a job to its end.
     Job(&'a str),
-    /// Starts the new containers of a service beside the old ones, and then removes those.
-    StartFirst(&'a str),
-    /// Stops the old containers of a service and of those that join it, and then starts the new ones.
-    StopFirst {
-        services: Vec<&'a str>,
-        reason: &'static str,
-    },
-    /// Stops the containers of a service that the project no longer has. They stay until the end, to be able to return.
-    Stop(&'a str),
+    /// Replaces services that do not depend on each other, all at once.
+    Replace(Vec<Replacement<'a>>),
+    /// Stops the containers of a service that the project no longer has. They can return until the end of the run.
+    Retire(&'a str),
     /// Removes the containers of a service, apart from so many current ones.
     Remove { service: &'a str, kept: usize },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replacement<'a> {
+    /// A service, and after it those that can change only with it.
+    pub services: Vec<&'a str>,
+    pub way: Way,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Way {
+    /// The new containers start beside the old ones.
+    StartFirst,
+    /// The old ones stop before that, for this reason.
+    StopFirst(String),
+}
+
+/// Names the services of some containers.
+pub fn services_of(containers: &[LocalContainer]) -> String {
+    let services: BTreeSet<_> = containers
+        .iter()
+        .map(|container| container.service.as_str())
+        .collect();
+    some_of(services, NAMED_MAX)
+}
+
+pub(super) fn names_of(containers: &[LocalContainer]) -> String {
+    some_of(
+        containers.iter().map(|container| &container.name),
+        NAMED_MAX,
+    )
 }
 
 impl<'a> Release<'a> {
@@ -79,19 +114,52 @@ impl<'a> Release<'a> {
 
     /// Whether the containers of a service become instances.
     pub fn is_announced(&self, name: &str) -> bool {
-        !self.service(name).is_hidden()
+        self.project
+            .services
+            .get(name)
+            .is_some_and(|service| !service.is_hidden())
     }
 
     /// Whether a service may end with success, as one that fills a bucket does.
     pub fn may_end(&self, name: &str) -> bool {
-        !self.service(name).runs_forever() && self.plan.project.ports(name).is_empty()
+        let project = self.plan.project;
+        project
+            .services
+            .get(name)
+            .is_some_and(|own| !own.runs_forever() && project.ports(name).is_empty())
     }
 
     /// Whether a new version may have changed data that an earlier one would then read.
-    pub fn has_data(&self, name: &str) -> bool {
-        let own = &self.plan.project.services[name];
-        own.data_label()
-            .unwrap_or_else(|| own.shows_data() || self.has_anonymous_volume(name))
+    pub(super) fn has_data(&self, name: &str) -> bool {
+        match self.plan.project.services.get(name) {
+            Some(own) => own
+                .data_label()
+                .unwrap_or_else(|| own.shows_data() || self.has_anonymous_volume(name)),
+            None => self
+                .containers(name)
+                .any(|container| container.has_writable_mount),
+        }
+    }
+
+    /// Whether the old containers of these services may return after new ones have run.
+    pub(super) fn may_return(&self, services: &[&str]) -> bool {
+        services.iter().all(|name| {
+            !self.has_data(name)
+                || self
+                    .project
+                    .services
+                    .get(*name)
+                    .is_some_and(ComposeService::asks_for_rollback)
+        })
+    }
+
+    /// Names some services. Stand-ins are only counted.
+    pub fn subject(&self, services: &[&str]) -> String {
+        let local = services.iter().filter(|name| self.is_local(name));
+        let mut names: Vec<_> = local.map(ToString::to_string).collect();
+        let stand_ins = services.len() - names.len();
+        names.extend((stand_ins > 0).then(|| counted(stand_ins, "stand-in")));
+        names.join(", ")
     }
 
     /// The containers of services that the project no longer has.
@@ -111,14 +179,46 @@ impl<'a> Release<'a> {
         service.map_or(GRACE_PERIOD, ComposeService::grace_period)
     }
 
-    /// Whether an old container of a service listens at a port that nothing declares.
-    pub fn had_observed_port(&self, name: &str) -> bool {
-        let instances = self
-            .containers(name)
-            .filter_map(|container| self.instance(container));
-        instances
-            .flat_map(Instance::named_ports)
-            .any(|port| port.observed && port.kind == Transport::Tcp)
+    /// The TCP ports that the Compose file shows of a service.
+    pub(super) fn declared_ports(&self, name: &str) -> Ports {
+        let project = self.plan.project;
+        let all = project.services.get(name).map(|_| project.ports(name));
+        let tcp = all
+            .into_iter()
+            .flatten()
+            .filter(|(protocol, _)| *protocol == Protocol::Tcp);
+        tcp.map(|(_, port)| port).collect()
+    }
+
+    /// The ports at which a container listens. If its sockets cannot be seen, they are those that its instance has shown.
+    pub(super) fn open_ports(
+        &self,
+        container: &LocalContainer,
+        listeners: Option<&Vec<SocketAddr>>,
+    ) -> Ports {
+        if let Some(listeners) = listeners {
+            return ports::open(listeners);
+        }
+        let Some(instance) = self.instance(container) else {
+            return Ports::new();
+        };
+        let has_default_check =
+            container.health == HealthState::Unchecked && container.check_label.is_none();
+        let accepts_connections = has_default_check && instance.is_alive();
+        let tcp = instance
+            .named_ports()
+            .filter(|port| port.kind == Transport::Tcp);
+        tcp.filter(|port| port.observed || accepts_connections)
+            .map(|port| port.port)
+            .collect()
+    }
+
+    /// Whether the user or the image has said how to check a container. A label of the override file says nothing.
+    pub(super) fn has_own_check(&self, container: &LocalContainer) -> bool {
+        let guesses = self.plan.choice.guesses.get(&container.service);
+        let is_labelled =
+            container.check_label.is_some() && !guesses.is_some_and(|guesses| guesses.is_worker);
+        container.health != HealthState::Unchecked || is_labelled
     }
 
     /// The containers of a service at the beginning of the run.

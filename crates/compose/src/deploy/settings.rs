@@ -6,7 +6,7 @@ use host::text::values::parse_duration;
 
 use crate::project::{
     ComposeService,
-    sections::{Condition, Order},
+    sections::{Condition, FailureAction, Order},
 };
 
 /// Docker's default for `stop_grace_period`.
@@ -16,7 +16,7 @@ const MONITOR: Duration = Duration::from_secs(5);
 
 impl ComposeService {
     /// Number of containers to replace at a time.
-    pub fn parallelism(&self) -> usize {
+    pub(super) fn parallelism(&self) -> usize {
         match self.deploy.update_config.parallelism {
             0 => usize::MAX,
             number => number,
@@ -24,7 +24,7 @@ impl ComposeService {
     }
 
     /// Time for which a new container has to stay healthy.
-    pub fn monitor(&self) -> Duration {
+    pub(super) fn monitor(&self) -> Duration {
         let monitor = self.deploy.update_config.monitor.as_deref();
         monitor.and_then(parse_duration).unwrap_or(MONITOR)
     }
@@ -36,7 +36,7 @@ impl ComposeService {
     }
 
     /// The dependencies that have to be healthy before it starts.
-    pub fn healthy_dependencies(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn healthy_dependencies(&self) -> impl Iterator<Item = &str> {
         let dependencies = self.depends_on.iter();
         let healthy = dependencies.filter(|(_, dependency)| {
             dependency.condition == Condition::Healthy && dependency.is_required()
@@ -48,23 +48,32 @@ impl ComposeService {
         self.deploy.update_config.order
     }
 
-    /// Whether it publishes a port that the engine does not choose.
-    pub(super) fn has_fixed_port(&self) -> bool {
+    pub(super) fn asks_for_rollback(&self) -> bool {
+        self.deploy.update_config.failure_action == FailureAction::Rollback
+    }
+
+    /// Whether it publishes a port, or a range, that has no room for so many containers.
+    pub(super) fn lacks_ports_for(&self, containers: usize) -> bool {
         self.ports.iter().any(|port| {
             let published = port.published.as_str();
-            !["", "0"].contains(&published) && !published.contains('-')
+            let (first, last) = published.split_once('-').unwrap_or((published, published));
+            matches!((first.parse::<u16>(), last.parse()), (Ok(first @ 1..), Ok(last)) if (first..=last).len() < containers)
         })
     }
 
-    /// The reason why two of its containers cannot run on one host.
-    pub(super) fn obstacle(&self) -> Option<&'static str> {
+    pub(super) fn has_fixed_port(&self) -> bool {
+        self.lacks_ports_for(2)
+    }
+
+    /// The reason why its new containers cannot run beside so many old ones.
+    pub(super) fn obstacle(&self, old: usize) -> Option<&'static str> {
         let has_fixed_address = self
             .networks
             .values()
             .any(|network| network.has_fixed_address() || network.mac_address.is_some());
         if self.container_name.is_some() {
             Some("it has a container_name")
-        } else if self.has_fixed_port() {
+        } else if self.lacks_ports_for(old.max(1) + self.replicas()) {
             Some("it has a fixed port")
         } else if has_fixed_address || self.mac_address.is_some() {
             Some("it has a fixed address")

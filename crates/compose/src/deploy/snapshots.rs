@@ -2,46 +2,47 @@
 //!
 //! Compose cannot leave an old container beside a new one with the same `container_name`, and `up` would start both. A snapshot
 //! is an image of the container's files, with its settings in a label. It is in the engine, so it outlasts a killed command.
+//!
+//! It builds on the container's image. The containerd image store drops that when a build takes its last name, so there the image
+//! of each container gets a name of its own.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
-use docker::{Description, Filter};
+use docker::{Description, DockerClient, EngineError, Filter};
 use documents::selection::short_id;
 use serde_json::{Value, json};
 
-use super::engine::Engine;
 use crate::{
     Failure,
-    engine::project_label,
+    engine::{self, project_label},
     failure::engine_failure,
-    project::container::{LocalContainer, SERVICE},
+    project::{container::LocalContainer, storage::Place},
 };
 
 /// Beginning of the names of the images.
 const REPOSITORY: &str = "sidecar-previous";
+/// Repository of the names that keep images. The tag is the ID of a container.
+const KEPT: &str = "sidecar-in-use";
 /// Label with the description of the container.
 const LABEL: &str = "SidecarPrevious";
 
 /// A container as it was.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    pub service: String,
-    image: String,
-    /// Full ID and name of the container.
-    id: String,
-    name: String,
+    pub(crate) container: LocalContainer,
+    pub(crate) image: String,
     /// The engine's whole description, from which the settings are copied.
-    description: Value,
+    pub(crate) description: Value,
 }
 
 /// The snapshots of a project. They exist only during a replacement, and after a killed one.
-pub async fn list(engine: &Engine) -> Result<Vec<Snapshot>, Failure> {
+pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Failure> {
     let fail = |error| engine_failure("cannot list the images of this host", &error);
-    let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(&engine.project));
+    let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(project));
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
     let mut snapshots = Vec::new();
-    for name in engine.docker.image_names(&filters).await.map_err(fail)? {
-        let image = engine.docker.image(&name).await.map_err(fail)?;
+    for name in docker.image_names(&filters).await.map_err(fail)? {
+        let image = docker.image(&name).await.map_err(fail)?;
         snapshots.extend(Snapshot::parse(
             &name,
             image.label(LABEL).unwrap_or_default(),
@@ -50,78 +51,116 @@ pub async fn list(engine: &Engine) -> Result<Vec<Snapshot>, Failure> {
     Ok(snapshots)
 }
 
+/// Keeps the images of a project's containers where the engine would not, and releases those of all removed containers.
+pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Failure> {
+    let fail = |error| engine_failure("cannot keep the images of the running containers", &error);
+    if !docker.info().await.map_err(fail)?.has_containerd_store() {
+        return Ok(());
+    }
+    let names = docker
+        .image_names(&[Filter::Reference(KEPT)])
+        .await
+        .map_err(fail)?;
+    let mut kept: Vec<_> = names
+        .iter()
+        .filter_map(|name| name.strip_prefix(KEPT)?.strip_prefix(':'))
+        .collect();
+    for container in engine::containers(docker, project).await? {
+        if !container.is_stand_in && !kept.contains(&container.id.as_str()) {
+            match docker.tag(&container.image_id, KEPT, &container.id).await {
+                // It is lost already, which matters only for a snapshot.
+                Err(EngineError::NotFound { .. }) => {}
+                tagged => tagged.map_err(fail)?,
+            }
+        }
+        kept.retain(|id| *id != container.id);
+    }
+    for id in kept {
+        if let Err(EngineError::NotFound { .. }) = docker.describe(id).await {
+            docker
+                .remove_image(&format!("{KEPT}:{id}"))
+                .await
+                .map_err(fail)?;
+        }
+    }
+    Ok(())
+}
+
 impl Snapshot {
     fn parse(image: &str, label: &str) -> serde_json::Result<Self> {
         let container: Description = serde_json::from_slice(label.as_bytes())?;
         Ok(Self {
-            service: container
-                .config
-                .label(SERVICE)
-                .unwrap_or_default()
-                .to_owned(),
+            container: LocalContainer::new("", &container),
             image: image.to_owned(),
-            name: container.name().to_owned(),
-            id: container.id,
             description: host::json::decode(label)?,
         })
     }
 
-    /// Takes one, while the container goes on running.
-    pub async fn take(engine: &Engine, container: &LocalContainer) -> Result<Self, Failure> {
-        let fail = |error| engine_failure(&format!("cannot save {}", container.name), &error);
+    pub(super) async fn take(
+        docker: &DockerClient,
+        container: &LocalContainer,
+    ) -> Result<Self, EngineError> {
         let id = &container.id;
-        let label = engine.docker.document(id).await.map_err(fail)?.to_string();
+        let label = docker.document(id).await?.to_string();
         // The tag is the version that the cluster shows.
         let tag = container.version();
         let tag = if tag.is_empty() { "latest" } else { tag };
         let repository = format!("{REPOSITORY}/{id}");
-        let snapshot = Self::parse(&format!("{repository}:{tag}"), &label);
-        let snapshot = snapshot.map_err(|error| fail(error.into()))?;
-        let commit = engine.docker.commit(id, &repository, tag, (LABEL, &label));
-        commit.await.map_err(fail)?;
+        let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
+        docker.commit(id, &repository, tag, (LABEL, &label)).await?;
         Ok(snapshot)
     }
 
-    /// Removes the name of its image. A container that has returned keeps the content.
-    pub async fn discard(&self, engine: &Engine) -> Result<(), Failure> {
-        let outcome = engine.docker.remove_image(&self.image).await;
-        outcome.map_err(|error| {
-            engine_failure(&format!("cannot remove the image {}", self.image), &error)
-        })
+    /// See [`Engine::create`](super::effects::Engine::create).
+    pub(super) async fn create(
+        &self,
+        docker: &DockerClient,
+        returned: &mut BTreeMap<String, String>,
+    ) -> Result<String, EngineError> {
+        let (settings, further_networks) = self.settings(returned);
+        let id = docker.create(&self.container.name, settings).await?;
+        for (network, endpoint) in further_networks {
+            docker.connect(&id, &network, &endpoint).await?;
+        }
+        returned.extend(
+            self.description["Id"]
+                .as_str()
+                .map(|old| (old.to_owned(), id.clone())),
+        );
+        Ok(short_id(&id).to_owned())
     }
 
-    /// Creates and starts the container. `successors` has the new IDs of the containers that have returned before it, since it
-    /// may join one of them; its own is added.
-    pub async fn restore(
-        &self,
-        engine: &Engine,
-        successors: &mut BTreeMap<String, String>,
-    ) -> Result<(), Failure> {
-        let (docker, name) = (&engine.docker, &self.name);
-        let fail = |error| engine_failure(&format!("cannot bring back {name}"), &error);
-        let (settings, further_networks) = self.settings(successors);
-        let id = docker.create(name, settings).await.map_err(fail)?;
-        for (network, endpoint) in further_networks {
-            docker
-                .connect(&id, &network, &endpoint)
-                .await
-                .map_err(fail)?;
+    /// Its mounts, with the anonymous volumes for data by their IDs. The engine would create empty ones.
+    fn mounts(&self) -> Vec<Value> {
+        let mut mounts = self.description["HostConfig"]["Mounts"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        let binds = self.description["HostConfig"]["Binds"].to_string();
+        for usage in &self.container.usages {
+            if let Place::Anonymous(volume) = &usage.place
+                && !binds.contains(volume)
+            {
+                mounts.retain(|mount| {
+                    mount["Target"].as_str().map(Path::new) != Some(Path::new(&usage.path))
+                });
+                mounts.push(json!({ "Type": "volume", "Source": volume, "Target": usage.path }));
+            }
         }
-        docker.start(&id).await.map_err(fail)?;
-        successors.insert(self.id.clone(), id);
-        Ok(())
+        mounts
     }
 
     /// The request that creates the container, and its other networks: engines before 25 accept only one there.
-    fn settings(&self, successors: &BTreeMap<String, String>) -> (Value, Vec<(String, Value)>) {
+    fn settings(&self, returned: &BTreeMap<String, String>) -> (Value, Vec<(String, Value)>) {
         let described = &self.description;
-        let short_id = short_id(&self.id);
+        let short_id = self.container.id.as_str();
         let mut host_settings = described["HostConfig"].to_string();
-        for (old, new) in successors {
+        for (old, new) in returned {
             host_settings = host_settings.replace(old, new);
         }
         let mut settings = described["Config"].clone();
         settings["HostConfig"] = host::json::decode(&host_settings).unwrap_or_default();
+        settings["HostConfig"]["Mounts"] = self.mounts().into();
         settings["Image"] = json!(self.image);
         settings["Labels"][LABEL] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
@@ -163,7 +202,10 @@ mod tests {
             let snapshot = Snapshot::parse("saved", labels[LABEL].as_str().unwrap()).unwrap();
             let (settings, _) = snapshot.settings(&BTreeMap::new());
             assert_eq!(
-                [&*snapshot.service, settings["Cmd"][1].as_str().unwrap()],
+                [
+                    &*snapshot.container.service,
+                    settings["Cmd"][1].as_str().unwrap()
+                ],
                 ["worker", "sleep"],
                 "{release}"
             );

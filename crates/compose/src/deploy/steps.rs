@@ -1,28 +1,19 @@
 //! The steps that bring the containers of this host to a release. Pure.
 //!
-//! If no service changes, a job that has succeeded runs again only if it mounts files of the host. A container that ends by
-//! itself and is no job starts again in each run, as with `up`.
+//! If no service changes, a job that has succeeded runs again only if it mounts files of the host, or if data has got
+//! another home. A container that ends by itself and is no job starts again in each run, as with `up`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use catalog::{HomeReason, Timestamp};
 use documents::Instance;
 
 use super::{
+    changes::Changes,
     order,
-    release::{Release, Step},
+    release::{Release, Replacement, Step, Way},
 };
 use crate::project::{container::LocalContainer, sections::Order};
-
-/// The difference between the containers and the release.
-#[derive(Debug, Default)]
-pub struct Changes {
-    /// IDs of the containers that are to be replaced.
-    pub outdated: BTreeSet<String>,
-    /// Services with a snapshot: a killed run was replacing them.
-    pub unfinished: BTreeSet<String>,
-    /// Whether the containers of services that the project no longer has are removed.
-    pub removes_orphans: bool,
-}
 
 impl<'a> Release<'a> {
     /// Decides the steps. Adds the containers to `changes` that have to restart with a dependency.
@@ -36,11 +27,10 @@ impl<'a> Release<'a> {
         for name in self.services().filter(|name| !is_job(name)) {
             actions.insert(name, self.steps_of(name, changes));
         }
-        // The step of a service covers those that join it.
-        for step in Vec::from_iter(actions.values().flatten().cloned()) {
-            if let Step::StopFirst { services, .. } = step {
-                for joiner in &services[1..] {
-                    actions.insert(joiner, Vec::new());
+        for name in self.services() {
+            if let Some([Step::Replace(replacements)]) = actions.get(name).cloned().as_deref() {
+                for companion in &replacements[0].services[1..] {
+                    actions.remove(companion);
                 }
             }
         }
@@ -52,14 +42,15 @@ impl<'a> Release<'a> {
             self.services()
                 .filter(|name| self.is_job(name) && self.replicas(name) > 0),
         );
-        if has_changes || jobs.iter().any(|job| self.is_due(job, changes)) {
+        if !changes.skips_jobs && (has_changes || jobs.iter().any(|job| self.is_due(job, changes)))
+        {
             actions.extend(jobs.into_iter().map(|job| (job, vec![Step::Job(job)])));
         }
         let (first, last) = self.orphan_removals(changes);
-        [first, order::arrange(self, actions), last].concat()
+        [first, order::arrange(self, changes, actions), last].concat()
     }
 
-    /// Compose restarts a service with a dependency that has `restart: true`.
+    /// Compose restarts a service with a dependency that has `restart: true`. Companions change together.
     fn add_dependents(&self, changes: &mut Changes) {
         let is_changed = |name: &'a str, changes: &Changes| {
             self.containers(name)
@@ -72,12 +63,21 @@ impl<'a> Release<'a> {
                 .filter(|name| self.is_local(name) && !self.is_job(name))
             {
                 let mut dependencies = self.service(name).depends_on.iter();
-                if dependencies
-                    .any(|(other, dependency)| dependency.restart && is_changed(other, changes))
+                let restarts = dependencies
+                    .any(|(other, dependency)| dependency.restart && is_changed(other, changes));
+                if restarts
+                    || is_changed(name, changes)
+                    || self.changed_ingress(name, changes).is_some()
                 {
-                    changes
-                        .outdated
-                        .extend(self.containers(name).map(|container| container.id.clone()));
+                    let services = self.with_companions(name, changes);
+                    // Otherwise a current container of the service itself stays.
+                    if restarts || services.len() > 1 {
+                        let containers =
+                            services.into_iter().flat_map(|name| self.containers(name));
+                        changes
+                            .outdated
+                            .extend(containers.map(|container| container.id.clone()));
+                    }
                 }
             }
             if changes.outdated.len() == before {
@@ -89,7 +89,9 @@ impl<'a> Release<'a> {
     /// Whether a job has to run although no other service changes. The files that it mounts may have changed unseen.
     fn is_due(&self, job: &'a str, changes: &Changes) -> bool {
         let has_succeeded = |container: &LocalContainer| {
-            container.has_succeeded() && !changes.outdated.contains(&container.id)
+            container.has_succeeded()
+                && !changes.outdated.contains(&container.id)
+                && container.last_run >= self.last_change_of_home()
         };
         let mounts_files = self.is_local(job)
             && self
@@ -100,6 +102,19 @@ impl<'a> Release<'a> {
         mounts_files || !self.containers(job).any(has_succeeded)
     }
 
+    /// The time at which data of the project last came to another host. It may be an older backup.
+    fn last_change_of_home(&self) -> Option<Timestamp> {
+        let homes = self
+            .plan
+            .project
+            .services
+            .keys()
+            .filter_map(|name| self.plan.home(name));
+        let changed = homes
+            .filter(|home| !matches!(home.reason, HomeReason::FirstStart | HomeReason::Oldest));
+        changed.filter_map(|home| home.since.parse().ok()).max()
+    }
+
     fn steps_of(&self, name: &'a str, changes: &Changes) -> Vec<Step<'a>> {
         let (containers, wanted) = (self.containers(name), self.replicas(name));
         let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
@@ -108,9 +123,9 @@ impl<'a> Release<'a> {
             serving.partition(|container| is_outdated(container));
         // A stand-in has no calls to finish, and must not stay beside its service.
         let has_old = old.iter().any(|container| !container.is_stand_in);
-        let is_replaced = has_old || changes.unfinished.contains(name);
+        let is_replaced = has_old || !changes.record.predecessors(name).is_empty();
         if wanted > 0 && self.is_local(name) && is_replaced {
-            return vec![self.replacement(name, changes)];
+            return vec![Step::Replace(vec![self.replacement(name, changes)])];
         }
         let mut steps = Vec::new();
         if has_old || containers.count() > wanted {
@@ -126,56 +141,104 @@ impl<'a> Release<'a> {
             && self.is_local(name)
             && !current
                 .iter()
-                .all(|container| self.is_well(name, container))
+                .all(|container| self.is_well(container, changes))
         {
             steps.push(Step::Check(vec![name]));
         }
         steps
     }
 
-    /// Whether a container was healthy or drained at the beginning of the run.
-    pub fn is_well(&self, name: &str, container: &LocalContainer) -> bool {
-        let is_in_order = |instance: &Instance| instance.is_alive() || instance.is_draining();
+    /// Whether a container has passed its release, and was healthy or drained at the beginning of the run.
+    fn is_well(&self, container: &LocalContainer, changes: &Changes) -> bool {
+        let name = &container.service;
+        let is_unchecked = changes.record.is_portless(name) && !self.has_own_check(container);
+        let is_in_order =
+            |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
         let is_instance = self.is_announced(name) && container.has_labels;
-        container.is_up()
-            && container.health.is_good()
+        container.health.is_good()
+            && !changes.record.unfinished.contains_key(name)
             && (!is_instance || self.instance(container).is_some_and(is_in_order))
     }
 
-    fn replacement(&self, name: &'a str, changes: &Changes) -> Step<'a> {
-        let (service, services) = (self.service(name), self.with_joiners(name));
-        let reason = match service.order() {
-            _ if services.len() > 1 => Some("other containers join it"),
-            _ if changes.unfinished.contains(name) => Some("an earlier run has begun that"),
-            // Only Compose's own replacement passes such a volume on.
-            _ if self.has_data(name) && self.has_anonymous_volume(name) => Some("it has data"),
-            Order::StartFirst => service.obstacle(),
-            Order::StopFirst => Some("its update_config says so"),
-            Order::Unstated if self.plan.has_data_here(name) => Some("it has data"),
-            Order::Unstated => service.obstacle().or_else(|| {
-                (!self.has_port(name)).then_some("it has no port, and may be a scheduler")
-            }),
+    fn replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
+        let services = self.with_companions(name, changes);
+        let reason = if self.changed_ingress(name, changes).is_some() {
+            Some("its published ports pass to another container".to_owned())
+        } else if services.len() > 1 {
+            Some("other containers join it".to_owned())
+        } else {
+            self.reason_to_stop_first(name, changes)
         };
-        match reason {
-            Some(reason) => Step::StopFirst { services, reason },
-            None => Step::StartFirst(name),
+        Replacement {
+            services,
+            way: reason.map_or(Way::StartFirst, Way::StopFirst),
         }
     }
 
-    /// A worker has the ports that the image of its sibling exposes, and listens at none.
-    pub fn has_port(&self, name: &str) -> bool {
-        let project = self.plan.project;
-        let exposes_ports = self
+    fn reason_to_stop_first(&self, name: &str, changes: &Changes) -> Option<String> {
+        let service = self.service(name);
+        let old = self
             .containers(name)
-            .any(|container| container.exposes_ports);
-        !project.ports(name).is_empty()
-            || self.had_observed_port(name)
-            || (exposes_ports && !project.is_other_command(name))
+            .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
+        let reason = match (service.order(), service.obstacle(old.count())) {
+            // Only Compose's own replacement passes such a volume on.
+            _ if self.has_data(name) && self.has_anonymous_volume(name) => "it has data",
+            (Order::StopFirst, _) => "its update_config says so",
+            (Order::Unstated, _) if service.shows_data() || self.plan.has_data_here(name) => {
+                "it has data"
+            }
+            (_, Some(obstacle)) => obstacle,
+            (Order::StartFirst, None) => return None,
+            _ if !self.has_port(name, changes) => "it has no port, and may be a scheduler",
+            // The label asks for a start beside the old containers, as `start-first` does.
+            _ if self.ingress(name).is_some() => return None,
+            _ => {
+                let neighbour = &changes.neighbours_of(name).next()?.name;
+                return Some(format!(
+                    "{neighbour} is outside the project, and may keep its address (if not, set update_config.order: start-first)"
+                ));
+            }
+        };
+        Some(reason.to_owned())
     }
 
-    /// A service, and after it the others that join it, directly or not.
-    fn with_joiners(&self, name: &'a str) -> Vec<&'a str> {
+    /// Whether the file shows a port of a service, or its program listens. The image's `EXPOSE` may be that of a sibling.
+    pub(super) fn has_port(&self, name: &str, changes: &Changes) -> bool {
+        let listens = |container: &LocalContainer| {
+            !self
+                .open_ports(container, changes.listeners.get(&container.id))
+                .is_empty()
+        };
+        !self.plan.project.ports(name).is_empty() || self.containers(name).any(listens)
+    }
+
+    /// The stand-in that publishes the ports of a service, or did so.
+    fn ingress(&self, name: &str) -> Option<&'a str> {
+        let (ingress, _) = self
+            .project
+            .services
+            .get_key_value(&self.plan.ingress_of(name))?;
+        Some(ingress)
+    }
+
+    /// The same if it takes the ports from the service, gives them back, or gets others. Then both share their way back.
+    fn changed_ingress(&self, name: &str, changes: &Changes) -> Option<&'a str> {
+        let ingress = self.ingress(name)?;
+        let is_wanted = self.replicas(ingress) > 0;
+        let takes_ports = is_wanted
+            && self
+                .containers(name)
+                .any(|container| !container.host_ports.is_empty());
+        let goes = self
+            .containers(ingress)
+            .any(|container| !is_wanted || changes.outdated.contains(&container.id));
+        (takes_ports || goes || changes.record.unfinished.contains_key(ingress)).then_some(ingress)
+    }
+
+    /// A service, and after it its *companions*: a changed ingress, and the services that join it, directly or not.
+    fn with_companions(&self, name: &'a str, changes: &Changes) -> Vec<&'a str> {
         let mut services = vec![name];
+        services.extend(self.changed_ingress(name, changes));
         let is_running = |other: &&str| !self.is_job(other) && self.replicas(other) > 0;
         while let Some(joiner) = self.services().filter(is_running).find(|other| {
             !services.contains(other)
@@ -197,21 +260,17 @@ impl<'a> Release<'a> {
             if last.contains(&removal) {
                 continue;
             }
-            let mut names = self
-                .project
-                .services
-                .values()
-                .map(|service| &service.container_name);
-            if names.any(|name| name.as_ref() == Some(&orphan.name)) {
-                first.push(removal);
-                continue;
-            }
-            if orphan.has_fixed_place || orphan.has_writable_mount {
-                first.push(Step::Stop(service));
+            if self.needs_name_of(orphan) || orphan.has_fixed_place() || orphan.has_writable_mount {
+                first.push(Step::Retire(service));
             }
             last.push(removal);
         }
         (first, last)
+    }
+
+    pub(super) fn needs_name_of(&self, orphan: &LocalContainer) -> bool {
+        let mut services = self.project.services.values();
+        services.any(|service| service.container_name.as_ref() == Some(&orphan.name))
     }
 
     /// The services that run here and on no other host, and that the new choice leaves out.

@@ -14,7 +14,10 @@ use crate::{
     Failure,
     failure::engine_failure,
     programs::process::TIMEOUT,
-    project::{Project, container::LocalContainer},
+    project::{
+        Project,
+        container::{LocalContainer, SERVICE},
+    },
 };
 
 /// Leaves out the containers of `docker compose run`.
@@ -34,8 +37,21 @@ pub async fn containers(
     docker: &DockerClient,
     project: &str,
 ) -> Result<Vec<LocalContainer>, Failure> {
-    let label = project_label(project);
-    let described = describe_all(docker, &[Filter::Label(&label), NO_ONE_OFF]).await?;
+    containers_with_label(docker, project, SERVICE).await
+}
+
+/// `label` is `NAME` or `NAME=value`.
+pub(crate) async fn containers_with_label(
+    docker: &DockerClient,
+    project: &str,
+    label: &str,
+) -> Result<Vec<LocalContainer>, Failure> {
+    let of_project = project_label(project);
+    let described = describe_all(
+        docker,
+        &[Filter::Label(&of_project), Filter::Label(label), NO_ONE_OFF],
+    )
+    .await?;
     let local = |container| LocalContainer::new(project, container);
     Ok(described.iter().map(local).collect())
 }

@@ -67,15 +67,31 @@ impl Store {
         choice.map(Some).map_err(|_| unreadable())
     }
 
-    /// Stores the choice of a plan. The new volume exists before the old ones go.
+    pub(crate) fn body(&self) -> Option<&ChoiceBody> {
+        self.latest.as_ref()?.body.as_ref()
+    }
+
+    /// Stores the choice of a plan, and keeps what `sidecar deploy` has recorded.
     pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Failure> {
-        let body = Some(body(plan, first_file));
+        let mut body = body(plan, first_file);
+        if let Some(earlier) = self.body() {
+            body.releases = earlier.releases.clone();
+            body.portless = &earlier.portless & &body.local;
+            body.portless
+                .retain(|name| plan.project.ports(name).is_empty());
+        }
+        self.replace(&plan.project.name, body).await
+    }
+
+    /// The new volume exists before the old ones go.
+    pub(crate) async fn replace(&self, project: &str, body: ChoiceBody) -> Result<(), Failure> {
+        let body = Some(body);
         let number = match &self.latest {
             Some(latest) if latest.body == body => return Ok(()),
             Some(latest) => latest.head.number.saturating_add(1),
             None => 1,
         };
-        let project = plan.project.name.clone();
+        let project = project.to_owned();
         let name = format!("{VOLUME_PREFIX}{project}.{number}");
         let head = ChoiceHead {
             version: VERSION,

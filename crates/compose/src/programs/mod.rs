@@ -18,12 +18,16 @@ use crate::{Failure, failure::failure, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
+/// First version that leaves `depends_on` out of the hash of a service.
+const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
 
 /// Compose, with the user's flags.
 #[derive(Debug)]
 pub struct Compose {
     words: Vec<String>,
     env_files: Vec<PathBuf>,
+    /// Whether `--no-deps` gives a container another hash than a plain `up` expects.
+    pub(crate) hashes_dependencies: bool,
 }
 
 /// A project with its override file.
@@ -42,7 +46,7 @@ impl Compose {
     ) -> Result<(Self, Variables), Failure> {
         let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
-            let compose = Self::new(program, project, env_files);
+            let mut compose = Self::new(program, project, env_files);
             let words = [program, &["version", "--short"]].concat();
             // Each start of Compose takes a fifth of a second.
             let (version, variables) =
@@ -54,10 +58,13 @@ impl Compose {
                 .split(|char: char| !char.is_ascii_digit())
                 .filter_map(|part| part.parse::<u32>().ok());
             // Some distributions report `dev`.
-            if numbers.clone().next().is_some() && numbers.lt(COMPOSE_MIN) {
+            let is_before =
+                |other: [u32; 3]| numbers.clone().next().is_some() && numbers.clone().lt(other);
+            if is_before(COMPOSE_MIN) {
                 cause = format!("`{}` has version {}", program.join(" "), version.trim());
                 continue;
             }
+            compose.hashes_dependencies = is_before(HASH_WITHOUT_DEPENDENCIES);
             return Ok((compose, variables));
         }
         let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
@@ -79,7 +86,11 @@ impl Compose {
         }
         words.extend(flags("--env-file", env_files));
         let env_files = env_files.to_vec();
-        Self { words, env_files }
+        Self {
+            words,
+            env_files,
+            hashes_dependencies: false,
+        }
     }
 
     /// Reads the project, with the services of all profiles.

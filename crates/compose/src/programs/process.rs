@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use host::programs::program_output::{output_within, piped};
+use host::programs::program_output::{complaint, output_within, piped};
 use tokio::process::Command;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -47,24 +47,7 @@ async fn within_timeout(mut command: Command, input: &[u8]) -> Result<Output, St
 fn judge(command: &Command, outcome: io::Result<Output>) -> Result<Output, String> {
     let program = program(command);
     let output = outcome.map_err(|error| format!("cannot run {program}: {error}"))?;
-    if output.status.success() {
-        return Ok(output);
-    }
-    let errors = String::from_utf8_lossy(&output.stderr);
-    // Compose indents the lines about its progress.
-    let is_progress = |line: &str| {
-        [" Container ", " Network ", " Volume ", " DRY-RUN"]
-            .iter()
-            .any(|start| line.starts_with(start))
-    };
-    let errors = errors
-        .lines()
-        .filter(|line| !line.contains("level=warning") && !is_progress(line));
-    Err(format!(
-        "{} ({program}, {})",
-        Vec::from_iter(errors).join(" "),
-        output.status
-    ))
+    complaint(&program, &output).map_or(Ok(output), Err)
 }
 
 fn program(command: &Command) -> String {

@@ -42,9 +42,17 @@ pub struct LocalContainer {
     pub health: HealthState,
     /// Output of the last run of that check.
     pub health_output: String,
-    pub(crate) exposes_ports: bool,
-    /// Whether it has a published port or a fixed address.
-    pub has_fixed_place: bool,
+    /// Its label `HealthCheck`.
+    pub(crate) check_label: Option<String>,
+    /// Its first process, as the engine numbers it.
+    pub(crate) process: Option<u32>,
+    pub(crate) has_host_network: bool,
+    /// The TCP ports that its settings or its image expose, and those of them that it publishes.
+    pub(crate) exposed: BTreeSet<u16>,
+    pub(crate) published: BTreeSet<u16>,
+    /// The ports and ranges of the host that it asks for, such as `8080/tcp`.
+    pub(crate) host_ports: Vec<String>,
+    pub(crate) image_id: String,
     pub has_writable_mount: bool,
     /// The places in which it may store data.
     pub(crate) usages: Vec<Usage>,
@@ -97,8 +105,16 @@ impl LocalContainer {
             restarts: container.restart_count,
             health: state.health.status,
             health_output: state.health.output().to_owned(),
-            exposes_ports: container.exposes_ports(),
-            has_fixed_place: container.publishes_ports() || !fixed_addresses.is_empty(),
+            check_label: config.label("HealthCheck").map(str::to_owned),
+            process: state.pid,
+            has_host_network: container.has_host_network(),
+            exposed: container.exposed_ports().filter_map(tcp_port).collect(),
+            published: container
+                .published_ports()
+                .filter_map(|(port, _)| tcp_port(port))
+                .collect(),
+            host_ports: container.published_ports().filter_map(host_port).collect(),
+            image_id: container.image.clone(),
             has_writable_mount: mounts
                 .iter()
                 .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
@@ -151,6 +167,24 @@ impl LocalContainer {
         self.status == ContainerState::Exited && self.exit_code == 0
     }
 
+    /// Whether it has a fixed port or address.
+    pub(crate) fn has_fixed_place(&self) -> bool {
+        !self.host_ports.is_empty() || !self.fixed_addresses.is_empty()
+    }
+
+    /// Whether both need the same name, port or address.
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
+        self.name == other.name
+            || self
+                .host_ports
+                .iter()
+                .any(|port| other.host_ports.contains(port))
+            || self
+                .fixed_addresses
+                .iter()
+                .any(|address| other.fixed_addresses.contains(address))
+    }
+
     /// The tag of its image; empty if it has none.
     pub(crate) fn version(&self) -> &str {
         let last_part = self
@@ -160,6 +194,16 @@ impl LocalContainer {
         let tag = last_part.and_then(|part| part.rsplit_once(':'));
         tag.map_or("", |(_, tag)| tag)
     }
+}
+
+/// Parses `80/tcp`, or `80` as Compose may pass it on.
+fn tcp_port(text: &str) -> Option<u16> {
+    text.trim_end_matches("/tcp").parse().ok()
+}
+
+fn host_port((port, published): (&str, &str)) -> Option<String> {
+    let protocol = port.split_once('/').map_or("tcp", |(_, protocol)| protocol);
+    (!["", "0"].contains(&published)).then(|| format!("{published}/{protocol}"))
 }
 
 /// Returns `None` for a mount that holds no data.

@@ -217,7 +217,7 @@ impl Project {
     }
 
     /// Whether a service is another command in the image of a sibling, and nothing leads to it.
-    pub(crate) fn is_other_command(&self, name: &str) -> bool {
+    fn is_other_command(&self, name: &str) -> bool {
         let service = &self.services[name];
         let mut others = self
             .services

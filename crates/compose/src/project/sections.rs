@@ -147,6 +147,16 @@ pub(crate) struct UpdateConfig {
     pub(crate) parallelism: usize,
     pub(crate) monitor: Option<String>,
     pub(crate) order: Order,
+    pub(crate) failure_action: FailureAction,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum FailureAction {
+    Rollback,
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]

@@ -1,13 +1,12 @@
 //! The steps of `sidecar deploy`, and the reading of Compose's dry run.
 
 use docker::{ContainerState, Exec};
-use documents::Port;
 
 use super::*;
 use crate::deploy::{
+    changes::{Changes, Neighbour},
     forecast,
-    release::{Release, Step},
-    steps::Changes,
+    release::{Release, Replacement, Step, Way},
 };
 
 /// A running container with the ID `SERVICE-NUMBER`.
@@ -72,14 +71,22 @@ impl Host {
             .map(|step| match step {
                 Step::Start(services) => format!("start {}", services.join(" ")),
                 Step::Check(services) => format!("check {}", services.join(" ")),
-                Step::Stop(service) => format!("stop {service}"),
+                Step::Retire(service) => format!("stop {service}"),
                 Step::Job(job) => format!("run {job}"),
-                Step::StartFirst(service) => format!("swap {service}"),
-                Step::StopFirst { services, .. } => format!("recreate {}", services.join(" ")),
+                Step::Replace(all) => all.iter().map(replacement).collect::<Vec<_>>().join(" + "),
                 Step::Remove { service, kept } => format!("keep {kept} of {service}"),
             });
         Vec::from_iter(words).join(", ")
     }
+}
+
+fn replacement(Replacement { services, way }: &Replacement<'_>) -> String {
+    let verb = if *way == Way::StartFirst {
+        "swap"
+    } else {
+        "recreate"
+    };
+    format!("{verb} {}", services.join(" "))
 }
 
 fn shop() -> Value {
@@ -214,17 +221,57 @@ fn port_of_a_shared_image_counts_only_where_it_is_served() {
         json!({ "api": { "image": "app" }, "beat": beat }),
         "api-1 beat-1",
     );
-    host.containers
-        .iter_mut()
-        .for_each(|container| container.exposes_ports = true);
+    let listeners = || vec![([0; 4], 80).into()];
+    host.changes.listeners.insert("api-1".into(), listeners());
     assert_eq!(host.steps("api-1 beat-1"), "swap api, recreate beat");
-    host.instances[1].ports.push(Port {
-        kind: "tcp".into(),
-        private: Some("tunnel".into()),
-        observed: true,
-        ..Port::default()
-    });
+    host.changes.listeners.insert("beat-1".into(), listeners());
     assert_eq!(host.steps("beat-1"), "swap beat");
+}
+
+#[test]
+fn range_of_ports_is_fixed_unless_it_has_room_for_both_releases() {
+    for (range, expected) in [("8080-8082", "recreate web"), ("8080-8083", "swap web")] {
+        let web = json!({ "scale": 2, "ports": [{ "target": 80, "published": range }] });
+        assert_eq!(
+            Host::new(json!({ "web": web }), "web-1 web-2").steps("web-1 web-2"),
+            expected
+        );
+    }
+}
+
+#[test]
+fn independent_services_share_a_step_as_far_as_memory_or_the_flag_allow() {
+    let mut host = running_shop();
+    host.changes.skips_jobs = true;
+    host.changes.memory.used = ["admin", "api", "cache"]
+        .map(|name| (name.to_owned(), 1 << 20))
+        .into();
+    for (gibibytes, parallel, expected) in [
+        (9, 0_usize, "swap api + swap cache, swap admin"),
+        (2, 0, "swap api, swap admin, swap cache"),
+        (2, 5, "swap api + swap cache, swap admin"),
+        (9, 1, "swap api, swap admin, swap cache"),
+    ] {
+        host.changes.memory.available = gibibytes << 20;
+        host.changes.parallel = parallel.try_into().ok();
+        assert_eq!(host.steps("admin-1 api-1 cache-1"), expected);
+    }
+}
+
+#[test]
+fn service_with_a_neighbour_stops_first_and_alone() {
+    let mut host = Host::new(
+        json!({ "app": { "expose": ["80"] }, "cron": {} }),
+        "app-1 cron-1",
+    );
+    host.changes.parallel = 2_usize.try_into().ok();
+    assert_eq!(host.steps("app-1 cron-1"), "swap app + recreate cron");
+    host.changes.neighbours.push(Neighbour {
+        name: "nginx".into(),
+        service: "app".into(),
+        addresses: Vec::new(),
+    });
+    assert_eq!(host.steps("app-1 cron-1"), "recreate app, recreate cron");
 }
 
 #[test]
@@ -255,14 +302,17 @@ fn leftovers_of_a_killed_run_lead_to_the_right_number_of_replicas() {
     );
 
     let mut host = Host::new(services(), "");
-    host.changes.unfinished = names("api");
-    assert_eq!(host.steps(""), "recreate api");
+    host.changes
+        .record
+        .unfinished
+        .insert("api".into(), vec!["api-1".into()]);
+    assert_eq!(host.steps(""), "swap api");
 }
 
 #[test]
 fn orphans_go_on_request_and_first_if_they_are_in_the_way() {
     let mut host = Host::new(json!({ "web": {} }), "nginx-1 old-1");
-    host.containers[0].has_fixed_place = true;
+    host.containers[0].host_ports = vec!["80/tcp".into()];
     assert_eq!(host.steps(""), "start web, check web");
     host.changes.removes_orphans = true;
     assert_eq!(
@@ -292,7 +342,7 @@ fn dry_runs_of_both_major_versions_name_the_outdated_containers() {
         let report =
             String::from_iter(events.map(|event| format!("{prefix} Container {event} \n")));
         assert_eq!(
-            forecast::parse(&report, &containers).unwrap(),
+            forecast::parse(&report, &containers).unwrap().outdated,
             names("api-1 web-1")
         );
     }

@@ -100,6 +100,13 @@ impl DockerClient {
         Ok(())
     }
 
+    /// Gives an image a further name.
+    pub async fn tag(&self, image: &str, repository: &str, tag: &str) -> Result<(), EngineError> {
+        let [repository, tag] = [repository, tag].map(percent_encoded);
+        let path = image_path(image, &format!("/tag?repo={repository}&tag={tag}"));
+        self.post(&path, Content::None).await.map(drop)
+    }
+
     /// Removes the name of an image if it exists. The content stays while a container uses it.
     pub async fn remove_image(&self, name: &str) -> Result<(), EngineError> {
         self.delete(&image_path(name, "?force=1")).await

@@ -20,6 +20,9 @@ pub struct Description {
     pub id: String,
     #[serde(default, deserialize_with = "or_default")]
     pub created: String,
+    /// ID of its image.
+    #[serde(default, deserialize_with = "or_default")]
+    pub image: String,
     /// Number of restarts by the engine.
     #[serde(default, deserialize_with = "or_default")]
     pub restart_count: u64,
@@ -52,7 +55,8 @@ pub struct State {
     pub finished_at: String,
     #[serde(default, deserialize_with = "or_default")]
     pub health: Health,
-    pub(super) pid: Option<u32>,
+    /// Its first process, as the engine numbers it.
+    pub pid: Option<u32>,
     #[serde(rename = "OOMKilled")]
     pub(super) is_out_of_memory: Option<bool>,
 }
@@ -119,13 +123,19 @@ impl Description {
         ContainerMount::list(&self.mounts)
     }
 
-    pub fn exposes_ports(&self) -> bool {
-        !self.config.exposed_ports.is_empty()
+    /// The ports that its settings or its image expose, such as `80/tcp`.
+    pub fn exposed_ports(&self) -> impl Iterator<Item = &str> {
+        self.config.exposed_ports.keys().map(String::as_str)
     }
 
-    /// Whether its settings name a port to publish.
-    pub fn publishes_ports(&self) -> bool {
-        !self.host_config.port_bindings.is_empty()
+    /// Those that it publishes, each with the host's port or range. That is empty if the engine chooses.
+    pub fn published_ports(&self) -> impl Iterator<Item = (&str, &str)> {
+        let bindings = self.host_config.bindings();
+        bindings.map(|(port, binding)| (port, binding.host_port.as_deref().unwrap_or_default()))
+    }
+
+    pub fn has_host_network(&self) -> bool {
+        self.host_config.network_mode.as_deref() == Some("host")
     }
 }
 

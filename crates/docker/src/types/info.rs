@@ -12,6 +12,7 @@ pub struct Info {
     id: Option<String>,
     live_restore_enabled: Option<bool>,
     security_options: Option<Vec<String>>,
+    driver_status: Option<Vec<Vec<String>>>,
     /// From the head of the answer.
     #[serde(skip)]
     pub(crate) is_docker: bool,
@@ -24,6 +25,12 @@ impl Info {
         let id = self.id.filter(|_| self.is_docker);
         let values = [self.name, self.docker_root_dir, id];
         values.into_iter().map_while(|value| value).collect()
+    }
+
+    /// Whether it has the containerd image store.
+    pub fn has_containerd_store(&self) -> bool {
+        let mut words = self.driver_status.iter().flatten().flatten();
+        words.any(|word| word.starts_with("io.containerd.snapshotter"))
     }
 
     /// Podman, which keeps its containers, describes itself as an engine without `live-restore`.

@@ -50,6 +50,25 @@ pub async fn output_within(
     timeout(limit, ended).await
 }
 
+/// The errors of a call of `docker` or Compose in one line; `None` if it has succeeded.
+pub fn complaint(program: &str, output: &Output) -> Option<String> {
+    // Compose indents the lines about its progress.
+    const PROGRESS: [&str; 4] = [" Container ", " Network ", " Volume ", " DRY-RUN"];
+    if output.status.success() {
+        return None;
+    }
+    let is_error = |line: &&str| {
+        !line.contains("level=warning") && !PROGRESS.iter().any(|start| line.starts_with(start))
+    };
+    let messages = String::from_utf8_lossy(&output.stderr);
+    let errors: Vec<_> = messages.lines().filter(is_error).collect();
+    Some(format!(
+        "{} ({program}, {})",
+        errors.join(" "),
+        output.status
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

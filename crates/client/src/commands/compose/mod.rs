@@ -10,6 +10,7 @@ pub(super) mod report;
 
 use clap::Args;
 use compose::{
+    FailureKind,
     engine::{image, store::Store},
     override_file::coverage,
     programs::files::Selection,
@@ -33,10 +34,15 @@ pub struct Options {
 
 impl From<compose::Failure> for Failure {
     fn from(failure: compose::Failure) -> Self {
-        match failure {
-            compose::Failure::Usage(text) => Self::usage(text),
-            compose::Failure::Failed(problem) => Self::of(Exit::No, *problem),
-        }
+        let exit = match failure.kind {
+            FailureKind::Usage => Exit::Usage,
+            FailureKind::Unreachable => Exit::Unreachable,
+            FailureKind::Refused => Exit::Refused,
+            FailureKind::Unhealthy => Exit::Unhealthy,
+            FailureKind::Unrouted => Exit::Unrouted,
+            FailureKind::Other => Exit::No,
+        };
+        Self::of(exit, *failure.problem)
     }
 }
 

@@ -1,21 +1,16 @@
 //! `sidecar deploy`: brings this host's part of a Compose project to a new release, without a failed call.
 //!
-//! This file has the flags and the preparation, which changes no container. `compose::deploy` decides the steps. `rollout`
-//! carries them out, with `replacement`, `job`, `health`, `trial` and `routing`. `progress` and `report` have the output.
+//! This file has the flags and the preparation, which changes no container. `compose::deploy` decides the steps and carries
+//! them out, with the `local_agent`. `progress` and `report` have the output.
 
-mod health;
-mod job;
+mod local_agent;
 mod progress;
-mod replacement;
 mod report;
-mod rollout;
-mod routing;
-mod trial;
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
     io,
+    num::NonZeroUsize,
     os::{
         linux::net::SocketAddrExt as _,
         unix::net::{SocketAddr, UnixDatagram},
@@ -26,14 +21,14 @@ use std::{
 use clap::Args;
 use compose::{
     deploy::{
-        engine::Engine,
-        forecast,
+        effects::{Ending, Progress as _},
+        engine::DockerEngine,
         images::{self, Policy},
-        release::Release,
-        snapshots::{self, Snapshot},
-        steps::Changes,
+        release::{Release, Step},
+        rollout::Rollout,
+        snapshots, survey,
     },
-    engine::image,
+    engine::{self, image},
 };
 use host::text::{some_of, values::parse_duration};
 use problem::Problem;
@@ -42,11 +37,14 @@ use tokio::{
     time::sleep,
 };
 
-use self::{progress::Progress, rollout::Rollout};
+use self::{
+    local_agent::LocalAgent,
+    progress::{ONLY_TASK, Printer},
+};
 use super::{
     compose::{
         ProjectOptions,
-        preparation::{Facts, Source, warn},
+        preparation::{Facts, Source, warn, warn_if_failed},
         report as choice_report,
     },
     drain::duration_up_to,
@@ -68,7 +66,7 @@ pub struct Options {
     /// Print the steps, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Also replace these services, as after a change of a mounted file.
+    /// Also replace these services, as after a change of a mounted file, or run these jobs.
     #[arg(long, value_name = "SERVICE,…", value_delimiter = ',')]
     recreate: Vec<String>,
     /// Also pull the images that this host has already.
@@ -77,6 +75,12 @@ pub struct Options {
     /// Build nothing; pull the images of services with a `build` too.
     #[arg(long)]
     no_build: bool,
+    /// Run no jobs, as for a rollback whose migration rejects the newer schema.
+    #[arg(long)]
+    no_jobs: bool,
+    /// Number of independent services to replace at a time; default: as many as the free memory holds.
+    #[arg(long, value_name = "NUMBER")]
+    parallel: Option<NonZeroUsize>,
     /// Remove services that the project no longer has, or that no host would run.
     #[arg(long)]
     remove_orphans: bool,
@@ -95,17 +99,13 @@ fn watch_time(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The effect of Ctrl-C or SIGTERM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Interruption {
-    /// No container has been touched, so the command ends at once.
-    Harmless,
-    /// The present step would have to be undone.
-    Possible,
-    /// The next wait fails, which undoes the step.
-    Requested,
-    /// The step is being undone. Another signal ends the command at once.
-    Honoured,
+/// What decides the effect of Ctrl-C or SIGTERM.
+#[derive(Debug, Default)]
+struct Interruption {
+    /// Until then no container is touched, so the command ends at once.
+    has_begun_steps: Cell<bool>,
+    /// Whether the present step is being undone. Another signal ends the command at once.
+    is_requested: Cell<bool>,
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
@@ -118,7 +118,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     );
     // A release goes on when its `ssh` connection breaks.
     let _hangup = listen(SignalKind::hangup())?;
-    let (progress, interruption) = (Progress::new(output), Cell::new(Interruption::Harmless));
+    let (progress, interruption) = (Printer::new(output), Interruption::default());
     let mut deploy = Box::pin(deploy(options, &progress, &interruption));
     let outcome = loop {
         tokio::select! {
@@ -128,29 +128,25 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             outcome = &mut deploy => break outcome,
             never = progress.refresh() => match never {},
         }
-        match interruption.get() {
-            Interruption::Harmless => {
-                break Err(Failure::no("interrupted; no container was changed"));
-            }
-            Interruption::Possible => {
-                progress.note("undoing the present step; a second signal ends the command at once");
-                interruption.set(Interruption::Requested);
-            }
-            Interruption::Requested | Interruption::Honoured => {
-                break Err(Failure::no(
-                    "interrupted in the middle of a step; repeat the command to repair that",
-                ));
-            }
+        if !interruption.has_begun_steps.get() {
+            break Err(Failure::no("interrupted; no container was changed"));
         }
+        if interruption.is_requested.get() {
+            break Err(Failure::no(
+                "interrupted in the middle of a step; repeat the command to repair that",
+            ));
+        }
+        progress.warn("undoing the present step; a second signal ends the command at once");
+        interruption.is_requested.set(true);
     };
-    progress.fail();
+    progress.fail_all();
     outcome
 }
 
 async fn deploy(
     options: &Options,
-    progress: &Progress<'_>,
-    interruption: &Cell<Interruption>,
+    progress: &Printer<'_>,
+    interruption: &Interruption,
 ) -> Result<Exit, Failure> {
     let (source, _lock) = lock_project(options, progress).await?;
     let facts = Facts::gather(source, &options.project).await?;
@@ -178,19 +174,19 @@ async fn deploy(
         project: &meant.project,
     };
     check_services(&release, options)?;
-    let engine = Engine::new(docker, compose, &project.name, &files.with(draft.path()));
+    let engine = DockerEngine::new(docker, compose, &project.name, &files.with(draft.path()));
     let policy = Policy {
         builds: !options.no_build,
         pulls_always: options.pull,
     };
     if !options.dry_run {
+        warn_if_failed(snapshots::keep_images(docker, &project.name).await);
         provide_images(&engine, &release, policy, progress).await?;
     }
-    let (outdated, snapshots) = tokio::try_join!(
-        forecast::outdated(&engine, &release),
-        snapshots::list(&engine)
-    )?;
-    let mut changes = changes(&release, outdated, &snapshots, options);
+    let mut changes = survey::changes(&engine, &release, &options.recreate).await?;
+    changes.removes_orphans = options.remove_orphans;
+    changes.skips_jobs = options.no_jobs;
+    changes.parallel = options.parallel;
     let steps = release.steps(&mut changes);
 
     warn(report::warnings(&release, &changes));
@@ -213,20 +209,63 @@ async fn deploy(
         progress.lines(&[report::unread_file(target)]);
     }
 
-    interruption.set(Interruption::Possible);
+    interruption.has_begun_steps.set(true);
     let rollout = Rollout {
         release,
-        engine: Engine::new(docker, compose, &project.name, &files.with(&target.path)),
-        agent: &facts.agent,
+        engine: &DockerEngine::new(docker, compose, &project.name, &files.with(&target.path)),
+        agent: &LocalAgent {
+            api: &facts.agent,
+            hostname: &facts.cluster.hostname,
+        },
         progress,
-        interruption,
-        outdated: RefCell::new(changes.outdated),
-        snapshots,
+        changes: RefCell::new(changes),
         timeout: options.timeout,
         watch: options.watch,
+        is_interrupted: &interruption.is_requested,
         is_unconfirmed: Cell::new(false),
     };
-    rollout.run(&steps).await
+    roll_out(&rollout, &steps, &facts, progress).await
+}
+
+/// Runs the steps, and reports their outcome.
+async fn roll_out(
+    rollout: &Rollout<'_, DockerEngine, LocalAgent<'_>>,
+    steps: &[Step<'_>],
+    facts: &Facts,
+    progress: &Printer<'_>,
+) -> Result<Exit, Failure> {
+    let (release, docker) = (&rollout.release, &facts.source.docker);
+    let outcome = rollout.run(steps).await.map_err(Failure::from);
+    if !steps.is_empty() {
+        // The user's own build may come before the next run.
+        warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
+    }
+    let Err(failure) = outcome else {
+        progress.lines(&[report::summary(release, steps, progress.began.elapsed())]);
+        return Ok(if rollout.is_unconfirmed.get() {
+            Exit::Unrouted
+        } else {
+            Exit::Ok
+        });
+    };
+    if let Ok(containers) = engine::containers(docker, &release.project.name).await {
+        let instances = facts
+            .agent
+            .instances()
+            .await
+            .map(|all| all.instances)
+            .unwrap_or_default();
+        progress.table(&report::versions(
+            release,
+            &containers,
+            &rollout.changes.borrow().outdated,
+            &instances,
+        ));
+    }
+    if failure.exit == Exit::Unhealthy {
+        progress.lines(&[report::UP_INSTALLS_IT.to_owned()]);
+    }
+    Err(failure)
 }
 
 /// Refuses to remove the last instance of a service unasked, and to recreate one of another host.
@@ -245,28 +284,10 @@ fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Failur
     Ok(())
 }
 
-/// Adds the flags, and the work of a killed run, to the containers that Compose would replace.
-fn changes(
-    release: &Release<'_>,
-    mut outdated: BTreeSet<String>,
-    snapshots: &[Snapshot],
-    options: &Options,
-) -> Changes {
-    let containers = release.plan.containers.iter();
-    let named = containers.filter(|container| options.recreate.contains(&container.service));
-    outdated.extend(named.map(|container| container.id.clone()));
-    let unfinished = snapshots.iter().map(|snapshot| snapshot.service.clone());
-    Changes {
-        outdated,
-        unfinished: unfinished.collect(),
-        removes_orphans: options.remove_orphans,
-    }
-}
-
 /// Reads the project once no other deploy of it runs on this host. The lock is a socket that carries no data.
 async fn lock_project(
     options: &Options,
-    progress: &Progress<'_>,
+    progress: &Printer<'_>,
 ) -> Result<(Source, Option<UnixDatagram>), Failure> {
     let source = Source::find(&options.project).await?;
     let name = format!("sidecar-deploy-{:.LOCK_NAME_CHARS$}", source.project.name);
@@ -281,13 +302,20 @@ async fn lock_project(
     if !is_taken(&lock) {
         return Ok((source, lock.ok()));
     }
-    progress.begin(&source.project.name, "wait for another deploy on this host");
-    progress.detail(&format!("`ss -xp | grep {name}` names its process"));
+    progress.begin(
+        ONLY_TASK,
+        &source.project.name,
+        "wait for another deploy on this host",
+    );
+    progress.detail(
+        ONLY_TASK,
+        &format!("`ss -xp | grep {name}` names its process"),
+    );
     while is_taken(&lock) {
         sleep(LOCK_INTERVAL).await;
         lock = bind();
     }
-    progress.end();
+    progress.end(ONLY_TASK, Ending::Done);
     // The other one has written the override file.
     Ok((Source::find(&options.project).await?, lock.ok()))
 }
@@ -304,19 +332,23 @@ fn require_locks(facts: &Facts) -> Result<(), Failure> {
 }
 
 async fn provide_images(
-    engine: &Engine,
+    engine: &DockerEngine,
     release: &Release<'_>,
     policy: Policy,
-    progress: &Progress<'_>,
+    progress: &Printer<'_>,
 ) -> Result<(), Failure> {
-    let provide = async |action: &str, services: &[&str]| {
+    let provide = async |action: &[&str], services: &[&str]| {
         if !services.is_empty() {
-            progress.begin_with_output(&services.join(", "), action);
+            progress.begin_with_output(&services.join(", "), action[0]);
             images::provide(engine, action, services).await?;
-            progress.end();
+            progress.end(ONLY_TASK, Ending::Done);
         }
         Ok::<_, Failure>(())
     };
-    provide("build", &images::built(release, policy)).await?;
-    provide("pull", &images::pulled(engine, release, policy).await).await
+    provide(&["build"], &images::built(release, policy)).await?;
+    provide(
+        policy.pull(),
+        &images::pulled(engine, release, policy).await,
+    )
+    .await
 }

@@ -1,9 +1,10 @@
-//! The steps with their times: a line that counts up in a terminal, and plain lines in a pipeline.
+//! The actions with their times: a line that counts up in a terminal, and plain lines in a pipeline.
 //!
 //! Errors of the output are ignored. A release must not stop halfway because its reader has gone.
 
 use std::{cell::RefCell, convert::Infallible, time::Duration};
 
+use compose::deploy::effects::{Ending, Progress};
 use tokio::time::{Instant, sleep};
 
 use crate::terminal::{
@@ -14,18 +15,22 @@ use crate::terminal::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which a pipeline gets a line about a step that lasts, and the shortest time between two of them.
+/// Time after which a pipeline gets a line about an action that lasts, and the shortest time between two of them.
 const REMINDER_AFTER: Duration = Duration::from_secs(8);
 /// Moves to the beginning of the line, and erases it.
 const ERASE_LINE: &str = "\r\u{1b}[K";
+/// The number of the task while there is only one.
+pub(super) const ONLY_TASK: usize = 0;
 
-pub(super) struct Progress<'a> {
+pub(super) struct Printer<'a> {
     output: RefCell<&'a mut Output>,
-    step: RefCell<Option<Step>>,
+    /// The present actions, the oldest first.
+    actions: RefCell<Vec<Action>>,
     pub(super) began: Instant,
 }
 
-struct Step {
+struct Action {
+    task: usize,
     text: String,
     /// The present reason for its wait.
     detail: String,
@@ -36,65 +41,90 @@ struct Step {
     reminder: (String, Instant),
 }
 
-impl<'a> Progress<'a> {
-    pub(super) fn new(output: &'a mut Output) -> Self {
-        Self {
-            output: RefCell::new(output),
-            step: RefCell::new(None),
-            began: Instant::now(),
-        }
-    }
-
-    /// Begins a step. The one before it has succeeded.
-    pub(super) fn begin(&self, subject: &str, action: &str) {
-        self.end();
+impl Progress for Printer<'_> {
+    fn begin(&self, task: usize, subject: &str, action: &str) {
+        self.end(task, Ending::Done);
         let is_terminal = self.output.borrow().is_terminal();
         let is_dumb = std::env::var("TERM").is_ok_and(|kind| kind == "dumb");
-        self.step.replace(Some(Step {
+        self.actions.borrow_mut().push(Action {
+            task,
             text: printable_message(&format!("{subject}: {action}")),
             detail: String::new(),
             began: Instant::now(),
             is_live: is_terminal && !is_dumb,
             reminder: (String::new(), Instant::now()),
-        }));
+        });
     }
 
-    /// The same for a step in which another program writes to the terminal.
-    pub(super) fn begin_with_output(&self, subject: &str, action: &str) {
-        self.begin(subject, action);
-        if let Some(step) = &mut *self.step.borrow_mut() {
-            step.is_live = false;
-            step.reminder.0.clone_from(&step.text);
+    fn detail(&self, task: usize, detail: &str) {
+        let mut actions = self.actions.borrow_mut();
+        if let Some(action) = actions.iter_mut().find(|action| action.task == task) {
+            action.detail = printable_message(detail.trim());
         }
     }
 
-    pub(super) fn detail(&self, detail: &str) {
-        if let Some(step) = &mut *self.step.borrow_mut() {
-            step.detail = printable_message(detail.trim());
-        }
-    }
-
-    /// Ends the present step, if there is one.
-    pub(super) fn end(&self) {
-        self.finish(Colour::Green, "✓");
-    }
-
-    pub(super) fn fail(&self) {
-        self.finish(Colour::Red, "✗");
-    }
-
-    fn finish(&self, colour: Colour, sign: &str) {
+    fn end(&self, task: usize, ending: Ending<'_>) {
         self.erase();
-        if let Some(step) = self.step.take() {
-            let sign = self.output.borrow().paint(colour, sign);
-            self.lines(&[line(&sign, step.began.elapsed(), &step.text)]);
-        }
+        let Some(action) = self
+            .actions
+            .borrow_mut()
+            .extract_if(.., |action| action.task == task)
+            .next()
+        else {
+            return;
+        };
+        let (colour, sign, text) = match ending {
+            Ending::Done => (Colour::Green, "✓", action.text),
+            Ending::Failed => (Colour::Red, "✗", action.text),
+            Ending::Inconclusive(reason) => {
+                (Colour::Yellow, "?", format!("{}: {reason}", action.text))
+            }
+        };
+        let sign = self.output.borrow().paint(colour, sign);
+        self.lines(&[line(&sign, action.began.elapsed(), &text)]);
     }
 
-    /// Prints a warning.
-    pub(super) fn note(&self, text: &str) {
+    fn warn(&self, text: &str) {
         let sign = self.output.borrow().paint(Colour::Yellow, "!");
         self.lines(&[format!("{sign} {}", printable_message(text))]);
+    }
+
+    fn show_log(&self, container: &str, lines: &[String]) {
+        for line in lines {
+            self.lines(&[printable_message(&format!("  {container} | {line}"))]);
+        }
+    }
+}
+
+impl<'a> Printer<'a> {
+    pub(super) fn new(output: &'a mut Output) -> Self {
+        Self {
+            output: RefCell::new(output),
+            actions: RefCell::default(),
+            began: Instant::now(),
+        }
+    }
+
+    /// Begins an action in which another program writes to the terminal.
+    pub(super) fn begin_with_output(&self, subject: &str, action: &str) {
+        self.begin(ONLY_TASK, subject, action);
+        if let Some(action) = self.actions.borrow_mut().last_mut() {
+            action.is_live = false;
+            action.reminder.0.clone_from(&action.text);
+        }
+    }
+
+    /// Ends the actions that are left when the command ends.
+    pub(super) fn fail_all(&self) {
+        let tasks: Vec<_> = self
+            .actions
+            .borrow()
+            .iter()
+            .map(|action| action.task)
+            .collect();
+        for task in tasks {
+            self.end(task, Ending::Failed);
+        }
     }
 
     /// Prints lines that are printable already.
@@ -109,36 +139,50 @@ impl<'a> Progress<'a> {
     }
 
     fn erase(&self) {
-        if self.step.borrow().as_ref().is_some_and(|step| step.is_live) {
+        if self.actions.borrow().iter().any(|action| action.is_live) {
             let _ = self.output.borrow_mut().write(ERASE_LINE);
         }
     }
 
-    /// Shows the present step while it lasts.
+    /// Shows the actions while they last. A terminal has one line, for the oldest.
     pub(super) async fn refresh(&self) -> Infallible {
         loop {
             sleep(REFRESH_INTERVAL).await;
-            if let Some(step) = &mut *self.step.borrow_mut() {
-                step.show(&mut self.output.borrow_mut());
+            let mut output = self.output.borrow_mut();
+            match &mut self.actions.borrow_mut()[..] {
+                [oldest, others @ ..] if oldest.is_live => {
+                    oldest.count_up(others.len(), &mut output)
+                }
+                all => all.iter_mut().for_each(|action| action.remind(&mut output)),
             }
         }
     }
 }
 
-impl Step {
-    fn show(&mut self, output: &mut Output) {
-        let text = match self.detail.is_empty() {
-            true => self.text.clone(),
-            false => format!("{}: {}", self.text, self.detail),
-        };
-        let mut line = line("…", self.began.elapsed(), &text);
-        if self.is_live {
-            // A line that wraps cannot be erased.
-            while columns(&line) >= output.width && line.pop().is_some() {}
-            let _ = output.write(&format!("{ERASE_LINE}{line}"));
-        } else if self.reminder.0 != text && self.reminder.1.elapsed() >= REMINDER_AFTER {
-            let _ = output.lines([&line]);
+impl Action {
+    fn count_up(&self, others: usize, output: &mut Output) {
+        let mut line = line("…", self.began.elapsed(), &self.with_detail());
+        if others > 0 {
+            line += &format!(" (and {others} more)");
+        }
+        // A line that wraps cannot be erased.
+        while columns(&line) >= output.width && line.pop().is_some() {}
+        let _ = output.write(&format!("{ERASE_LINE}{line}"));
+    }
+
+    fn remind(&mut self, output: &mut Output) {
+        let text = self.with_detail();
+        if self.reminder.0 != text && self.reminder.1.elapsed() >= REMINDER_AFTER {
+            let _ = output.lines([&line("…", self.began.elapsed(), &text)]);
             self.reminder = (text, Instant::now());
+        }
+    }
+
+    fn with_detail(&self) -> String {
+        if self.detail.is_empty() {
+            self.text.clone()
+        } else {
+            format!("{}: {}", self.text, self.detail)
         }
     }
 }

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 use api::schema::Instance;
 use compose::{
     deploy::{
-        release::{Release, Step},
-        steps::Changes,
+        changes::Changes,
+        release::{Release, Replacement, Step, Way, services_of},
     },
     programs::files::OverrideFile,
     project::container::LocalContainer,
@@ -22,32 +22,6 @@ use crate::{
 /// The files and the built images are those of the release, whatever runs.
 pub(super) const UP_INSTALLS_IT: &str =
     "A plain `docker compose up` would install the failed release.";
-
-/// Names some services. Stand-ins are only counted.
-pub(super) fn subject(release: &Release<'_>, services: &[&str]) -> String {
-    let local = services.iter().filter(|name| release.is_local(name));
-    let mut names = Vec::from_iter(local.map(ToString::to_string));
-    let stand_ins = services.len() - names.len();
-    names.extend((stand_ins > 0).then(|| counted(stand_ins, "stand-in")));
-    names.join(", ")
-}
-
-pub(super) fn services_of(containers: &[LocalContainer]) -> String {
-    let mut services = BTreeSet::new();
-    services.extend(
-        containers
-            .iter()
-            .map(|container| container.service.as_str()),
-    );
-    some_of(services, NAMED_MAX)
-}
-
-pub(super) fn names(containers: &[LocalContainer]) -> String {
-    some_of(
-        containers.iter().map(|container| &container.name),
-        NAMED_MAX,
-    )
-}
 
 /// The promises that this run cannot keep.
 pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem> {
@@ -128,19 +102,21 @@ pub(super) fn plan(
             ));
         }
     }
-    actions.extend(steps.iter().map(|step| match step {
-        Step::Start(services) => format!("start {}", subject(release, services)),
-        Step::Check(services) => format!("wait for the health of {}", services.join(", ")),
-        Step::Stop(service) => format!("stop {service}"),
-        Step::Job(job) => format!("run {job}"),
-        Step::StartFirst(service) => format!("replace {service}: start it beside the old one"),
-        Step::StopFirst { services, reason } => format!(
-            "replace {}: stop it first, since {reason}",
-            services.join(", ")
-        ),
-        Step::Remove { service, kept: 0 } => format!("remove {service}"),
-        Step::Remove { service, kept } => {
-            format!("reduce {service} to {}", counted(kept, "container"))
+    actions.extend(steps.iter().map(|step| {
+        match step {
+            Step::Start(services) => format!("start {}", release.subject(services)),
+            Step::Check(services) => format!("wait for the health of {}", services.join(", ")),
+            Step::Retire(service) => format!("stop {service}"),
+            Step::Job(job) => format!("run {job}"),
+            Step::Replace(replacements) => replacements
+                .iter()
+                .map(replacement)
+                .collect::<Vec<_>>()
+                .join("\n    and "),
+            Step::Remove { service, kept: 0 } => format!("remove {service}"),
+            Step::Remove { service, kept } => {
+                format!("reduce {service} to {}", counted(kept, "container"))
+            }
         }
     }));
     if actions.is_empty() {
@@ -149,10 +125,21 @@ pub(super) fn plan(
     let numbered = actions
         .iter()
         .zip(1..)
-        .map(|(action, number)| printable_message(&format!("{number:2}. {action}")));
+        .map(|(action, number)| format!("{number:2}. {action}\n"));
     numbered
+        .collect::<String>()
+        .lines()
+        .map(printable_message)
         .chain(["Nothing was changed.".to_owned()])
         .collect()
+}
+
+fn replacement(Replacement { services, way }: &Replacement<'_>) -> String {
+    let services = services.join(", ");
+    match way {
+        Way::StartFirst => format!("replace {services}: start it beside the old one"),
+        Way::StopFirst(reason) => format!("replace {services}: stop it first, since {reason}"),
+    }
 }
 
 pub(super) fn summary(release: &Release<'_>, steps: &[Step<'_>], time: Duration) -> String {
@@ -164,14 +151,6 @@ pub(super) fn summary(release: &Release<'_>, steps: &[Step<'_>], time: Duration)
             time.as_secs_f64()
         ),
     })
-}
-
-pub(super) fn no_way_back(service: &str, has_data: bool) -> String {
-    let reason = match has_data {
-        true => "it may have changed its data",
-        false => "its old container was not saved",
-    };
-    format!("{service} keeps the new release, since {reason}; to go back, deploy the earlier files")
 }
 
 /// Shows the release of each local service after a failure.

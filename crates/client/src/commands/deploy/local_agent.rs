@@ -1,0 +1,123 @@
+//! The agent of a rollout: that of this host, by its API.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use api::schema::{Commanded, Instance, Turn, Waited};
+use catalog::Status;
+use compose::{
+    Failure, FailureKind,
+    deploy::effects::{self, Calls, Check},
+};
+
+use crate::{
+    api_client::{
+        agent::Agent,
+        orders::{DrainAction, DrainTimes},
+        queries::{Filter, Goal},
+    },
+    terminal::{self, Exit},
+};
+
+pub(super) struct LocalAgent<'a> {
+    pub(super) api: &'a Agent,
+    pub(super) hostname: &'a str,
+}
+
+impl From<terminal::Failure> for Failure {
+    fn from(failure: terminal::Failure) -> Self {
+        let kind = match failure.exit {
+            Exit::Usage => FailureKind::Usage,
+            Exit::Unreachable => FailureKind::Unreachable,
+            Exit::Refused => FailureKind::Refused,
+            _ => FailureKind::Other,
+        };
+        Self {
+            kind,
+            problem: failure.problem,
+        }
+    }
+}
+
+impl effects::Agent for LocalAgent<'_> {
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure> {
+        let filter = Filter {
+            service: Some(service),
+            ..Filter::default()
+        };
+        Ok(self.api.instances_with(filter).await?.read()?.instances)
+    }
+
+    async fn check(&self, id: &str) -> Result<Check, Failure> {
+        Ok(match self.api.instance(self.hostname, id).await?.check {
+            Some(check) if check.status == Status::Alive => Check::Passes,
+            Some(check) => check
+                .last
+                .map_or(Check::NoResult, |last| Check::Fails(last.summary)),
+            None => Check::NoResult,
+        })
+    }
+
+    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Failure> {
+        let services = self.api.recent_traffic(service).await?.services;
+        let instances = services.into_iter().flat_map(|service| service.instances);
+        let calls = instances.map(|instance| Calls {
+            id: instance.id,
+            total: instance.total,
+            errors: instance.errors,
+            error_share: instance.error_share,
+            is_failing: instance.failing,
+        });
+        Ok(calls.collect())
+    }
+
+    async fn called_ports(&self, service: &str, id: &str) -> Result<BTreeSet<u16>, Failure> {
+        Ok(self.api.called_ports(service, id).await?)
+    }
+
+    async fn drain(
+        &self,
+        id: &str,
+        timeout: Duration,
+        wait: Duration,
+        idle: Duration,
+    ) -> Result<Commanded, Failure> {
+        let times = DrainTimes {
+            timeout: Some(timeout),
+            wait: Some(wait),
+            idle: Some(idle),
+        };
+        Ok(self
+            .api
+            .set_drain(id, DrainAction::Drain, times)
+            .await?
+            .read()?)
+    }
+
+    async fn undrain(&self, id: &str) -> Result<(), Failure> {
+        self.api
+            .set_drain(id, DrainAction::Undrain, DrainTimes::default())
+            .await?;
+        Ok(())
+    }
+
+    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Failure> {
+        Ok(self.api.wait(id, Goal::default(), timeout).await?.read()?)
+    }
+
+    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure> {
+        Ok(self.api.hold(service, except).await?)
+    }
+
+    async fn end_hold(&self, service: &str) -> Result<(), Failure> {
+        Ok(self.api.end_hold(service).await?)
+    }
+
+    async fn take_turn(&self, service: &str) -> Result<Turn, Failure> {
+        Ok(self.api.take_turn(service).await?)
+    }
+
+    async fn end_turn(&self, service: &str) -> Result<(), Failure> {
+        self.api.end_turn(service).await?;
+        Ok(())
+    }
+}

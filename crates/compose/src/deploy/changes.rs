@@ -1,0 +1,56 @@
+//! The facts and wishes from which the steps follow, apart from the release itself.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::{IpAddr, SocketAddr},
+    num::NonZeroUsize,
+};
+
+use super::{record::Record, snapshots::Snapshot};
+
+/// The difference between the containers and the release, and the room for making it up.
+#[derive(Debug, Default)]
+pub struct Changes {
+    /// IDs of the containers that are to be replaced.
+    pub outdated: BTreeSet<String>,
+    /// Whether the containers of services that the project no longer has are removed.
+    pub removes_orphans: bool,
+    pub skips_jobs: bool,
+    /// Number of services to replace at a time; `None` leaves it to the memory.
+    pub parallel: Option<NonZeroUsize>,
+    pub(crate) creates_network: bool,
+    pub(crate) record: Record,
+    /// The services that an earlier run has left unfinished, as far as this one has come to them.
+    pub(crate) resumed: BTreeSet<String>,
+    /// The snapshots that an earlier run has left.
+    pub(crate) snapshots: Vec<Snapshot>,
+    /// The listening TCP sockets of the containers whose processes are visible, by their IDs.
+    pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
+    pub(crate) memory: Memory,
+    pub(crate) neighbours: Vec<Neighbour>,
+}
+
+/// In KiB.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    pub(crate) available: u64,
+    /// By service; missing if its processes are not visible.
+    pub(crate) used: HashMap<String, u64>,
+}
+
+/// A container outside the project that can call a service directly. It may resolve the name only once, as nginx does.
+#[derive(Debug)]
+pub(crate) struct Neighbour {
+    pub(crate) name: String,
+    pub(crate) service: String,
+    /// Those of the service in the shared network.
+    pub(crate) addresses: Vec<IpAddr>,
+}
+
+impl Changes {
+    pub(crate) fn neighbours_of(&self, service: &str) -> impl Iterator<Item = &Neighbour> {
+        self.neighbours
+            .iter()
+            .filter(move |neighbour| neighbour.service == service)
+    }
+}

@@ -1,0 +1,127 @@
+//! All that a rollout does to the world. Tests put fakes behind these traits.
+
+#![allow(async_fn_in_trait, reason = "a rollout runs in one task")]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use documents::{Commanded, Instance, Turn, Waited};
+
+use super::{record::Record, snapshots::Snapshot};
+use crate::{
+    Failure,
+    project::{ComposeService, container::LocalContainer},
+};
+
+/// The containers of one project on this host.
+pub trait Engine {
+    /// The containers of a service, running or not.
+    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure>;
+    /// The present state of a container.
+    async fn inspect(&self, id: &str) -> Result<LocalContainer, Failure>;
+    /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
+    fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
+    /// The end of a container's log; empty if its log driver has none.
+    async fn last_lines(&self, id: &str) -> Vec<String>;
+    /// Runs `up` for these services alone.
+    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Failure>;
+    async fn start(&self, id: &str) -> Result<(), Failure>;
+    /// Stops a container as Compose does: after the hooks of its service, and with its own grace period.
+    async fn stop(
+        &self,
+        container: &LocalContainer,
+        service: Option<&ComposeService>,
+    ) -> Result<(), Failure>;
+    /// Removes a container, and keeps its volumes.
+    async fn remove(&self, id: &str) -> Result<(), Failure>;
+    async fn has_image_of(&self, container: &LocalContainer) -> bool;
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure>;
+    /// Creates the container of a snapshot, and returns its ID. `returned` has the old and new IDs of those that were created
+    /// before it, since it may join one of them. Its own are added.
+    async fn create(
+        &self,
+        snapshot: &Snapshot,
+        returned: &mut BTreeMap<String, String>,
+    ) -> Result<String, Failure>;
+    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure>;
+    async fn store(&self, record: &Record) -> Result<(), Failure>;
+}
+
+/// What `up` does with the containers that exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    ReplaceOutdated,
+    ReplaceAll,
+    Keep,
+    /// It keeps them, and adds new ones up to this number.
+    ScaleTo(usize),
+}
+
+/// This host's agent. Services have their names in the cluster.
+pub trait Agent {
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure>;
+    /// The check of a local instance. Unlike its status, a drain does not hide that.
+    async fn check(&self, id: &str) -> Result<Check, Failure>;
+    /// The calls of the last minute, from all hosts.
+    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Failure>;
+    async fn called_ports(&self, service: &str, id: &str) -> Result<BTreeSet<u16>, Failure>;
+    /// Drains an instance for the `timeout`. Answers after a `wait` for all hosts, and one of `idle` for open calls.
+    async fn drain(
+        &self,
+        id: &str,
+        timeout: Duration,
+        wait: Duration,
+        idle: Duration,
+    ) -> Result<Commanded, Failure>;
+    async fn undrain(&self, id: &str) -> Result<(), Failure>;
+    /// Waits until all hosts route to an instance.
+    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Failure>;
+    /// Keeps calls from the other local instances of a service for some seconds, while any instance can take them.
+    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure>;
+    async fn end_hold(&self, service: &str) -> Result<(), Failure>;
+    /// Makes one attempt to take or renew this host's turn to replace a service.
+    async fn take_turn(&self, service: &str) -> Result<Turn, Failure>;
+    async fn end_turn(&self, service: &str) -> Result<(), Failure>;
+}
+
+#[derive(Debug)]
+pub enum Check {
+    NoResult,
+    Passes,
+    /// With the evidence.
+    Fails(String),
+}
+
+/// The calls of one instance.
+#[derive(Debug, Default)]
+pub struct Calls {
+    pub id: String,
+    pub total: u64,
+    pub errors: u64,
+    pub error_share: Option<f64>,
+    /// By the rule of `top`.
+    pub is_failing: bool,
+}
+
+/// The output. Each of the tasks that run together has a number, and one action at a time.
+pub trait Progress {
+    /// Begins an action. The one before it has succeeded.
+    fn begin(&self, task: usize, subject: &str, action: &str);
+    /// Gives the present reason for its wait.
+    fn detail(&self, task: usize, detail: &str);
+    /// Ends the action, if there is one.
+    fn end(&self, task: usize, ending: Ending<'_>);
+    fn warn(&self, text: &str);
+    fn show_log(&self, container: &str, lines: &[String]);
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Ending<'a> {
+    Done,
+    Failed,
+    /// It has proved nothing, for this reason.
+    Inconclusive(&'a str),
+}

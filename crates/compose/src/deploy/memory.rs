@@ -1,0 +1,36 @@
+//! The memory of the host and of its services, from `/proc`. The engine's figures take a second, and need a control group for
+//! memory, which small machines often lack.
+
+use std::fs;
+
+use super::changes::Memory;
+use crate::project::container::LocalContainer;
+
+/// Blocks.
+pub(super) fn measure(containers: &[LocalContainer]) -> Memory {
+    let host = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let mut memory = Memory {
+        available: value(&host, "MemAvailable:"),
+        ..Memory::default()
+    };
+    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let read = |file| fs::read_to_string(process.path().join(file)).unwrap_or_default();
+        let groups = read("cgroup");
+        if let Some(container) = containers
+            .iter()
+            .find(|container| groups.contains(&container.id))
+        {
+            let status = read("status");
+            let used = value(&status, "VmRSS:") + value(&status, "VmSwap:");
+            *memory.used.entry(container.service.clone()).or_default() += used;
+        }
+    }
+    memory
+}
+
+/// Reads a line such as `VmRSS:  812 kB`; 0 without one.
+fn value(text: &str, title: &str) -> u64 {
+    let rest = text.lines().find_map(|line| line.strip_prefix(title));
+    rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok())
+        .unwrap_or(0)
+}

@@ -1,0 +1,206 @@
+//! The TCP ports at which a new container without a check of its own has to listen. Pure.
+//!
+//! A declaration alone says little: workers inherit `EXPOSE`, and files keep ports that nothing opens. Neither does a socket: it
+//! may be that of a debugger. So a port is required if the predecessor listened at it, and it is declared or was called.
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use host::text::some_of;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of ports in a message.
+const NAMED_MAX: usize = 8;
+
+pub(crate) type Ports = BTreeSet<u16>;
+
+/// The ports of one release of a service.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PortUse {
+    /// Those that the Compose file shows.
+    pub(crate) declared: Ports,
+    /// The same with those of the image.
+    pub(crate) exposed: Ports,
+    /// Those at which other containers reach it.
+    pub(crate) open: Ports,
+    /// Those at which the proxy has brought it calls.
+    pub(crate) called: Ports,
+}
+
+/// What is asked of a container.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Required {
+    all: Ports,
+    /// Ports without a history, of which any may be unused.
+    one_of: Ports,
+    /// Whether it has to listen somewhere.
+    any: bool,
+}
+
+impl PortUse {
+    /// What is asked of a successor with these declarations.
+    pub(crate) fn required(&self, declared: &Ports, exposed: &Ports) -> Required {
+        let exposed = declared | exposed;
+        if self.open.is_empty() {
+            let one_of = if declared.is_empty() {
+                Ports::new()
+            } else {
+                exposed
+            };
+            return Required {
+                one_of,
+                ..Required::default()
+            };
+        }
+        let dropped = &(&self.declared - declared) | &(&self.exposed - &exposed);
+        let kept = &self.open - &dropped;
+        let added = &(declared - &self.declared) - &self.open;
+        // A new port in the file may take the place of the image's.
+        let meant = if added.is_empty() { &exposed } else { declared };
+        let all = &kept & &(meant | &self.called);
+        let one_of = if kept != self.open {
+            // A port has gone, so a new one is its replacement.
+            &added | &(&exposed - &self.exposed)
+        } else if all.is_empty() && !added.is_empty() {
+            &added | &kept
+        } else {
+            Ports::new()
+        };
+        Required {
+            all,
+            one_of,
+            any: !kept.is_empty() || !self.called.is_empty(),
+        }
+    }
+}
+
+impl Required {
+    pub(crate) fn is_nothing(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Says what these sockets lack; `None` if nothing.
+    pub(crate) fn fault(&self, listeners: &[SocketAddr]) -> Option<String> {
+        let open = open(listeners);
+        let missing = &self.all - &open;
+        let (wanted, expectation) = if !missing.is_empty() {
+            (
+                &missing,
+                format!("the old container listened at {}", list(&missing)),
+            )
+        } else if !self.one_of.is_empty() && self.one_of.is_disjoint(&open) {
+            (&self.one_of, format!("it declares {}", list(&self.one_of)))
+        } else if self.any && open.is_empty() {
+            return Some("it listens at no port, unlike the old container".to_owned());
+        } else {
+            return None;
+        };
+        Some(
+            match listeners
+                .iter()
+                .find(|listener| wanted.contains(&listener.port()))
+            {
+                Some(local) => {
+                    format!("it listens at {local}, which only the container itself reaches")
+                }
+                None => format!("it listens at {}, but {expectation}", list(&open)),
+            },
+        )
+    }
+}
+
+/// The ports that other containers reach.
+pub(crate) fn open(listeners: &[SocketAddr]) -> Ports {
+    let reachable = listeners
+        .iter()
+        .filter(|listener| !listener.ip().to_canonical().is_loopback());
+    reachable.map(SocketAddr::port).collect()
+}
+
+pub(crate) fn list(ports: &Ports) -> String {
+    match ports.len() {
+        0 => "no port".to_owned(),
+        1 => format!("port {}", some_of(ports, NAMED_MAX)),
+        _ => format!("ports {}", some_of(ports, NAMED_MAX)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads words such as `80do`: the port is `d`eclared, in the `i`mage, `o`pen or `c`alled.
+    fn release(words: &str) -> PortUse {
+        let with = |letters: &[char]| {
+            let marked = words
+                .split_whitespace()
+                .filter(|word| word.contains(letters));
+            marked
+                .map(|word| word.trim_matches(char::is_alphabetic).parse().unwrap())
+                .collect()
+        };
+        PortUse {
+            declared: with(&['d']),
+            exposed: with(&['d', 'i']),
+            open: with(&['o']),
+            called: with(&['c']),
+        }
+    }
+
+    fn fault(old: &str, new: &str) -> Option<String> {
+        let new = release(new);
+        let listeners: Vec<_> = new.open.iter().map(|port| ([0; 4], *port).into()).collect();
+        release(old)
+            .required(&new.declared, &new.exposed)
+            .fault(&listeners)
+    }
+
+    #[test]
+    fn successor_is_judged_by_its_predecessor() {
+        for (old, new, passes) in [
+            ("", "80i", true),
+            ("", "80d 9o", false),
+            ("", "80io 9d", true),
+            ("80d", "80d", false),
+            ("80io", "80i 9o", false),
+            ("80do 9o", "80do", true),
+            ("80oc 9o", "9o", false),
+            ("80o", "", false),
+            ("80o", "81o", true),
+            ("80do 443dio", "80do 443i", true),
+            ("80dioc", "80i 81do", true),
+            ("80do 9do", "81d 9do", false),
+            ("80io", "80i 81do", true),
+            ("80io", "80io 9d", true),
+            ("80ioc", "81io", true),
+            ("80io 9o", "81i 9o", false),
+            ("80do", "", true),
+        ] {
+            assert_eq!(fault(old, new).is_none(), passes, "{old} -> {new}");
+        }
+    }
+
+    #[test]
+    fn unchanged_program_passes_and_none_loses_a_port_that_matters() {
+        let marks = ["", "d", "i", "o", "do", "io", "oc", "doc", "ioc"];
+        for (main, side) in marks.iter().flat_map(|main| marks.map(|side| (main, side))) {
+            let old = format!("80{main} 9{side}");
+            let is_sound = old.contains('o') || !old.contains('d');
+            assert_eq!(fault(&old, &old).is_none(), is_sound, "{old}");
+            if main.len() > 1 {
+                assert!(fault(&old, &old.replacen('o', "", 1)).is_some(), "{old}");
+            }
+        }
+    }
+
+    #[test]
+    fn fault_says_where_the_program_listens() {
+        assert_eq!(
+            fault("80do", "80d 9o").unwrap(),
+            "it listens at port 9, but the old container listened at port 80"
+        );
+        let required = release("80do").required(&[80].into(), &Ports::new());
+        let fault = required.fault(&["127.0.0.1:80".parse().unwrap()]).unwrap();
+        assert!(fault.contains("127.0.0.1:80, which only"), "{fault}");
+    }
+}

@@ -1,0 +1,60 @@
+//! What the command has seen of earlier releases on this host. It is part of the stored choice. Pure.
+
+use std::collections::BTreeMap;
+
+use discovery::docker::choice::ChoiceBody;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{ports::PortUse, snapshots::Snapshot};
+
+/// By service.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// The ports of its last release that worked. They judge the next one, even if no container of it is left.
+    pub(crate) ports: BTreeMap<String, PortUse>,
+    /// The services whose new containers have neither passed nor been taken back. Each has the IDs of its *predecessors*: the
+    /// containers that served before, which are its way back.
+    pub(crate) unfinished: BTreeMap<String, Vec<String>>,
+}
+
+impl Record {
+    /// Version 0.5.0 leaves only snapshots, and so does a prune of volumes.
+    pub(crate) fn read(body: Option<&ChoiceBody>, snapshots: &[Snapshot]) -> Self {
+        if let Some(record) =
+            body.and_then(|body| host::json::decode(&body.releases.to_string()).ok())
+        {
+            return record;
+        }
+        let mut record = Self::default();
+        for Snapshot { container, .. } in snapshots {
+            record
+                .unfinished
+                .entry(container.service.clone())
+                .or_default()
+                .push(container.id.clone());
+        }
+        record
+    }
+
+    pub(super) fn write_to(&self, body: &mut ChoiceBody) {
+        body.releases = json!(self);
+        body.portless = self
+            .ports
+            .keys()
+            .filter(|service| self.is_portless(service))
+            .cloned()
+            .collect();
+    }
+
+    pub(crate) fn is_portless(&self, service: &str) -> bool {
+        self.ports
+            .get(service)
+            .is_some_and(|ports| ports.open.is_empty() && ports.declared.is_empty())
+    }
+
+    pub(crate) fn predecessors(&self, service: &str) -> &[String] {
+        self.unfinished.get(service).map_or(&[], Vec::as_slice)
+    }
+}

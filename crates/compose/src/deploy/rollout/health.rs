@@ -1,0 +1,356 @@
+//! The waits for healthy containers. A check of their own decides, or else their [ports].
+
+use std::time::Duration;
+
+use docker::HealthState;
+use host::text::values::print_duration;
+use problem::Problem;
+use tokio::time::{Instant, timeout};
+
+use super::{
+    routing::is_not_found,
+    task::{LOOK_INTERVAL, Task},
+};
+use crate::{
+    Failure, FailureKind,
+    deploy::{
+        effects::{Agent, Check, Ending, Engine},
+        ports,
+        release::services_of,
+    },
+    project::container::LocalContainer,
+};
+
+/// Time for a container without a `healthcheck` to become healthy.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for a dependency on another host, which may be pulling its images.
+const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The faults that a container may have before it is healthy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// It replaces one that has worked, so it must not end.
+    None,
+    /// It may end and be restarted, as a program does whose database is not there yet.
+    Restarts,
+}
+
+/// The reason why a container is not healthy.
+enum Fault {
+    /// It may still become so.
+    Pending(String),
+    /// The same for a missing port.
+    Port(String),
+    Final(String),
+}
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    /// Waits until containers are healthy, and have stayed so for a while. `containers` have their earlier numbers of restarts.
+    pub(super) async fn prove(
+        &self,
+        containers: &[LocalContainer],
+        patience: Patience,
+    ) -> Result<(), Failure> {
+        let subject = services_of(containers);
+        self.begin(&subject, "wait until healthy");
+        let deadline = self.deadline();
+        loop {
+            let healthy = self.await_health(containers, patience, deadline).await?;
+            let watch = self.watch_time(&healthy);
+            if !watch.is_zero() {
+                self.begin(&subject, &format!("watch for {}", print_duration(watch)));
+            }
+            match self.first_fault(&healthy, patience, watch).await? {
+                None => return Ok(()),
+                Some((container, Fault::Pending(reason) | Fault::Port(reason)))
+                    if Instant::now() < deadline =>
+                {
+                    self.end(Ending::Failed);
+                    self.warn(&format!("{}: {reason}", container.name));
+                    self.begin(&subject, "wait until healthy again");
+                }
+                Some((container, fault)) => return Err(self.give_up(&container, fault).await),
+            }
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        Instant::now() + self.rollout.timeout.unwrap_or(TIMEOUT)
+    }
+
+    pub(super) fn watch_time(&self, containers: &[LocalContainer]) -> Duration {
+        let running = containers
+            .iter()
+            .filter(|container| container.is_up() && !container.is_stand_in);
+        let times = running.map(|container| {
+            self.rollout
+                .watch
+                .unwrap_or_else(|| self.release.service(&container.service).monitor())
+        });
+        times.max().unwrap_or_default()
+    }
+
+    /// Returns the containers as they are when all are healthy.
+    pub(super) async fn await_health(
+        &self,
+        containers: &[LocalContainer],
+        patience: Patience,
+        mut deadline: Instant,
+    ) -> Result<Vec<LocalContainer>, Failure> {
+        let mut known = containers.to_vec();
+        let healthy = async || {
+            let present = self.refresh(&known).await?;
+            let Some((container, fault)) = self.worst(&known, &present, patience).await else {
+                return Ok(Some(present));
+            };
+            // A `healthcheck` has a limit of its own, which its author has chosen.
+            if container.health == HealthState::Starting
+                && container.restarts == 0
+                && self.rollout.timeout.is_none()
+            {
+                deadline = self.deadline();
+            }
+            match fault {
+                Fault::Pending(reason) | Fault::Port(reason) if Instant::now() < deadline => {
+                    self.detail(&reason)
+                }
+                fault => return Err(self.give_up(&container, fault).await),
+            }
+            known = present;
+            Ok(None)
+        };
+        self.wait_until(LOOK_INTERVAL, healthy).await
+    }
+
+    /// Looks at healthy containers for some time.
+    async fn first_fault(
+        &self,
+        containers: &[LocalContainer],
+        patience: Patience,
+        time: Duration,
+    ) -> Result<Option<(LocalContainer, Fault)>, Failure> {
+        let until = Instant::now() + time;
+        let verdict = async || {
+            let present = self.refresh(containers).await?;
+            let fault = self.worst(containers, &present, patience).await;
+            Ok((fault.is_some() || Instant::now() >= until).then_some(fault))
+        };
+        self.wait_until(LOOK_INTERVAL, verdict).await
+    }
+
+    pub(super) async fn are_healthy(&self, containers: &[LocalContainer]) -> bool {
+        self.worst(containers, containers, Patience::None)
+            .await
+            .is_none()
+    }
+
+    /// A failed container, or else one that is not healthy yet.
+    async fn worst(
+        &self,
+        earlier: &[LocalContainer],
+        present: &[LocalContainer],
+        patience: Patience,
+    ) -> Option<(LocalContainer, Fault)> {
+        let mut pending = None;
+        for (earlier, container) in earlier.iter().zip(present) {
+            match self.fault(earlier, container, patience).await {
+                None => {}
+                Some(fault @ Fault::Final(_)) => return Some((container.clone(), fault)),
+                Some(fault) => pending = Some((container.clone(), fault)),
+            }
+        }
+        pending
+    }
+
+    async fn fault(
+        &self,
+        earlier: &LocalContainer,
+        container: &LocalContainer,
+        patience: Patience,
+    ) -> Option<Fault> {
+        if let Some(reason) = end_of(earlier, container) {
+            return match patience {
+                Patience::Restarts if container.is_running => Some(Fault::Pending(reason)),
+                Patience::Restarts
+                    if container.has_succeeded() && self.release.may_end(&container.service) =>
+                {
+                    None
+                }
+                _ => Some(Fault::Final(reason)),
+            };
+        }
+        match container.health {
+            HealthState::Unhealthy => {
+                let output = container.health_output.trim();
+                return Some(Fault::Final(format!("its healthcheck fails: {output}")));
+            }
+            HealthState::Starting => {
+                return Some(Fault::Pending(
+                    "its healthcheck has not passed yet".to_owned(),
+                ));
+            }
+            _ => {}
+        }
+        if !self.release.has_own_check(container)
+            && let Some(listeners) = self.engine.listeners(container)
+            && let Some(reason) = self.required_ports(container).fault(&listeners)
+        {
+            return Some(Fault::Port(reason));
+        }
+        self.objection_of_agent(container).await.map(Fault::Pending)
+    }
+
+    async fn objection_of_agent(&self, container: &LocalContainer) -> Option<String> {
+        if !self.is_instance(container) {
+            return None;
+        }
+        match self.agent.check(&container.id).await {
+            Ok(Check::Passes) => None,
+            Ok(Check::NoResult) => Some("the agent has not checked it yet".to_owned()),
+            Ok(Check::Fails(_))
+                if !self.must_pass_check(container) || self.is_standby(container).await =>
+            {
+                None
+            }
+            Ok(Check::Fails(evidence)) => Some(format!("its check: {evidence}")),
+            Err(failure) if is_not_found(&failure) => Some(format!(
+                "the agent has not announced it; see `sidecar explain {}`",
+                container.name
+            )),
+            Err(failure) => Some(failure.to_string()),
+        }
+    }
+
+    /// The agent's default check tries the exposed ports, which a worker may merely have inherited.
+    pub(super) fn must_pass_check(&self, container: &LocalContainer) -> bool {
+        self.release.has_own_check(container) || !self.required_ports(container).is_nothing()
+    }
+
+    pub(super) fn listens_nowhere(&self, container: &LocalContainer) -> bool {
+        match self.engine.listeners(container) {
+            Some(listeners) => ports::open(&listeners).is_empty(),
+            None => self.required_ports(container).is_nothing(),
+        }
+    }
+
+    /// Runs a task, and fails as soon as one of these containers ends.
+    pub(super) async fn guarded<T>(
+        &self,
+        containers: &[LocalContainer],
+        task: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut task = Box::pin(task);
+        // The looks alternate with the task, since a cancelled one would cost its connection to the engine.
+        let finished = async || match timeout(LOOK_INTERVAL, &mut task).await {
+            Ok(outcome) => outcome.map(Some),
+            Err(_) => self.require_running(containers).await.map(|()| None),
+        };
+        self.wait_until(Duration::ZERO, finished).await
+    }
+
+    pub(super) async fn require_running(
+        &self,
+        containers: &[LocalContainer],
+    ) -> Result<(), Failure> {
+        let present = self.refresh(containers).await?;
+        for (earlier, container) in containers.iter().zip(&present) {
+            if let Some(reason) = end_of(earlier, container) {
+                return Err(self.blame(container, &reason).await);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for `condition: service_healthy`, as `up` would without `--no-deps`.
+    pub(super) async fn await_dependencies(&self, services: &[&str]) -> Result<(), Failure> {
+        let of_all = services
+            .iter()
+            .flat_map(|name| self.release.service(name).healthy_dependencies());
+        let awaited: Vec<_> = of_all.filter(|name| !services.contains(name)).collect();
+        let mut containers = self.containers(&awaited).await?;
+        containers.retain(|container| !container.health.is_good());
+        let subject = self.release.subject(services);
+        let limit = self.rollout.timeout.unwrap_or(DEPENDENCY_TIMEOUT);
+        let deadline = Instant::now() + limit;
+        for container in containers {
+            self.begin(&subject, &format!("wait for {}", container.service));
+            if self.await_dependency(&container.id, deadline).await? {
+                continue;
+            }
+            let limit = print_duration(limit);
+            if !container.is_stand_in {
+                return Err(self
+                    .blame(
+                        &container,
+                        &format!("its healthcheck has not passed within {limit}"),
+                    )
+                    .await);
+            }
+            let service = self.release.qualified(&container.service);
+            let problem = Problem::failed("deploy", format!("{subject} has waited for {limit}"))
+                .because(absence_of(&service))
+                .fix("deploy its host first, or ask")
+                .run(format!("sidecar explain {service}"));
+            return Err(Failure::of(problem).with_kind(FailureKind::Unhealthy));
+        }
+        Ok(())
+    }
+
+    /// Returns whether it has become healthy in time.
+    async fn await_dependency(&self, id: &str, deadline: Instant) -> Result<bool, Failure> {
+        let verdict = async || {
+            let container = self.engine.inspect(id).await?;
+            if container.health.is_good() {
+                return Ok(Some(true));
+            }
+            if container.is_stand_in {
+                self.detail(&absence_of(&self.release.qualified(&container.service)));
+            } else if let Some(Fault::Final(reason)) =
+                self.fault(&container, &container, Patience::Restarts).await
+            {
+                return Err(self.blame(&container, &reason).await);
+            }
+            Ok((Instant::now() >= deadline).then_some(false))
+        };
+        self.wait_until(LOOK_INTERVAL, verdict).await
+    }
+
+    async fn give_up(&self, container: &LocalContainer, fault: Fault) -> Failure {
+        let limit = print_duration(self.rollout.timeout.unwrap_or(TIMEOUT));
+        let late = |reason| format!("it is not healthy after {limit}: {reason}");
+        let (reason, remedy) = match fault {
+            Fault::Final(reason) => (reason, ""),
+            Fault::Pending(reason) => (late(reason), ""),
+            Fault::Port(reason) => (
+                late(reason),
+                "if that is right, correct its ports in the Compose file, or give it a healthcheck",
+            ),
+        };
+        let mut failure = self.blame(container, &reason).await;
+        failure.problem.remedy = remedy.to_owned();
+        failure
+    }
+
+    /// Shows the end of a failed container's log, and returns the failure.
+    pub(super) async fn blame(&self, container: &LocalContainer, reason: &str) -> Failure {
+        let log = self.engine.last_lines(&container.id).await;
+        self.end(Ending::Failed);
+        self.rollout.progress.show_log(&container.name, &log);
+        let problem =
+            Problem::failed("deploy", format!("{} has failed", container.name)).because(reason);
+        Failure::of(problem).with_kind(FailureKind::Unhealthy)
+    }
+}
+
+fn absence_of(service: &str) -> String {
+    format!("no host that this one reaches has a healthy {service}")
+}
+
+/// Says how a container has ended since an earlier look; `None` if it has not.
+fn end_of(earlier: &LocalContainer, container: &LocalContainer) -> Option<String> {
+    if !container.is_up() {
+        return Some(format!("it has ended with code {}", container.exit_code));
+    }
+    (container.restarts > earlier.restarts)
+        .then(|| "it has ended, and the engine has restarted it".to_owned())
+}

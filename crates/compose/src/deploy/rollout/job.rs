@@ -1,0 +1,100 @@
+//! The run of a job, such as a migration. Its lock container makes the hosts take turns.
+
+use std::time::Duration;
+
+use docker::ContainerState;
+use tokio::time::Instant;
+
+use super::task::{LOOK_INTERVAL, Task};
+use crate::{
+    Failure,
+    deploy::effects::{Agent, Engine, Existing},
+    project::container::LocalContainer,
+};
+
+/// Pause between two looks at the log of the lock container.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    pub(super) async fn run_job(&self, job: &str) -> Result<(), Failure> {
+        self.await_dependencies(&[job]).await?;
+        let earlier = self.containers(&[job]).await?;
+        if earlier.iter().any(LocalContainer::is_up) {
+            // Compose would kill it in the middle of its work.
+            self.begin(job, "wait for the end of its earlier run");
+            self.await_end(job).await?;
+        }
+        self.start_job(job).await?;
+        self.begin(job, "run");
+        let ended = self.await_end(job).await?;
+        let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
+            return Ok(());
+        };
+        let mut failure = self
+            .blame(
+                failed,
+                &format!("it has ended with code {}", failed.exit_code),
+            )
+            .await;
+        failure.problem.remedy =
+            "to go back to a release whose job rejects the newer data, add --no-jobs".to_owned();
+        Err(failure)
+    }
+
+    async fn start_job(&self, job: &str) -> Result<(), Failure> {
+        let Some(lock) = self.release.lock_of(job) else {
+            self.begin(job, "start");
+            return self.up(&[job], Existing::ReplaceOutdated).await;
+        };
+        self.begin(job, "wait for this host's turn");
+        let services = [&*lock, job];
+        let started = tokio::select! {
+            started = self.up(&services, Existing::ReplaceOutdated) => started,
+            interrupted = self.follow_log(&lock) => interrupted,
+        };
+        let Err(failure) = started else {
+            return Ok(());
+        };
+        for container in self.engine.containers(&lock).await? {
+            // It would go on asking, and then keep the lock from the other hosts.
+            self.engine.stop(&container, None).await?;
+            if container.status == ContainerState::Exited && container.exit_code != 0 {
+                let reason = self.engine.last_lines(&container.id).await.pop();
+                return Err(Failure::no(reason.unwrap_or_else(|| failure.to_string())));
+            }
+        }
+        Err(failure)
+    }
+
+    /// Shows the last line of a service's log, until the user interrupts the command.
+    async fn follow_log(&self, service: &str) -> Result<(), Failure> {
+        let show = async || {
+            // Compose may be replacing the container.
+            let containers = self.engine.containers(service).await.unwrap_or_default();
+            if let Some(container) = containers.iter().find(|container| container.is_up()) {
+                let line = self
+                    .engine
+                    .last_lines(&container.id)
+                    .await
+                    .pop()
+                    .unwrap_or_default();
+                self.detail(line.trim_start_matches("sidecar: "));
+            }
+            Ok(None)
+        };
+        self.wait_until(LOG_INTERVAL, show).await
+    }
+
+    /// A job may take any time, and goes on if the command is interrupted. Only its restarts have a limit.
+    async fn await_end(&self, job: &str) -> Result<Vec<LocalContainer>, Failure> {
+        let deadline = self.deadline();
+        let is_awaited = |container: &LocalContainer| {
+            container.is_up() || (container.is_running && Instant::now() < deadline)
+        };
+        let ended = async || {
+            let containers = self.engine.containers(job).await?;
+            Ok((!containers.iter().any(is_awaited)).then_some(containers))
+        };
+        self.wait_until(LOOK_INTERVAL, ended).await
+    }
+}

@@ -1,0 +1,141 @@
+//! The execution of the steps.
+//!
+//! Each step is a `task`, or one for each service that it replaces. `replacement` and `job` have their sequences. Old containers
+//! go and return only through `way_back`. `health` and `trial` judge new ones, and `routing` has the requests to the agent.
+
+mod health;
+mod job;
+mod predecessors;
+mod replacement;
+mod routing;
+mod task;
+mod trial;
+mod way_back;
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+
+use self::{health::Patience, task::Task};
+use super::{
+    changes::Changes,
+    effects::{Agent, Ending, Engine, Existing, Progress},
+    release::{Release, Replacement, Step},
+};
+use crate::{Failure, FailureKind, project::container::LocalContainer};
+
+/// One run of the command, from its first change on.
+pub struct Rollout<'a, E, A> {
+    pub release: Release<'a>,
+    pub engine: &'a E,
+    pub agent: &'a A,
+    pub progress: &'a dyn Progress,
+    /// The steps keep its outdated containers, its record and its snapshots up to date.
+    pub changes: RefCell<Changes>,
+    /// The flags of these names.
+    pub timeout: Option<Duration>,
+    pub watch: Option<Duration>,
+    /// Set by Ctrl-C. The next wait then fails, which undoes the step.
+    pub is_interrupted: &'a Cell<bool>,
+    /// Whether a host has not confirmed that it routes to a new container.
+    pub is_unconfirmed: Cell<bool>,
+}
+
+impl<E, A> fmt::Debug for Rollout<'_, E, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rollout").finish_non_exhaustive()
+    }
+}
+
+impl<E: Engine, A: Agent> Rollout<'_, E, A> {
+    pub async fn run(&self, steps: &[Step<'_>]) -> Result<(), Failure> {
+        let task = Task::new(self, 0);
+        task.record_ports_of_current();
+        let outcome = match Box::pin(task.execute_all(steps)).await {
+            Ok(()) => {
+                task.close_record();
+                Ok(())
+            }
+            Err(failure) => Err(Box::pin(task.restore_orphans(failure)).await),
+        };
+        task.tolerate(task.store_record().await);
+        outcome
+    }
+
+    /// Each replacement succeeds or is taken back by itself. The first failure is returned, and the others are shown.
+    async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Failure> {
+        let replace = async |(number, replacement)| {
+            let task = Task::new(self, number);
+            let outcome = task.replace(replacement).await;
+            task.end(if outcome.is_ok() {
+                Ending::Done
+            } else {
+                Ending::Failed
+            });
+            outcome
+        };
+        let outcomes = join_all(replacements.iter().enumerate().map(replace)).await;
+        let mut failures = outcomes.into_iter().filter_map(Result::err);
+        let first = failures.next();
+        for other in failures {
+            self.progress.warn(&other.to_string());
+        }
+        first.map_or(Ok(()), Err)
+    }
+}
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    async fn execute_all(&self, steps: &[Step<'_>]) -> Result<(), Failure> {
+        for step in steps {
+            self.heed_interruption()?;
+            self.record_beginning(step).await?;
+            match step {
+                Step::Start(services) => self.start(services).await?,
+                Step::Check(services) => self.check(services).await?,
+                Step::Job(job) => self.run_job(job).await?,
+                Step::Replace(replacements) => self.rollout.replace_all(replacements).await?,
+                Step::Retire(orphan) => self.retire_orphan(orphan).await?,
+                Step::Remove { service, kept } => self.reduce(service, *kept).await?,
+            }
+            self.end(Ending::Done);
+        }
+        Ok(())
+    }
+
+    async fn start(&self, services: &[&str]) -> Result<(), Failure> {
+        self.await_dependencies(services).await?;
+        self.begin(&self.release.subject(services), "start");
+        self.up(services, Existing::ReplaceOutdated).await
+    }
+
+    /// A container that cannot start has the exit code of one that fails later.
+    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Failure> {
+        let started = self.engine.up(services, existing).await;
+        started.map_err(|failure| failure.with_kind(FailureKind::Unhealthy))
+    }
+
+    async fn check(&self, services: &[&str]) -> Result<(), Failure> {
+        let containers = self.containers(services).await?;
+        self.prove(&containers, Patience::Restarts).await?;
+        let mut running = self.refresh(&containers).await?;
+        running.retain(LocalContainer::is_up);
+        let routed = self.guarded(&running, self.await_routes(&running)).await;
+        self.tolerate_unconfirmed(routed)?;
+        self.accept(services, &running);
+        Ok(())
+    }
+
+    /// Removes all containers of a service but the best ones.
+    async fn reduce(&self, service: &str, kept: usize) -> Result<(), Failure> {
+        let containers = self.engine.containers(service).await?;
+        let is_good =
+            |container: &LocalContainer| container.is_up() && !self.is_outdated(container);
+        let (good, others): (Vec<_>, Vec<_>) = containers.into_iter().partition(is_good);
+        let surplus: Vec<_> = good.into_iter().chain(others).skip(kept).collect();
+        self.discard(&surplus).await
+    }
+}

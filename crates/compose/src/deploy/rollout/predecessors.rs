@@ -1,0 +1,230 @@
+//! The keeping of the [`Record`]. A step is recorded before it touches a container.
+
+use std::cell::RefMut;
+
+use super::task::Task;
+use crate::{
+    Failure,
+    deploy::{
+        effects::{Agent, Ending, Engine},
+        ports::{self, PortUse, Ports, Required},
+        record::Record,
+        release::Step,
+    },
+    project::container::LocalContainer,
+};
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    pub(super) fn record(&self) -> RefMut<'_, Record> {
+        RefMut::map(self.rollout.changes.borrow_mut(), |changes| {
+            &mut changes.record
+        })
+    }
+
+    pub(super) fn is_predecessor(&self, container: &LocalContainer) -> bool {
+        self.record()
+            .predecessors(&container.service)
+            .contains(&container.id)
+    }
+
+    pub(super) fn required_ports(&self, container: &LocalContainer) -> Required {
+        let earlier = self
+            .record()
+            .ports
+            .get(&container.service)
+            .cloned()
+            .unwrap_or_default();
+        // A container that returns has the earlier file.
+        let declared = if self.is_outdated(container) {
+            earlier.declared.clone()
+        } else {
+            self.release.declared_ports(&container.service)
+        };
+        earlier.required(&declared, &container.exposed)
+    }
+
+    /// A program may have opened its ports after the end of its release, and `up` may have replaced it.
+    pub(super) fn record_ports_of_current(&self) {
+        for container in self.release.plan.containers {
+            let open = self
+                .rollout
+                .changes
+                .borrow()
+                .listeners
+                .get(&container.id)
+                .map(|listeners| ports::open(listeners));
+            let is_settled = !self.is_outdated(container)
+                && !self.record().unfinished.contains_key(&container.service);
+            if let Some(open) = open.filter(|open| is_settled && !open.is_empty()) {
+                self.record_ports(container, open);
+            }
+        }
+    }
+
+    pub(super) async fn record_beginning(&self, step: &Step<'_>) -> Result<(), Failure> {
+        match step {
+            Step::Start(services) => {
+                for name in services.iter().filter(|name| self.release.is_local(name)) {
+                    self.record()
+                        .unfinished
+                        .entry((*name).to_owned())
+                        .or_default();
+                }
+            }
+            Step::Replace(replacements) => {
+                for name in replacements
+                    .iter()
+                    .flat_map(|replacement| &replacement.services)
+                {
+                    self.record_predecessors(name).await?;
+                }
+            }
+            Step::Retire(orphan) if self.release.may_return(&[orphan]) => {
+                let ids = self
+                    .release
+                    .containers(orphan)
+                    .map(|container| container.id.clone());
+                self.rollout.changes.borrow_mut().outdated.extend(ids);
+                self.record_predecessors(orphan).await?;
+            }
+            Step::Retire(_) | Step::Check(_) | Step::Job(_) | Step::Remove { .. } => {}
+        }
+        self.store_record().await
+    }
+
+    /// Makes the old containers of a service its predecessors. Those of an unfinished run stay, unless others work in their place.
+    async fn record_predecessors(&self, name: &str) -> Result<(), Failure> {
+        let mut old = self.engine.containers(name).await?;
+        old.retain(|container| container.is_up() && self.is_outdated(container));
+        let is_unfinished = self.record().unfinished.contains_key(name);
+        if is_unfinished {
+            self.rollout
+                .changes
+                .borrow_mut()
+                .resumed
+                .insert(name.to_owned());
+            let has_others =
+                !old.is_empty() && !old.iter().any(|container| self.is_predecessor(container));
+            if !has_others || !self.are_healthy(&old).await {
+                return Ok(());
+            }
+        }
+        let ids = old.iter().map(|container| container.id.clone()).collect();
+        self.record().unfinished.insert(name.to_owned(), ids);
+        let ports = self.ports_of_old(name, &old).await;
+        // A program that hangs now does not lower the bar.
+        if !ports.open.is_empty() {
+            self.record().ports.insert(name.to_owned(), ports);
+        }
+        Ok(())
+    }
+
+    async fn ports_of_old(&self, name: &str, old: &[LocalContainer]) -> PortUse {
+        let recorded = self
+            .record()
+            .ports
+            .get(name)
+            .map(|ports| ports.declared.clone());
+        // A container does not tell the ports of its file from those of its image.
+        let declared = recorded.unwrap_or_else(|| self.release.declared_ports(name));
+        let mut ports = PortUse::default();
+        for container in old {
+            ports
+                .declared
+                .extend(&(&declared & &container.exposed) | &container.published);
+            ports.exposed.extend(&container.exposed);
+            ports.open.extend(
+                self.release
+                    .open_ports(container, self.engine.listeners(container).as_ref()),
+            );
+            let called = self
+                .agent
+                .called_ports(&self.release.qualified(name), &container.id)
+                .await;
+            ports.called.extend(called.unwrap_or_default());
+        }
+        ports
+    }
+
+    /// Records that these services have passed with these containers, and says what their ports leave in doubt.
+    pub(super) fn accept(&self, services: &[&str], containers: &[LocalContainer]) {
+        self.end(Ending::Done);
+        for name in services {
+            self.record().unfinished.remove(*name);
+            let Some(container) = containers
+                .iter()
+                .find(|container| container.service == *name)
+            else {
+                continue;
+            };
+            let Some(listeners) = self.engine.listeners(container) else {
+                continue;
+            };
+            let open = ports::open(&listeners);
+            let local = listeners
+                .iter()
+                .find(|listener| container.exposed.contains(&listener.port()));
+            if let Some(local) = local.filter(|_| open.is_empty()) {
+                self.warn(&format!(
+                    "{name} listens only at {local}, which no other container reaches"
+                ));
+                continue;
+            }
+            let declared = self.release.declared_ports(name);
+            let meant = if declared.is_empty() {
+                &container.exposed
+            } else {
+                &declared
+            };
+            let is_known = self.record().ports.get(*name).is_some_and(|earlier| {
+                earlier.open == open && earlier.exposed == container.exposed
+            });
+            if !meant.is_empty()
+                && meant.is_disjoint(&open)
+                && !is_known
+                && !self.release.has_own_check(container)
+            {
+                self.warn(&format!(
+                    "{name} exposes {}, but listens at {} so far",
+                    ports::list(meant),
+                    ports::list(&open)
+                ));
+            }
+            self.record_ports(container, open);
+        }
+    }
+
+    fn record_ports(&self, container: &LocalContainer, open: Ports) {
+        let ports = PortUse {
+            declared: self.release.declared_ports(&container.service),
+            exposed: container.exposed.clone(),
+            open,
+            called: Ports::new(),
+        };
+        self.record().ports.insert(container.service.clone(), ports);
+    }
+
+    /// After all steps, the other entries are those of services that have left this host.
+    pub(super) fn close_record(&self) {
+        let mut record = self.record();
+        record.unfinished.clear();
+        record
+            .ports
+            .retain(|name, _| self.release.plan.is_here(name));
+    }
+
+    /// Stores the record, and then discards the snapshots that it no longer names.
+    pub(super) async fn store_record(&self) -> Result<(), Failure> {
+        let record = self.record().clone();
+        self.engine.store(&record).await?;
+        let snapshots = std::mem::take(&mut self.rollout.changes.borrow_mut().snapshots);
+        for snapshot in snapshots {
+            if self.is_predecessor(&snapshot.container) {
+                self.rollout.changes.borrow_mut().snapshots.push(snapshot);
+            } else {
+                self.tolerate(self.engine.discard(&snapshot).await);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! The two ways to replace the containers of a service.
+
+use std::collections::BTreeSet;
+
+use docker::ContainerState;
+use host::text::some_of;
+
+use super::{health::Patience, task::Task, way_back::Save};
+use crate::{
+    Failure,
+    deploy::{
+        effects::{Agent, Ending, Engine, Existing},
+        release::{NAMED_MAX, Replacement, Way},
+    },
+    project::container::LocalContainer,
+};
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Failure> {
+        let name = replacement.services[0];
+        self.await_dependencies(&replacement.services).await?;
+        self.end(Ending::Done);
+        let attempt = Box::pin(self.attempt(replacement));
+        let outcome = match &replacement.way {
+            Way::StartFirst => attempt.await,
+            Way::StopFirst(reason) => {
+                self.announce_stop(name, reason);
+                self.in_turn(name, attempt).await
+            }
+        };
+        self.warn_of_lost_addresses(name).await;
+        outcome
+    }
+
+    async fn attempt(&self, replacement: &Replacement<'_>) -> Result<(), Failure> {
+        let (services, name) = (&replacement.services, replacement.services[0]);
+        let outcome = match replacement.way {
+            Way::StartFirst => self.start_first(name).await,
+            Way::StopFirst(_) => self.stop_first(services).await,
+        };
+        match outcome {
+            Ok(new) => {
+                self.accept(services, &new);
+                self.reduce(name, self.release.replicas(name)).await
+            }
+            Err(failure) => Err(self.take_back(replacement, failure).await),
+        }
+    }
+
+    /// Returns the containers of the release.
+    async fn start_first(&self, name: &str) -> Result<Vec<LocalContainer>, Failure> {
+        let service = self.release.service(name);
+        loop {
+            let containers = self.engine.containers(name).await?;
+            let (running, stopped): (Vec<_>, Vec<_>) =
+                containers.into_iter().partition(LocalContainer::is_up);
+            // Compose would start them. Among them is the batch before this one.
+            self.retire(&stopped, &[], Save::Yes).await?;
+            self.remove(&stopped).await?;
+
+            let old: Vec<_> = running
+                .iter()
+                .filter(|container| self.is_outdated(container))
+                .cloned()
+                .collect();
+            let (batch, later) = old.split_at(old.len().min(service.parallelism()));
+            let wanted = service.replicas().saturating_sub(later.len()).max(1);
+            let scale = running.len().max(old.len() + wanted);
+            let new = self
+                .launch(&[name], Existing::ScaleTo(scale), &running)
+                .await?;
+            self.guarded(&new, self.await_routes(&new)).await?;
+            self.watch_calls(&new).await?;
+            self.retire(batch, &new, Save::No).await?;
+            if later.is_empty() {
+                return Ok(new);
+            }
+        }
+    }
+
+    /// Returns the containers of the release.
+    async fn stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
+        let before = self.containers(services).await?;
+        self.heed_interruption()?;
+        let existing = if before.iter().any(|container| self.is_outdated(container)) {
+            self.retire(&before, &[], self.save_unless_data(services))
+                .await?;
+            Existing::ReplaceAll
+        } else {
+            // An earlier run has come that far.
+            Existing::Keep
+        };
+        self.heed_interruption()?;
+        let new = self.launch(services, existing, &before).await?;
+        let routed = self.guarded(&new, self.await_routes(&new)).await;
+        self.tolerate_unconfirmed(routed)?;
+        self.watch_calls(&new).await?;
+        self.require_running(&new).await?;
+        Ok(new)
+    }
+
+    /// Starts the containers of the release, and lets calls reach them once they have stayed healthy.
+    async fn launch(
+        &self,
+        services: &[&str],
+        existing: Existing,
+        before: &[LocalContainer],
+    ) -> Result<Vec<LocalContainer>, Failure> {
+        self.begin(&self.release.subject(services), "start the new release");
+        let proof = async {
+            let started = self.up(services, existing).await;
+            let mut new = self.containers(services).await?;
+            new.retain(|container| !self.is_outdated(container));
+            if let Err(failure) = started {
+                // A container cannot join one that has ended, whose own failure says more.
+                new.retain(|container| container.status != ContainerState::Created);
+                self.require_running(&new).await?;
+                return Err(failure);
+            }
+            for container in &mut new {
+                // It may have crashed already.
+                let earlier = before.iter().find(|earlier| earlier.id == container.id);
+                container.restarts = earlier.map_or(0, |earlier| earlier.restarts);
+            }
+            self.prove(&new, Patience::None).await?;
+            Ok(new)
+        };
+        let new = self.holding(services, before, Box::pin(proof)).await?;
+        // A killed run may have drained one that was there.
+        for container in new
+            .iter()
+            .filter(|container| self.release.instance(container).is_some())
+        {
+            self.undrain(container).await?;
+        }
+        Ok(new)
+    }
+
+    fn announce_stop(&self, name: &str, reason: &str) {
+        let mut text = format!("{name} stops first: {reason}");
+        if self.release.service(name).has_fixed_port() && self.release.plan.can_have_ingress(name) {
+            text += "; the label SidecarIngress=true would keep its published ports open";
+        }
+        self.warn(&text);
+    }
+
+    async fn warn_of_lost_addresses(&self, name: &str) {
+        let Ok(containers) = self.engine.containers(name).await else {
+            return;
+        };
+        let changes = self.rollout.changes.borrow();
+        let is_kept = |address| {
+            containers
+                .iter()
+                .any(|container| container.addresses.contains(address))
+        };
+        let misled = changes
+            .neighbours_of(name)
+            .filter(|neighbour| !neighbour.addresses.iter().all(is_kept));
+        let misled: BTreeSet<_> = misled.map(|neighbour| neighbour.name.as_str()).collect();
+        if !misled.is_empty() && self.release.has_port(name, &changes) {
+            self.warn(&format!(
+                "{name} has a new address; restart {} if that resolves names only once, as nginx does",
+                some_of(misled, NAMED_MAX)
+            ));
+        }
+    }
+}

@@ -1,0 +1,378 @@
+//! The requests to the agent: drains, holds, confirmations of all hosts, and turns.
+
+use std::time::Duration;
+
+use documents::{Instance, TurnOutcome, WaitOutcome};
+use futures_util::future::join_all;
+use host::text::{counted, some_of, values::print_duration};
+use problem::{Code, Problem};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
+
+use super::task::{LOOK_INTERVAL, Task};
+use crate::{
+    Failure, FailureKind,
+    deploy::{
+        effects::{Agent, Engine},
+        release::{NAMED_MAX, names_of, services_of},
+    },
+    project::container::LocalContainer,
+};
+
+/// Time for all hosts to confirm a route or a drain.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The wait for an agent that is away, as in a restart.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for the open calls of the last instance of a service. New calls wait meanwhile.
+const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest time for open calls that the agent accepts.
+const CALLS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+/// Time for which a drain outlasts its purpose. Each ends by itself, since this command may be killed.
+const DRAIN_MARGIN: Duration = Duration::from_secs(30);
+/// Interval at which holds and turns are renewed.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    /// Takes containers out of the routes of all hosts, and lets their open calls end.
+    pub(super) async fn drain(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+        let mut containers = containers.to_vec();
+        containers.retain(|container| container.is_up() && container.has_labels);
+        if containers.is_empty() || self.release.plan.cluster.is_guest {
+            return Ok(());
+        }
+        self.begin(
+            &services_of(&containers),
+            &format!("drain {}", names_of(&containers)),
+        );
+        let drains = containers
+            .iter()
+            .map(|container| self.drain_one(container, &containers));
+        join_all(drains).await.into_iter().collect()
+    }
+
+    async fn drain_one(
+        &self,
+        container: &LocalContainer,
+        all: &[LocalContainer],
+    ) -> Result<(), Failure> {
+        let grace_period = self.release.grace_period(&container.service);
+        let is_drained =
+            |instance: &Instance| all.iter().any(|container| container.id == instance.id);
+        let instances = self.instances(&container.service).await.unwrap_or_default();
+        let has_substitute = instances
+            .iter()
+            .any(|other| !is_drained(other) && self.serves(other));
+        let idle = grace_period.min(if has_substitute {
+            CALLS_TIMEOUT_MAX
+        } else {
+            LAST_CALLS_TIMEOUT
+        });
+        let timeout = CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_MARGIN;
+        let drain = || {
+            self.agent
+                .drain(&container.id, timeout, CONFIRMATION_TIMEOUT, idle)
+        };
+        let commanded = match self.insist(drain).await {
+            // It is no instance, so no host routes to it.
+            Err(failure) if is_not_found(&failure) => return Ok(()),
+            response => response?,
+        };
+        let (name, unconfirmed) = (
+            &container.name,
+            commanded.applied.unwrap_or_default().unconfirmed,
+        );
+        if !unconfirmed.is_empty() {
+            self.warn(&format!(
+                "{} may still send calls to {name}: the drain is not confirmed",
+                some_of(&unconfirmed, NAMED_MAX)
+            ));
+        }
+        if let Some(count) = commanded.connections.filter(|count| *count > 0) {
+            self.warn(&format!(
+                "{name} still has {} after {}",
+                counted(count, "open connection"),
+                print_duration(idle)
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn undrain(&self, container: &LocalContainer) -> Result<(), Failure> {
+        if !container.has_labels || self.release.plan.cluster.is_guest {
+            return Ok(());
+        }
+        unless_unknown(self.insist(|| self.agent.undrain(&container.id)).await)
+    }
+
+    /// The same, unless an operator has drained it before this run.
+    pub(super) async fn end_own_drain(&self, container: &LocalContainer) -> Result<(), Failure> {
+        let was_drained = self
+            .release
+            .instance(container)
+            .is_some_and(Instance::is_draining);
+        let was_retired = self
+            .rollout
+            .changes
+            .borrow()
+            .resumed
+            .contains(&container.service);
+        if was_drained && !was_retired {
+            return Ok(());
+        }
+        self.undrain(container).await
+    }
+
+    /// Keeps calls from the instances that a task starts, until it has succeeded. So a release that crashes in its first seconds
+    /// loses none. After a failure, the hold outlasts the drain of these instances, and then expires.
+    pub(super) async fn holding<T>(
+        &self,
+        services: &[&str],
+        earlier: &[LocalContainer],
+        task: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let earlier: Vec<_> = earlier
+            .iter()
+            .map(|container| container.id.as_str())
+            .collect();
+        let hold = async || {
+            for service in self.announced(services) {
+                self.agent.hold(&service, &earlier).await?;
+            }
+            Ok(())
+        };
+        match self.insist(&hold).await {
+            Err(failure) if is_not_found(&failure) => self.warn(
+                "new containers get calls at once, since the agent is older than this command",
+            ),
+            taken => taken?,
+        }
+        let outcome = renewing(hold, task).await?;
+        self.end_holds(services).await?;
+        Ok(outcome)
+    }
+
+    pub(super) async fn end_holds(&self, services: &[&str]) -> Result<(), Failure> {
+        for service in self.announced(services) {
+            unless_unknown(self.insist(|| self.agent.end_hold(&service)).await)?;
+        }
+        Ok(())
+    }
+
+    /// The names in the cluster of those services that have instances.
+    fn announced(&self, services: &[&str]) -> Vec<String> {
+        let announced = services
+            .iter()
+            .filter(|name| self.release.is_announced(name));
+        announced.map(|name| self.release.qualified(name)).collect()
+    }
+
+    /// A container of plain Compose is none, even if its successor is.
+    pub(super) fn is_instance(&self, container: &LocalContainer) -> bool {
+        container.has_labels && self.release.is_announced(&container.service)
+    }
+
+    /// Waits until all hosts route to these healthy containers.
+    pub(super) async fn await_routes(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+        let mut containers = containers.to_vec();
+        containers.retain(|container| {
+            self.is_instance(container)
+                && (self.must_pass_check(container) || !self.listens_nowhere(container))
+        });
+        if !containers.is_empty() {
+            self.begin(
+                &services_of(&containers),
+                "wait until all hosts route to it",
+            );
+        }
+        let waits = containers
+            .iter()
+            .map(|container| self.await_route(container));
+        join_all(waits).await.into_iter().collect()
+    }
+
+    async fn await_route(&self, container: &LocalContainer) -> Result<(), Failure> {
+        let name = &container.name;
+        let instances = self.instances(&container.service).await.unwrap_or_default();
+        let own = instances
+            .iter()
+            .find(|instance| instance.id == container.id);
+        if let Some(reason) = own.and_then(|own| reason_without_route(own, &instances)) {
+            self.warn(&format!("{name} {reason}"));
+            return Ok(());
+        }
+        let wait = || self.agent.wait(&container.id, CONFIRMATION_TIMEOUT);
+        let waited = self.insist(wait).await?;
+        if !waited.unconfirmed.is_empty() {
+            let problem = Problem::failed(
+                "deploy",
+                format!(
+                    "{} has not confirmed that it routes to {name}",
+                    some_of(&waited.unconfirmed, NAMED_MAX)
+                ),
+            )
+            .fix("run `sidecar doctor` there, or stop that agent");
+            return Err(Failure::of(problem).with_kind(FailureKind::Unrouted));
+        }
+        // Members that cannot confirm, such as Go Sidecars, are no reason to stop.
+        if matches!(
+            waited.outcome,
+            WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
+        ) {
+            return Ok(());
+        }
+        let reason = waited
+            .instances
+            .into_iter()
+            .find_map(|instance| instance.reason);
+        Err(self
+            .blame(
+                container,
+                &format!(
+                    "it is not routed: {}",
+                    reason.unwrap_or_else(|| waited.outcome.to_string())
+                ),
+            )
+            .await)
+    }
+
+    /// Without an old container that still serves, a missing confirmation is no reason to stop.
+    pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Failure>) -> Result<(), Failure> {
+        match routed {
+            Err(failure) if failure.kind == FailureKind::Unrouted => {
+                self.tolerate(Err(failure));
+                self.rollout.is_unconfirmed.set(true);
+                Ok(())
+            }
+            routed => routed,
+        }
+    }
+
+    /// Runs a task while no other host replaces this service.
+    pub(super) async fn in_turn(
+        &self,
+        service: &str,
+        task: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        if self.release.plan.cluster.is_guest {
+            return task.await;
+        }
+        let name = self.release.plan.project.qualified(service);
+        self.begin(service, "wait for this host's turn");
+        self.await_turn(&name).await?;
+        let outcome = renewing(async || self.agent.take_turn(&name).await.map(drop), task).await;
+        // Otherwise it ends by itself.
+        let _ = self.agent.end_turn(&name).await;
+        outcome
+    }
+
+    /// The wait for another host has no limit, as for a job.
+    async fn await_turn(&self, name: &str) -> Result<(), Failure> {
+        let mut deadline = Instant::now() + RESTART_TIMEOUT;
+        let granted = async || {
+            let turn = self.insist(|| self.agent.take_turn(name)).await?;
+            let reason = turn.reason.unwrap_or_default();
+            match turn.outcome {
+                TurnOutcome::Granted => return Ok(Some(())),
+                TurnOutcome::Held => deadline = Instant::now() + RESTART_TIMEOUT,
+                _ if Instant::now() < deadline => {}
+                _ => return Err(Failure::no(reason)),
+            }
+            self.detail(&reason);
+            Ok(None)
+        };
+        self.wait_until(LOOK_INTERVAL, granted).await
+    }
+
+    /// Whether the check of a container selects the primary among the instances, and another host has that.
+    pub(super) async fn is_standby(&self, container: &LocalContainer) -> bool {
+        let instances = self.instances(&container.service).await.unwrap_or_default();
+        let host = &self.release.plan.cluster.hostname;
+        instances
+            .iter()
+            .any(|own| own.id == container.id && own.closes)
+            && instances
+                .iter()
+                .any(|other| other.hostname != *host && other.is_alive())
+    }
+
+    /// Whether an instance can take the calls of one on this host. A copy of data on another host cannot.
+    fn serves(&self, instance: &Instance) -> bool {
+        let is_here = instance.hostname == self.release.plan.cluster.hostname;
+        let has_data = instance.project.as_ref().is_some_and(|part| part.data);
+        instance.is_alive() && (is_here || !(has_data || instance.lacks_tunnel()))
+    }
+
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure> {
+        self.agent.instances(&self.release.qualified(service)).await
+    }
+
+    /// Repeats a request while the agent is away.
+    async fn insist<T>(&self, request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+        let deadline = Instant::now() + RESTART_TIMEOUT;
+        let answer = async || match request().await {
+            Err(failure) if is_away(&failure) && Instant::now() < deadline => {
+                self.detail(&failure.to_string());
+                Ok(None)
+            }
+            outcome => outcome.map(Some),
+        };
+        self.wait_until(LOOK_INTERVAL, answer).await
+    }
+}
+
+/// Runs a task, and renews a hold or a turn meanwhile. A renewal is never cut short, so none arrives after the end.
+async fn renewing<T>(
+    renew: impl AsyncFn() -> Result<(), Failure>,
+    task: impl Future<Output = T>,
+) -> T {
+    let ended = Notify::new();
+    let work = async {
+        let outcome = task.await;
+        ended.notify_one();
+        outcome
+    };
+    let renewals = async {
+        while timeout(RENEW_INTERVAL, ended.notified()).await.is_err() {
+            // The task reports an agent that does not answer, and the agent a turn that it has lost.
+            let _ = renew().await;
+        }
+    };
+    tokio::join!(work, renewals).0
+}
+
+fn is_away(failure: &Failure) -> bool {
+    failure.kind == FailureKind::Unreachable || failure.problem.code == Some(Code::Unavailable)
+}
+
+/// Whether the agent does not know the request or its subject.
+pub(super) fn is_not_found(failure: &Failure) -> bool {
+    failure.problem.code == Some(Code::NotFound)
+}
+
+/// There is nothing to end where the agent knows nothing.
+fn unless_unknown(outcome: Result<(), Failure>) -> Result<(), Failure> {
+    match outcome {
+        Err(failure) if is_not_found(&failure) => Ok(()),
+        outcome => outcome,
+    }
+}
+
+/// The end of a sentence about a healthy instance that some host is not going to route to.
+fn reason_without_route(own: &Instance, all: &[Instance]) -> Option<&'static str> {
+    let has_other_mode = |other: &Instance| !other.is_gone() && other.mode != own.mode;
+    if own.is_draining() {
+        Some("gets no calls: it or its host is drained")
+    } else if own.closes && !own.is_alive() {
+        Some("gets no calls: another instance is the primary")
+    } else if own.lacks_tunnel() {
+        Some("gets no calls from other hosts: this host has no gossip key")
+    } else if own.claims().next().is_some() && all.iter().any(has_other_mode) {
+        Some(
+            "has a new mode, and gets its service ports when all instances with the old one have stopped",
+        )
+    } else {
+        None
+    }
+}

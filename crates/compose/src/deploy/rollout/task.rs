@@ -1,0 +1,128 @@
+//! One sequence of actions, with its line of progress and its waits.
+
+use std::{cell::Cell, time::Duration};
+
+use tokio::time::sleep;
+
+use super::Rollout;
+use crate::{
+    Failure,
+    deploy::{
+        effects::{Agent, Ending, Engine},
+        release::Release,
+    },
+    project::container::LocalContainer,
+};
+
+/// Pause between two looks at a container.
+pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct Task<'a, E, A> {
+    pub(super) rollout: &'a Rollout<'a, E, A>,
+    pub(super) release: Release<'a>,
+    pub(super) engine: &'a E,
+    pub(super) agent: &'a A,
+    number: usize,
+    /// Whether it has failed. Nothing interrupts the way back.
+    is_undoing: Cell<bool>,
+}
+
+impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
+    pub(super) fn new(rollout: &'a Rollout<'a, E, A>, number: usize) -> Self {
+        Self {
+            rollout,
+            release: rollout.release,
+            engine: rollout.engine,
+            agent: rollout.agent,
+            number,
+            is_undoing: Cell::new(false),
+        }
+    }
+
+    pub(super) fn begin(&self, subject: &str, action: &str) {
+        self.rollout.progress.begin(self.number, subject, action);
+    }
+
+    pub(super) fn detail(&self, detail: &str) {
+        self.rollout.progress.detail(self.number, detail);
+    }
+
+    pub(super) fn end(&self, ending: Ending<'_>) {
+        self.rollout.progress.end(self.number, ending);
+    }
+
+    pub(super) fn warn(&self, text: &str) {
+        self.rollout.progress.warn(text);
+    }
+
+    /// Shows the failure of an action without which the task can go on.
+    pub(super) fn tolerate(&self, outcome: Result<(), Failure>) {
+        if let Err(failure) = outcome {
+            self.end(Ending::Failed);
+            self.warn(&failure.to_string());
+        }
+    }
+
+    /// Repeats a look until it finds something or fails, or the user interrupts the command.
+    pub(super) async fn wait_until<T>(
+        &self,
+        interval: Duration,
+        mut look: impl AsyncFnMut() -> Result<Option<T>, Failure>,
+    ) -> Result<T, Failure> {
+        loop {
+            if let Some(found) = look().await? {
+                return Ok(found);
+            }
+            sleep(interval).await;
+            self.heed_interruption()?;
+        }
+    }
+
+    pub(super) fn heed_interruption(&self) -> Result<(), Failure> {
+        if self.rollout.is_interrupted.get() && !self.is_undoing() {
+            return Err(Failure::no("interrupted"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn begin_undoing(&self) {
+        self.end(Ending::Failed);
+        self.is_undoing.set(true);
+    }
+
+    pub(super) fn is_undoing(&self) -> bool {
+        self.is_undoing.get()
+    }
+
+    /// The containers of these services, in their order.
+    pub(super) async fn containers(
+        &self,
+        services: &[&str],
+    ) -> Result<Vec<LocalContainer>, Failure> {
+        let mut containers = Vec::new();
+        for service in services {
+            containers.extend(self.engine.containers(service).await?);
+        }
+        Ok(containers)
+    }
+
+    /// The present state of these containers.
+    pub(super) async fn refresh(
+        &self,
+        containers: &[LocalContainer],
+    ) -> Result<Vec<LocalContainer>, Failure> {
+        let mut present = Vec::new();
+        for container in containers {
+            present.push(self.engine.inspect(&container.id).await?);
+        }
+        Ok(present)
+    }
+
+    pub(super) fn is_outdated(&self, container: &LocalContainer) -> bool {
+        self.rollout
+            .changes
+            .borrow()
+            .outdated
+            .contains(&container.id)
+    }
+}

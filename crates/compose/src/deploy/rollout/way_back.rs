@@ -1,0 +1,314 @@
+//! One operation retires containers, and one restores them.
+//!
+//! A predecessor stays in the engine until its successor has passed: as a container, or as a snapshot if it has to make room. So
+//! the way back does not depend on the point of the failure, or on the run that has retired it.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+
+use super::{health::Patience, task::Task};
+use crate::{
+    Failure,
+    deploy::{
+        effects::{Agent, Ending, Engine},
+        release::{Replacement, Way, names_of, services_of},
+        snapshots::Snapshot,
+    },
+    project::container::LocalContainer,
+};
+
+/// Number of containers of a service that stop at a time, as with `docker stop`. Each takes a connection.
+const STOPS_MAX: usize = 50;
+
+/// Whether a retired predecessor gets a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Save {
+    Yes,
+    No,
+}
+
+/// A predecessor as the engine has it.
+struct Predecessor {
+    container: LocalContainer,
+    /// Only if the container is gone.
+    snapshot: Option<Snapshot>,
+}
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    /// For containers of these services that have to make room.
+    pub(super) fn save_unless_data(&self, services: &[&str]) -> Save {
+        if self.release.may_return(services) {
+            Save::Yes
+        } else {
+            Save::No
+        }
+    }
+
+    /// Drains and stops containers, and then saves the predecessors among them: only a program that has stopped leaves files with
+    /// which it starts again. Fails if one of their `successors` ends meanwhile.
+    pub(super) async fn retire(
+        &self,
+        containers: &[LocalContainer],
+        successors: &[LocalContainer],
+        save: Save,
+    ) -> Result<(), Failure> {
+        let mut saved = containers.to_vec();
+        saved.retain(|container| save == Save::Yes && self.is_predecessor(container));
+        for container in &saved {
+            // The snapshot may fail for that, which is better known while the container serves.
+            if !self.engine.has_image_of(container).await {
+                self.save(container).await?;
+            }
+        }
+        let drained = self.guarded(successors, self.drain(containers)).await;
+        if self.is_undoing() {
+            self.tolerate(drained);
+        } else {
+            drained?;
+        }
+        self.stop(containers).await?;
+        for container in &saved {
+            self.save(container).await?;
+        }
+        self.require_running(successors).await
+    }
+
+    async fn stop(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+        let mut running = containers.to_vec();
+        running.retain(|container| container.is_running);
+        // A service is listed before those that join it.
+        let services = running
+            .chunk_by(|one, other| one.service == other.service)
+            .rev();
+        for batch in services.flat_map(|of_service| of_service.chunks(STOPS_MAX)) {
+            let name = &batch[0].service;
+            self.begin(name, &format!("stop {}", names_of(batch)));
+            let service = self.release.project.services.get(name);
+            for stopped in join_all(
+                batch
+                    .iter()
+                    .map(|container| self.engine.stop(container, service)),
+            )
+            .await
+            {
+                stopped?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn save(&self, container: &LocalContainer) -> Result<(), Failure> {
+        let name = &container.name;
+        self.begin(&container.service, &format!("save {name}"));
+        let snapshot = self.engine.save(container).await.map_err(|mut failure| {
+            failure.problem.remedy =
+                format!("to release it without a way back, run `docker stop {name}` first");
+            failure
+        })?;
+        let snapshots = &mut self.rollout.changes.borrow_mut().snapshots;
+        snapshots.retain(|earlier| earlier.container.id != container.id);
+        snapshots.push(snapshot);
+        Ok(())
+    }
+
+    pub(super) async fn remove(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+        for container in containers {
+            self.engine.remove(&container.id).await?;
+        }
+        Ok(())
+    }
+
+    /// Retires containers for good.
+    pub(super) async fn discard(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+        Box::pin(self.retire(containers, &[], Save::No)).await?;
+        self.remove(containers).await
+    }
+
+    /// Frees the port, the data or the name of a service that the project no longer has.
+    pub(super) async fn retire_orphan(&self, name: &str) -> Result<(), Failure> {
+        let containers = self.engine.containers(name).await?;
+        if !containers
+            .iter()
+            .any(|orphan| self.release.needs_name_of(orphan))
+        {
+            return self.retire(&containers, &[], Save::No).await;
+        }
+        self.retire(&containers, &[], self.save_unless_data(&[name]))
+            .await?;
+        self.remove(&containers).await
+    }
+
+    /// Undoes a replacement, and adds the outcome to its failure.
+    pub(super) async fn take_back(
+        &self,
+        replacement: &Replacement<'_>,
+        failure: Failure,
+    ) -> Failure {
+        self.begin_undoing();
+        let undone = self.undo(replacement).await;
+        self.with_outcome(failure, undone)
+    }
+
+    /// Returns a sentence on the release that the service has now.
+    async fn undo(
+        &self,
+        Replacement { services, way }: &Replacement<'_>,
+    ) -> Result<String, Failure> {
+        let name = services[0];
+        let mut others = self.containers(services).await?;
+        let old = self.predecessors(services, &others);
+        others.retain(|container| !self.is_predecessor(container));
+        let starts_first = *way == Way::StartFirst;
+        let has_run = others
+            .iter()
+            .any(|container| !self.is_outdated(container) && container.last_run.is_some());
+        if !starts_first && !self.release.may_return(services) && (has_run || old.is_empty()) {
+            return Ok(format!(
+                "{name} keeps the new release, since it may have changed its data; to go back, deploy the earlier files; \
+                 if that is always safe, set `deploy.update_config.failure_action: rollback`"
+            ));
+        }
+        if !old.iter().any(|old| old.container.service == name) {
+            return Ok(format!(
+                "{name} has no earlier container that worked; to go back, deploy the earlier files"
+            ));
+        }
+        // New containers that may run beside the old ones serve until those do.
+        let (in_the_way, beside): (Vec<_>, Vec<_>) = others
+            .into_iter()
+            .partition(|new| !starts_first || is_in_the_way(new, &old));
+        self.discard(&in_the_way).await?;
+        self.restore(&old).await?;
+        self.discard(&beside).await?;
+        self.record()
+            .unfinished
+            .retain(|name, _| !services.contains(&name.as_str()));
+        let was_away = old
+            .iter()
+            .all(|old| old.snapshot.is_some() || !old.container.is_running);
+        Ok(format!(
+            "the old {name} serves{}",
+            if was_away { " again" } else { "" }
+        ))
+    }
+
+    /// Gives the retired orphans their places back, and adds the outcome to the failure of a run.
+    pub(super) async fn restore_orphans(&self, mut failure: Failure) -> Failure {
+        self.begin_undoing();
+        let unfinished: Vec<_> = self.record().unfinished.keys().cloned().collect();
+        for orphan in unfinished
+            .iter()
+            .filter(|name| !self.release.project.services.contains_key(*name))
+        {
+            if let Some(undone) = self.restore_orphan(orphan).await.transpose() {
+                failure = self.with_outcome(failure, undone);
+            }
+        }
+        failure
+    }
+
+    /// Returns `None` if the orphan is gone, or has a successor that has passed.
+    async fn restore_orphan(&self, name: &str) -> Result<Option<String>, Failure> {
+        let old = self.predecessors(&[name], &self.engine.containers(name).await?);
+        let services: Vec<_> = self.release.services().collect();
+        let mut successors = self.containers(&services).await?;
+        successors.retain(|new| is_in_the_way(new, &old));
+        let has_passed = |new: &LocalContainer| {
+            !new.is_stand_in && !self.record().unfinished.contains_key(&new.service)
+        };
+        let returns = !old.is_empty() && !successors.iter().any(has_passed);
+        if returns {
+            self.discard(&successors).await?;
+            self.restore(&old).await?;
+        }
+        self.record().unfinished.remove(name);
+        Ok(returns.then(|| format!("{name} runs again")))
+    }
+
+    /// The predecessors that can return, in the order of their services: the reverse of that in which they stop.
+    fn predecessors(&self, services: &[&str], present: &[LocalContainer]) -> Vec<Predecessor> {
+        let changes = self.rollout.changes.borrow();
+        let find = |id: &String| {
+            if let Some(container) = present.iter().find(|container| container.id == *id) {
+                return Some(Predecessor {
+                    container: container.clone(),
+                    snapshot: None,
+                });
+            }
+            let snapshot = changes
+                .snapshots
+                .iter()
+                .find(|snapshot| snapshot.container.id == *id)?;
+            Some(Predecessor {
+                container: snapshot.container.clone(),
+                snapshot: Some(snapshot.clone()),
+            })
+        };
+        services
+            .iter()
+            .flat_map(|name| changes.record.predecessors(name))
+            .filter_map(find)
+            .collect()
+    }
+
+    /// Lets predecessors serve again, whether they are drained, stopped or removed.
+    async fn restore(&self, old: &[Predecessor]) -> Result<(), Failure> {
+        let (mut returned, mut started) = (BTreeMap::new(), Vec::new());
+        for Predecessor {
+            container,
+            snapshot,
+        } in old
+        {
+            if snapshot.is_none() && container.is_running {
+                self.end_own_drain(container).await?;
+                continue;
+            }
+            self.begin(
+                &container.service,
+                &format!("bring back {}", container.name),
+            );
+            let id = match snapshot {
+                Some(snapshot) => self.engine.create(snapshot, &mut returned).await?,
+                None => container.id.clone(),
+            };
+            self.rollout
+                .changes
+                .borrow_mut()
+                .outdated
+                .insert(id.clone());
+            self.engine.start(&id).await?;
+            started.push(self.engine.inspect(&id).await?);
+        }
+        if started.is_empty() {
+            return Ok(());
+        }
+        self.begin(&services_of(&started), "wait until healthy");
+        self.await_health(&started, Patience::Restarts, self.deadline())
+            .await?;
+        for container in &started {
+            self.end_own_drain(container).await?;
+            self.end_holds(&[&container.service]).await?;
+        }
+        self.tolerate_unconfirmed(self.await_routes(&started).await)
+    }
+
+    fn with_outcome(&self, mut failure: Failure, undone: Result<String, Failure>) -> Failure {
+        self.end(if undone.is_ok() {
+            Ending::Done
+        } else {
+            Ending::Failed
+        });
+        let remedy = &mut failure.problem.remedy;
+        *remedy = match undone {
+            Ok(outcome) if remedy.is_empty() => outcome,
+            Ok(outcome) => format!("{outcome}; {remedy}"),
+            Err(second) => format!("the way back has failed too, so repeat the command: {second}"),
+        };
+        failure
+    }
+}
+
+fn is_in_the_way(new: &LocalContainer, old: &[Predecessor]) -> bool {
+    old.iter().any(|old| old.container.conflicts_with(new))
+}

@@ -1,0 +1,39 @@
+//! The gathering of the [`Changes`]. It changes nothing.
+
+use super::{
+    changes::Changes, effects::Engine as _, engine::DockerEngine, forecast, memory, neighbours,
+    record::Record, release::Release, snapshots,
+};
+use crate::{Failure, engine::store::Store, failure::engine_failure};
+
+/// `recreated` are the services that the user wants replaced in any case.
+pub async fn changes(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    recreated: &[String],
+) -> Result<Changes, Failure> {
+    let (docker, containers) = (&engine.docker, release.plan.containers);
+    let stored = async {
+        let snapshots = snapshots::list(docker, &engine.project).await?;
+        Ok((snapshots, Store::open(docker, &engine.project).await?))
+    };
+    let (mut changes, (snapshots, store)) =
+        tokio::try_join!(forecast::changes(engine, release), stored)?;
+    changes.record = Record::read(store.body(), &snapshots);
+    changes.snapshots = snapshots;
+    for container in containers {
+        if recreated.contains(&container.service) {
+            changes.outdated.insert(container.id.clone());
+        }
+        if let Some(listeners) = engine.listeners(container) {
+            changes.listeners.insert(container.id.clone(), listeners);
+        }
+    }
+    if !changes.outdated.is_empty() {
+        changes.memory = memory::measure(containers);
+        let found = neighbours::find(docker, release).await;
+        changes.neighbours =
+            found.map_err(|error| engine_failure("cannot inspect the networks", &error))?;
+    }
+    Ok(changes)
+}

@@ -1,0 +1,316 @@
+//! The execution of a deploy, on fakes and with a paused clock.
+
+mod fake;
+
+use std::{
+    cell::{Cell, RefCell},
+    num::NonZeroUsize,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, World, image};
+use super::*;
+use crate::{
+    Failure, FailureKind,
+    deploy::{changes::Changes, effects::Engine as _, release::Release, rollout::Rollout},
+};
+
+const WATCH: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+struct Run {
+    /// `None` after a kill.
+    outcome: Option<Result<(), Failure>>,
+    calls: Vec<&'static str>,
+    outages: BTreeSet<String>,
+    output: String,
+    world: World,
+}
+
+impl Run {
+    fn has_succeeded(&self) -> bool {
+        matches!(self.outcome, Some(Ok(())))
+    }
+
+    fn failure(&self) -> &Failure {
+        self.outcome.as_ref().unwrap().as_ref().unwrap_err()
+    }
+}
+
+async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>) -> Run {
+    let (fake, cluster) = (
+        Fake::new(world, project, fault),
+        cluster(&world.instances()),
+    );
+    let plan = Plan::new(
+        project,
+        project.services.keys().cloned().collect(),
+        None,
+        &cluster,
+        &world.containers,
+    );
+    let release = Release {
+        plan: &plan,
+        project,
+    };
+    let mut changes = Changes {
+        removes_orphans: true,
+        parallel: NonZeroUsize::new(10),
+        record: world.record.clone(),
+        snapshots: world.snapshots.clone(),
+        ..Changes::default()
+    };
+    for container in &world.containers {
+        let id = || container.id.clone();
+        changes
+            .outdated
+            .extend(fake.is_outdated(container).then(id));
+        changes
+            .listeners
+            .extend(fake.listeners(container).map(|listeners| (id(), listeners)));
+    }
+    let steps = release.steps(&mut changes);
+    let rollout = Rollout {
+        release,
+        engine: &fake,
+        agent: &fake,
+        progress: &fake,
+        changes: RefCell::new(changes),
+        timeout: Some(WATCH),
+        watch: Some(WATCH),
+        is_interrupted: &fake.is_interrupted,
+        is_unconfirmed: Cell::new(false),
+    };
+    let outcome = tokio::select! {
+        outcome = rollout.run(&steps) => Some(outcome),
+        () = fake.killed.notified() => None,
+    };
+    Run {
+        outcome,
+        calls: fake.calls.take(),
+        outages: fake.outages.take(),
+        output: fake.output.take(),
+        world: fake.world.take(),
+    }
+}
+
+fn with_image(services: &Value, image: &str) -> Project {
+    let mut services = services.clone();
+    for service in services.as_object_mut().unwrap().values_mut() {
+        service["image"] = image.into();
+    }
+    project(services)
+}
+
+async fn running(services: &Value) -> World {
+    let run = deploy(&World::default(), &with_image(services, "old"), None).await;
+    assert!(run.has_succeeded(), "{run:?}");
+    run.world
+}
+
+fn published() -> Value {
+    json!({ "ports": [{ "target": 80, "published": "80" }] })
+}
+
+/// The services before and after a release, for each kind of step. `former` is an earlier name of `web`.
+fn situations() -> Vec<(Value, Value)> {
+    let unchanged = [
+        json!({ "api": {} }),
+        json!({ "api": { "scale": 2, "deploy": { "update_config": { "parallelism": 1 } } } }),
+        json!({ "web": published() }),
+        json!({ "api": {}, "worker": {} }),
+        json!({ "web": {}, "worker": { "network_mode": "service:web", "depends_on": { "web": {} } } }),
+        json!({ "api": { "depends_on": { "job": { "condition": "service_completed_successfully" } } }, "job": {} }),
+    ];
+    let renamed = [
+        published(),
+        json!({ "container_name": "site", "expose": ["80"] }),
+    ];
+    let mut all: Vec<_> = unchanged
+        .map(|services| (services.clone(), services))
+        .into();
+    all.extend(renamed.map(|settings| (json!({ "former": settings }), json!({ "web": settings }))));
+    all.push((json!({ "api": { "scale": 2 } }), json!({ "api": {} })));
+    all
+}
+
+/// Whether each service has containers that get its calls, and all of them work.
+fn serves(world: &World, project: &Project) -> bool {
+    project
+        .services
+        .keys()
+        .filter(|name| !project.is_job(name))
+        .all(|name| {
+            let images = [world.serving(name), world.serving("former")].concat();
+            !images.is_empty()
+                && (name == "worker" || images.iter().all(|image| image == "old" || image == "new"))
+        })
+}
+
+/// Whether the containers are exactly those of the project, and nothing else is left.
+fn is_released(world: &World, project: &Project) -> bool {
+    let wanted: usize = project
+        .services
+        .values()
+        .map(|service| service.replicas())
+        .sum();
+    let is_current =
+        |container: &LocalContainer| project.services[&container.service].image == container.image;
+    serves(world, project)
+        && world.containers.len() == wanted
+        && world.containers.iter().all(is_current)
+        && world.snapshots.is_empty()
+        && world.record.unfinished.is_empty()
+}
+
+#[tokio::test(start_paused = true)]
+async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
+    for (before, after) in situations() {
+        let (world, earlier) = (running(&before).await, with_image(&before, "old"));
+        for release in ["new", HANGS] {
+            let (project, is_good) = (with_image(&after, release), release == "new");
+            let calls = deploy(&world, &project, None).await.calls;
+            let faults = (0..calls.len()).flat_map(|at| {
+                [Fault::Failure, Fault::Interruption, Fault::Kill].map(|fault| (fault, at))
+            });
+            let mut repaired = BTreeSet::new();
+            for (fault, at) in faults {
+                let run = deploy(&world, &project, Some((fault, at))).await;
+                let case = || {
+                    format!(
+                        "{after} {release}, {fault:?} at {at} {}:\n{}{:?}",
+                        calls[at], run.output, run.outcome
+                    )
+                };
+                // With a broken release, a failure may be one of the way back.
+                if fault == Fault::Interruption || (fault == Fault::Failure && is_good) {
+                    assert!(
+                        serves(&run.world, &project) && !run.outages.contains("api"),
+                        "{}",
+                        case()
+                    );
+                }
+                assert!(is_good || !run.has_succeeded(), "{}", case());
+
+                // Most calls change nothing, so many faults leave the same state.
+                if !repaired.insert(run.world.summary()) {
+                    continue;
+                }
+                let next = deploy(&run.world, &project, None).await;
+                let is_right = if is_good { is_released } else { serves };
+                assert!(
+                    next.has_succeeded() == is_good && is_right(&next.world, &project),
+                    "{}\n{next:?}",
+                    case()
+                );
+                let back = deploy(&run.world, &earlier, None).await;
+                assert!(
+                    back.has_succeeded() && is_released(&back.world, &earlier),
+                    "{}\nback: {back:?}",
+                    case()
+                );
+            }
+        }
+    }
+}
+
+/// Among the situations are a server with a pid file, and a renamed service with a `container_name`.
+#[tokio::test(start_paused = true)]
+async fn old_containers_return_after_a_crash() {
+    for (before, after) in situations() {
+        let world = running(&before).await;
+        let run = deploy(&world, &with_image(&after, CRASHES), None).await;
+        assert_eq!(run.failure().kind, FailureKind::Unhealthy);
+        for name in before.as_object().unwrap().keys() {
+            assert_eq!(run.world.serving(name), world.serving(name), "{run:?}");
+        }
+        assert!(run.world.snapshots.is_empty(), "{run:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_call_reaches_a_container_before_it_has_passed() {
+    let services = json!({ "api": {} });
+    let run = deploy(
+        &running(&services).await,
+        &with_image(&services, HANGS),
+        None,
+    )
+    .await;
+    assert!(run.outages.is_empty(), "{run:?}");
+    assert!(
+        run.failure()
+            .to_string()
+            .contains("it listens at port 9404, but"),
+        "{run:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_with_data_returns_only_on_request() {
+    for (action, serving, advice) in [
+        ("pause", ERRS, "failure_action: rollback"),
+        ("rollback", "old", "the old db serves again"),
+    ] {
+        let services = json!({ "db": {
+            "volumes": [{ "type": "volume", "source": "rows" }],
+            "deploy": { "update_config": { "failure_action": action } },
+        } });
+        let mut world = running(&services).await;
+        for _repetition in 0..2 {
+            let run = deploy(&world, &with_image(&services, ERRS), None).await;
+            assert!(run.failure().to_string().contains(advice), "{run:?}");
+            assert_eq!(run.world.serving("db"), [serving]);
+            world = run.world;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_that_cannot_be_saved_serves_on() {
+    let services = json!({ "web": published() });
+    let mut world = running(&services).await;
+    world.containers[0].image_id = "lost".into();
+    let run = deploy(&world, &with_image(&services, "new"), None).await;
+    assert!(
+        run.failure()
+            .to_string()
+            .contains("`docker stop web-1` first"),
+        "{run:?}"
+    );
+    assert!(run.outages.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_first_start_fails_again() {
+    let project = with_image(&json!({ "web": published() }), HANGS);
+    let first = deploy(&World::default(), &project, None).await;
+    let second = deploy(&first.world, &project, None).await;
+    assert_eq!(first.failure().to_string(), second.failure().to_string());
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_of_an_operator_outlasts_a_failed_release() {
+    let services = json!({ "api": {} });
+    let mut world = running(&services).await;
+    world.drained.insert(world.containers[0].id.clone());
+    let run = deploy(&world, &with_image(&services, CRASHES), None).await;
+    assert_eq!(run.world.drained, world.drained);
+}
+
+#[tokio::test(start_paused = true)]
+async fn independent_services_share_their_watch_and_fail_by_themselves() {
+    let services = json!({ "a": {}, "b": {}, "c": {}, "worker": {} });
+    let world = running(&services).await;
+    assert!(world.record.is_portless("worker") && !world.record.is_portless("a"));
+    let mut project = with_image(&services, "new");
+    project.services.get_mut("b").unwrap().image = Some(CRASHES.into());
+    let start = Instant::now();
+    let run = deploy(&world, &project, None).await;
+    assert!(start.elapsed() < 2 * WATCH);
+    let images: Vec<_> = run.world.containers.iter().map(image).collect();
+    assert_eq!(images, ["old", "new", "new", "new"]);
+    assert_eq!(run.output.matches("no calls seen").count(), 2);
+}

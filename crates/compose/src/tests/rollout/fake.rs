@@ -1,0 +1,509 @@
+//! An engine and an agent in memory, with one fault at a chosen call.
+//!
+//! A program keeps a pid file while it runs, and does not start beside one. Its image says what else it does.
+
+use std::{
+    cell::{Cell, RefCell, RefMut},
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    net::SocketAddr,
+    time::Duration,
+};
+
+use catalog::Timestamp;
+use docker::ContainerState;
+use documents::{Commanded, Instance, Turn, TurnOutcome, WaitOutcome, Waited};
+use serde_json::json;
+use tokio::{sync::Notify, task::yield_now, time::Instant};
+
+use crate::{
+    Failure,
+    deploy::{
+        effects::{Agent, Calls, Check, Ending, Engine, Existing, Progress},
+        record::Record,
+        snapshots::Snapshot,
+    },
+    project::{ComposeService, Project, container::LocalContainer},
+};
+
+pub(super) const CRASHES: &str = "crashes";
+/// It opens only a side port.
+pub(super) const HANGS: &str = "hangs";
+/// It answers each call with an error.
+pub(super) const ERRS: &str = "errs";
+const HOLD_TIME: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Failure,
+    Interruption,
+    Kill,
+}
+
+/// All that outlasts a command.
+#[derive(Debug, Clone, Default)]
+pub(super) struct World {
+    pub(super) containers: Vec<LocalContainer>,
+    pub(super) snapshots: Vec<Snapshot>,
+    pub(super) record: Record,
+    pub(super) drained: BTreeSet<String>,
+    with_pid_file: BTreeSet<String>,
+    /// By service: the exempt IDs, and the end.
+    holds: BTreeMap<String, (Vec<String>, Instant)>,
+    created: usize,
+}
+
+/// The world during one command.
+pub(super) struct Fake<'a> {
+    pub(super) project: &'a Project,
+    pub(super) world: RefCell<World>,
+    pub(super) fault: Option<(Fault, usize)>,
+    pub(super) calls: RefCell<Vec<&'static str>>,
+    pub(super) is_interrupted: Cell<bool>,
+    pub(super) killed: Notify,
+    /// The services that could not answer every call at some moment.
+    pub(super) outages: RefCell<BTreeSet<String>>,
+    pub(super) output: RefCell<String>,
+}
+
+pub(super) fn image(container: &LocalContainer) -> &str {
+    container.image.as_deref().unwrap()
+}
+
+impl World {
+    fn of(&self, service: &str) -> Vec<LocalContainer> {
+        self.containers
+            .iter()
+            .filter(|container| container.service == service)
+            .cloned()
+            .collect()
+    }
+
+    /// The images of the containers that get the calls of a service.
+    pub(super) fn serving(&self, service: &str) -> Vec<String> {
+        let mut routed = self.of(service);
+        routed.retain(|container| container.is_up() && !self.drained.contains(&container.id));
+        if let Some((exempt, end)) = self.holds.get(&format!("shop/{service}"))
+            && Instant::now() < *end
+            && routed
+                .iter()
+                .any(|container| exempt.contains(&container.id))
+        {
+            routed.retain(|container| exempt.contains(&container.id));
+        }
+        routed
+            .iter()
+            .map(|container| image(container).to_owned())
+            .collect()
+    }
+
+    pub(super) fn instances(&self) -> Vec<Instance> {
+        let running = self.containers.iter().filter(|container| container.is_up());
+        let instance = |container: &LocalContainer| Instance {
+            id: container.id.clone(),
+            name: format!("shop/{}", container.service),
+            hostname: "here".into(),
+            status: if self.drained.contains(&container.id) {
+                "Draining"
+            } else {
+                "Alive"
+            }
+            .into(),
+            ..Instance::default()
+        };
+        running.map(instance).collect()
+    }
+
+    pub(super) fn summary(&self) -> String {
+        let containers: Vec<_> = self
+            .containers
+            .iter()
+            .map(|container| (&container.id, &container.image, &container.status))
+            .collect();
+        let counts = [self.snapshots.len(), self.holds.len()];
+        format!(
+            "{containers:?} {counts:?} {:?} {:?}",
+            self.drained, self.record
+        )
+    }
+
+    fn get(&mut self, id: &str) -> Result<&mut LocalContainer, Failure> {
+        let found = self
+            .containers
+            .iter_mut()
+            .find(|container| container.id == id);
+        found.ok_or_else(|| Failure::no("no such container"))
+    }
+
+    fn create(&mut self, settings: LocalContainer) -> Result<String, Failure> {
+        if self
+            .containers
+            .iter()
+            .any(|other| other.name == settings.name)
+        {
+            return Err(Failure::no("the name is in use"));
+        }
+        self.created += 1;
+        let id = self.created.to_string();
+        self.containers.push(LocalContainer {
+            id: id.clone(),
+            is_running: false,
+            status: ContainerState::Created,
+            last_run: None,
+            ..settings
+        });
+        Ok(id)
+    }
+
+    fn start(&mut self, id: &str) -> Result<(), Failure> {
+        let own = self.get(id)?.clone();
+        if own.is_up() {
+            return Ok(());
+        }
+        let has_port = |other: &LocalContainer| other.is_up() && other.host_ports == own.host_ports;
+        if !own.host_ports.is_empty() && self.containers.iter().any(has_port) {
+            return Err(Failure::no("the port is in use"));
+        }
+        let runs = image(&own) != CRASHES && self.with_pid_file.insert(own.id);
+        let container = self.get(id)?;
+        container.is_running = runs;
+        container.status = if runs {
+            ContainerState::Running
+        } else {
+            ContainerState::Exited
+        };
+        container.exit_code = (!runs).into();
+        container.last_run = Some(Timestamp::EPOCH);
+        Ok(())
+    }
+
+    fn stop(&mut self, id: &str) -> Result<(), Failure> {
+        self.with_pid_file.remove(id);
+        self.drained.remove(id);
+        let container = self.get(id)?;
+        container.is_running = false;
+        container.status = ContainerState::Exited;
+        Ok(())
+    }
+}
+
+impl<'a> Fake<'a> {
+    pub(super) fn new(world: &World, project: &'a Project, fault: Option<(Fault, usize)>) -> Self {
+        Self {
+            project,
+            world: RefCell::new(world.clone()),
+            fault,
+            calls: RefCell::default(),
+            is_interrupted: Cell::new(false),
+            killed: Notify::new(),
+            outages: RefCell::default(),
+            output: RefCell::default(),
+        }
+    }
+
+    pub(super) fn is_outdated(&self, container: &LocalContainer) -> bool {
+        self.project
+            .services
+            .get(&container.service)
+            .is_some_and(|service| service.image != container.image)
+    }
+
+    async fn call(&self, name: &'static str) -> Result<RefMut<'_, World>, Failure> {
+        // Tasks that run together take turns.
+        yield_now().await;
+        for service in self.project.services.keys() {
+            let serving = self.world.borrow().serving(service);
+            if serving.is_empty() || serving.iter().any(|image| image == HANGS) {
+                self.outages.borrow_mut().insert(service.clone());
+            }
+        }
+        let number = self.calls.borrow().len();
+        self.calls.borrow_mut().push(name);
+        match self.fault {
+            Some((Fault::Failure, at)) if number == at => return Err(Failure::no(name)),
+            Some((Fault::Interruption, at)) if number == at => self.is_interrupted.set(true),
+            Some((Fault::Kill, at)) if number >= at => {
+                self.killed.notify_one();
+                pending::<()>().await;
+            }
+            _ => {}
+        }
+        Ok(self.world.borrow_mut())
+    }
+
+    /// Compose continues the numbers of the `present` containers.
+    fn settings(&self, name: &str, present: &[LocalContainer]) -> LocalContainer {
+        let service = &self.project.services[name];
+        let numbers = present
+            .iter()
+            .filter_map(|other| other.name.rsplit('-').next()?.parse::<u32>().ok());
+        let number = numbers.max().unwrap_or(0) + 1;
+        LocalContainer {
+            name: service
+                .container_name
+                .clone()
+                .unwrap_or_else(|| format!("{name}-{number}")),
+            service: name.to_owned(),
+            image: service.image.clone(),
+            has_labels: true,
+            exposed: [80].into(),
+            host_ports: service
+                .ports
+                .iter()
+                .map(|port| port.published.clone())
+                .collect(),
+            ..LocalContainer::default()
+        }
+    }
+}
+
+impl Engine for Fake<'_> {
+    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure> {
+        Ok(self.call("containers").await?.of(service))
+    }
+
+    async fn inspect(&self, id: &str) -> Result<LocalContainer, Failure> {
+        self.call("inspect").await?.get(id).cloned()
+    }
+
+    fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>> {
+        let ports: &[u16] = match (container.service.as_str(), image(container)) {
+            ("worker", _) => &[],
+            (_, HANGS) => &[9404],
+            _ => &[80, 9404],
+        };
+        container
+            .is_up()
+            .then(|| ports.iter().map(|port| ([0; 4], *port).into()).collect())
+    }
+
+    async fn last_lines(&self, _: &str) -> Vec<String> {
+        Vec::new()
+    }
+
+    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Failure> {
+        for name in services {
+            let goes = |container: &LocalContainer| {
+                existing == Existing::ReplaceAll
+                    || (existing == Existing::ReplaceOutdated && self.is_outdated(container))
+            };
+            let wanted = match existing {
+                Existing::ScaleTo(count) => count,
+                _ => self.project.services[*name].replicas(),
+            };
+            let mut world = self.call("up: create").await?;
+            world
+                .containers
+                .retain(|container| container.service != *name || !goes(container));
+            while world.of(name).len() < wanted {
+                let settings = self.settings(name, &world.of(name));
+                world.create(settings)?;
+            }
+        }
+        for name in services {
+            let mut world = self.call("up: start").await?;
+            for container in world.of(name) {
+                world.start(&container.id)?;
+                if self.project.is_job(name) {
+                    world.stop(&container.id)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn start(&self, id: &str) -> Result<(), Failure> {
+        self.call("start").await?.start(id)
+    }
+
+    async fn stop(
+        &self,
+        container: &LocalContainer,
+        _: Option<&ComposeService>,
+    ) -> Result<(), Failure> {
+        let mut world = self.call("stop").await?;
+        if !world.drained.contains(&container.id) {
+            self.outages.borrow_mut().insert(container.service.clone());
+        }
+        world.stop(&container.id)
+    }
+
+    async fn remove(&self, id: &str) -> Result<(), Failure> {
+        self.call("remove")
+            .await?
+            .containers
+            .retain(|container| container.id != id);
+        Ok(())
+    }
+
+    async fn has_image_of(&self, container: &LocalContainer) -> bool {
+        container.image_id != "lost"
+    }
+
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure> {
+        if !self.has_image_of(container).await {
+            return Err(Failure::no("the image is lost"));
+        }
+        let mut world = self.call("save").await?;
+        let snapshot = Snapshot {
+            container: world.get(&container.id)?.clone(),
+            image: container.id.clone(),
+            description: json!({ "pid_file": world.with_pid_file.contains(&container.id) }),
+        };
+        world
+            .snapshots
+            .retain(|other| other.image != snapshot.image);
+        world.snapshots.push(snapshot.clone());
+        Ok(snapshot)
+    }
+
+    async fn create(
+        &self,
+        snapshot: &Snapshot,
+        _: &mut BTreeMap<String, String>,
+    ) -> Result<String, Failure> {
+        let mut world = self.call("create").await?;
+        assert!(
+            world
+                .snapshots
+                .iter()
+                .any(|other| other.image == snapshot.image)
+        );
+        let id = world.create(snapshot.container.clone())?;
+        if snapshot.description["pid_file"] == true {
+            world.with_pid_file.insert(id.clone());
+        }
+        Ok(id)
+    }
+
+    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+        self.call("discard")
+            .await?
+            .snapshots
+            .retain(|other| other.image != snapshot.image);
+        Ok(())
+    }
+
+    async fn store(&self, record: &Record) -> Result<(), Failure> {
+        self.call("store").await?.record = record.clone();
+        Ok(())
+    }
+}
+
+impl Agent for Fake<'_> {
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure> {
+        let mut instances = self.call("instances").await?.instances();
+        instances.retain(|instance| instance.name == service);
+        Ok(instances)
+    }
+
+    async fn check(&self, id: &str) -> Result<Check, Failure> {
+        let listeners = self.listeners(self.call("check").await?.get(id)?);
+        Ok(if listeners.unwrap_or_default().is_empty() {
+            Check::Fails("refused".into())
+        } else {
+            Check::Passes
+        })
+    }
+
+    /// No fault here: a release that errs passes without these figures.
+    async fn calls(&self, _: &str) -> Result<Vec<Calls>, Failure> {
+        let world = self.world.borrow();
+        let erring = world
+            .containers
+            .iter()
+            .filter(|container| image(container) == ERRS);
+        Ok(erring
+            .map(|container| Calls {
+                id: container.id.clone(),
+                total: 5,
+                errors: 5,
+                error_share: Some(1.0),
+                is_failing: true,
+            })
+            .collect())
+    }
+
+    async fn called_ports(&self, _: &str, _: &str) -> Result<BTreeSet<u16>, Failure> {
+        self.call("called_ports").await.map(|_| BTreeSet::new())
+    }
+
+    async fn drain(
+        &self,
+        id: &str,
+        _: Duration,
+        _: Duration,
+        _: Duration,
+    ) -> Result<Commanded, Failure> {
+        self.call("drain").await?.drained.insert(id.to_owned());
+        Ok(serde_json::from_value(
+            json!({ "id": id, "name": "", "hostname": "here", "status": "Draining" }),
+        )
+        .unwrap())
+    }
+
+    async fn undrain(&self, id: &str) -> Result<(), Failure> {
+        self.call("undrain").await?.drained.remove(id);
+        Ok(())
+    }
+
+    async fn wait(&self, id: &str, _: Duration) -> Result<Waited, Failure> {
+        let passes = matches!(self.check(id).await?, Check::Passes);
+        Ok(Waited {
+            outcome: if passes {
+                WaitOutcome::Confirmed
+            } else {
+                WaitOutcome::Unhealthy
+            },
+            instances: Vec::new(),
+            hosts: Vec::new(),
+            unconfirmed: Vec::new(),
+            not_asked: Vec::new(),
+        })
+    }
+
+    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure> {
+        let exempt = except.iter().map(ToString::to_string).collect();
+        self.call("hold")
+            .await?
+            .holds
+            .insert(service.to_owned(), (exempt, Instant::now() + HOLD_TIME));
+        Ok(())
+    }
+
+    async fn end_hold(&self, service: &str) -> Result<(), Failure> {
+        self.call("end_hold").await?.holds.remove(service);
+        Ok(())
+    }
+
+    async fn take_turn(&self, _: &str) -> Result<Turn, Failure> {
+        self.call("take_turn").await.map(|_| Turn {
+            outcome: TurnOutcome::Granted,
+            reason: None,
+        })
+    }
+
+    async fn end_turn(&self, _: &str) -> Result<(), Failure> {
+        self.call("end_turn").await.map(drop)
+    }
+}
+
+impl Progress for Fake<'_> {
+    fn begin(&self, _: usize, subject: &str, action: &str) {
+        self.warn(&format!("{subject}: {action}"));
+    }
+
+    fn detail(&self, _: usize, _: &str) {}
+
+    fn end(&self, _: usize, ending: Ending<'_>) {
+        if let Ending::Inconclusive(reason) = ending {
+            self.warn(reason);
+        }
+    }
+
+    fn warn(&self, text: &str) {
+        self.output.borrow_mut().extend([text, "\n"]);
+    }
+
+    fn show_log(&self, _: &str, _: &[String]) {}
+}
