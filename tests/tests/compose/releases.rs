@@ -54,6 +54,11 @@ fn engines(lab: &Lab) -> [Engine; 2] {
         Engine::start(lab, lab.host(0), "one"),
         Engine::start_newest(lab, lab.host(1), "two"),
     ];
+    import_app(lab, &engines);
+    engines
+}
+
+fn import_app(lab: &Lab, engines: &[Engine]) {
     let (busybox, backend) = (
         require("busybox"),
         Path::new(env!("CARGO_BIN_EXE_lab-backend")),
@@ -64,10 +69,9 @@ fn engines(lab: &Lab) -> [Engine; 2] {
         (backend, "lab-backend"),
     ];
     let image = Image::of_files(lab, &files);
-    for engine in &engines {
+    for engine in engines {
         engine.import(&image, "lab/app:1", &["ENV PATH=/bin"]);
     }
-    engines
 }
 
 fn projects<'lab>(lab: &'lab Lab, engines: &[Engine]) -> [ProjectDirectory<'lab>; 2] {
@@ -266,4 +270,109 @@ fn hosts_take_turns_and_interrupted_releases_are_undone_or_repaired() {
         &one.types("API=2 sidecar deploy --recreate api --dry-run"),
         &["replace api"],
     );
+}
+
+/// Runs a test on one host, in a project whose file it writes.
+fn on_one_host(test: impl FnOnce(&ProjectDirectory<'_>)) {
+    let lab = Lab::new(&["one"]);
+    let engines = [Engine::start_newest(&lab, lab.host(0), "one")];
+    import_app(&lab, &engines);
+    let _agents = agents(&lab, &engines);
+    test(&ProjectDirectory::new(&lab, 0, &engines[0], "shop"));
+}
+
+/// A server that answers with `$V`, or crashes if that is `bad`.
+fn server(name: &str, settings: &str) -> String {
+    format!(
+        "services:
+  {name}: {{ image: lab/app:1, command: [sh, -c, '[ $V != bad ] && exec /lab-backend 0.0.0.0:80 $V'], stop_signal: KILL, {settings} }}
+"
+    )
+}
+
+#[test]
+fn published_port_passes_to_an_ingress_and_a_renamed_service_or_returns() {
+    on_one_host(|shop| {
+        let answer = || shop.types("busybox wget -qO- http://127.0.0.1:8080/");
+        let settings =
+            "container_name: site, ports: ['8080:80'], labels: [SidecarIngress=$INGRESS]";
+        shop.write("compose.yaml", &server("web", settings));
+        shop.types("V=first sidecar deploy web --watch 0s");
+        let mut serving = "first";
+        for (name, ingress, release) in [
+            ("web", true, "added"),
+            ("web", false, "removed"),
+            ("front", false, "renamed"),
+        ] {
+            shop.write("compose.yaml", &server(name, settings));
+            let deploy =
+                format!("INGRESS={ingress} sidecar deploy {name} --remove-orphans --watch 0s");
+            assert_says(&ends(shop, &format!("V=bad {deploy}"), 6), &[" again"]);
+            assert_says(&answer(), &[serving]);
+            shop.types(&format!("V={release} {deploy}"));
+            assert_says(&answer(), &[release]);
+            serving = release;
+        }
+        assert_eq!(shop.types("docker images -q 'sidecar-previous/*'"), "");
+    });
+}
+
+#[test]
+fn rollback_keeps_the_data_and_flags_decide_on_jobs_and_pulls() {
+    on_one_host(|shop| {
+        let settings = "volumes: [/uploads], deploy: { update_config: { failure_action: rollback } }, expose: ['80'], \
+                        depends_on: { migrate: { condition: service_completed_successfully } }";
+        let job = "  migrate: { image: '127.0.0.1:1/app:1', pull_policy: missing, command: [sh, -c, '[ $V != older ]'] }";
+        shop.write("compose.yaml", &(server("web", settings) + job));
+        shop.types("docker tag lab/app:1 127.0.0.1:1/app:1; V=first sidecar deploy web --watch 0s");
+        shop.types("docker exec shop-web-1 busybox touch /uploads/photo");
+        assert_says(
+            &shop.types("V=first sidecar deploy --recreate migrate"),
+            &["migrate: run"],
+        );
+        assert_says(
+            &ends(shop, "V=first sidecar deploy --pull", 1),
+            &["cannot pull the images"],
+        );
+
+        assert_says(
+            &ends(shop, "V=bad sidecar deploy", 6),
+            &["the old web serves again"],
+        );
+        assert_says(&ends(shop, "V=older sidecar deploy", 6), &["add --no-jobs"]);
+        shop.types("V=older sidecar deploy --no-jobs --watch 0s");
+        assert_eq!(
+            shop.types("docker exec shop-web-1 busybox ls /uploads"),
+            "photo"
+        );
+    });
+}
+
+#[test]
+fn container_of_another_project_keeps_the_address_or_is_named() {
+    on_one_host(|shop| {
+        let settings = "expose: ['80'], deploy: { update_config: { order: start-first } }";
+        shop.write("compose.yaml", &server("app", "expose: ['80']"));
+        shop.types("V=first sidecar deploy app --watch 0s");
+        shop.types("docker run -d --name entrance --network shop_default --stop-signal KILL lab/app:1 busybox sleep 999");
+        let address = shop.types(
+            "docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' shop-app-1",
+        );
+        assert_says(
+            &shop.types("V=second sidecar deploy --watch 1s"),
+            &["stops first: entrance is outside", "no calls seen"],
+        );
+        assert_says(
+            &shop.types(&format!(
+                "docker exec entrance busybox wget -qO- http://{address}/"
+            )),
+            &["second"],
+        );
+
+        shop.write("compose.yaml", &server("app", settings));
+        assert_says(
+            &shop.types("V=third sidecar deploy --watch 0s"),
+            &["app has a new address; restart entrance"],
+        );
+    });
 }

@@ -1,9 +1,14 @@
 //! Decisions on the home of a database.
 
 use catalog::HomeReason;
+use docker::ContainerState;
 use documents::{Home, Homes};
 
 use super::*;
+use crate::deploy::{
+    changes::Changes,
+    release::{Release, Step},
+};
 
 /// A project whose database has data on this host, or none.
 fn shop(is_filled: bool) -> Project {
@@ -197,5 +202,37 @@ fn only_a_service_that_starts_without_data_has_an_empty_mount() {
         }];
         let plan = Plan::new(project, names("db"), None, &cluster, &containers);
         assert_eq!(plan.empty_mount("db").is_some(), expected);
+    }
+}
+
+#[test]
+fn job_runs_again_once_its_data_has_another_home() {
+    let project = project(json!({
+        "db": { "volumes": [{ "type": "volume", "source": "rows" }], "scale": 0 },
+        "web": { "depends_on": { "migrate": { "condition": "service_completed_successfully" } }, "scale": 0 },
+        "migrate": {},
+    }));
+    let containers = [LocalContainer {
+        service: "migrate".into(),
+        status: ContainerState::Exited,
+        last_run: "2026-01-02T00:00:00Z".parse().ok(),
+        ..LocalContainer::default()
+    }];
+    for (reason, day, runs) in [
+        (HomeReason::Restore, 3, true),
+        (HomeReason::Restore, 1, false),
+        (HomeReason::FirstStart, 3, false),
+    ] {
+        let cluster = with_home("there", Some("Alive"), |home| {
+            home.reason = reason;
+            home.since = format!("2026-01-0{day}T00:00:00Z");
+        });
+        let plan = Plan::new(&project, names("web"), None, &cluster, &containers);
+        let steps = Release {
+            plan: &plan,
+            project: &project,
+        }
+        .steps(&mut Changes::default());
+        assert_eq!(steps == [Step::Job("migrate")], runs, "{reason:?} {day}");
     }
 }
