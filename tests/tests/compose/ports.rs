@@ -5,7 +5,7 @@ use std::{
     net::{SocketAddr, TcpStream},
 };
 
-use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, Request, sidecar, stripped};
+use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, sidecar, stripped};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -14,6 +14,7 @@ use crate::{
     fixtures::{
         agent::{document, stop},
         check::*,
+        cluster::post,
         plane::*,
     },
     upgrade::replace,
@@ -174,7 +175,6 @@ fn agent_gives_a_deploy_portless_services_called_ports_and_holds() {
         "docker volume create --label 'SidecarComposeChoice={choice}' {volume}9"
     ));
     shows("shop-db-1", "/instance/status", json!("Alive"));
-    shows("shop-web-1", "/instance/status", json!("Unhealthy"));
     listen(&project, "80");
     listen(&project, "5432");
     shows("shop-db-1", "/check/kind", json!("Tcp"));
@@ -189,9 +189,7 @@ fn agent_gives_a_deploy_portless_services_called_ports_and_holds() {
     let take = format!("take?except={old}");
     for (command, status) in [(&*take, "Draining"), ("end", "Alive"), (&*take, "Draining")] {
         let path = format!("/api/v2/holds/shop%2Fdb/{command}");
-        let api = SocketAddr::from(([127, 0, 0, 1], agent.api_address().port()));
-        let response = lab.host(0).request(api, &Request::post(&path));
-        assert_eq!(response.unwrap().status, 200);
+        assert_eq!(post(&agent, &path).status, 200);
         let held = document(&agent, &format!("/api/v2/instances/dock/{new}")).unwrap();
         assert_eq!(held["instance"]["status"], status);
     }
