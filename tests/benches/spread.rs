@@ -1,6 +1,7 @@
 //! Random Compose projects on one host and on two: `cargo bench -p blackbox --bench spread`. See `blackbox::spread`.
 //!
-//! The defaults are `SPREAD_SEED=1` for the first seed, and `SPREAD_SEEDS=50` for their number.
+//! The defaults are `SPREAD_SEED=1` for the first seed, and `SPREAD_SEEDS=50` for their number. `SPREAD_COMPOSE` is the absolute
+//! path of a directory with a further `docker-compose`, such as version 5, for every third seed.
 
 #[cfg(target_os = "linux")]
 fn main() {
@@ -8,7 +9,7 @@ fn main() {
 
     const SEEDS: u64 = 50;
     let program = env!("CARGO_BIN_EXE_lab-spread").as_ref();
-    spread::compare(&Lab::alone(&spread::HOSTS), program, SEEDS);
+    spread::compare(Lab::alone, program, SEEDS);
 }
 
 #[cfg(not(target_os = "linux"))]

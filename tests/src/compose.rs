@@ -49,6 +49,18 @@ impl<'lab> ProjectDirectory<'lab> {
         }
     }
 
+    /// Replaces the plugins of its `docker` with these programs.
+    pub(crate) fn use_plugins(&self, programs: &[&Path]) {
+        let plugins = self.path.with_file_name("cli-plugins");
+        // Of a link, this removes only the link.
+        fs::remove_dir_all(&plugins).expect("the lab's directory is writable");
+        fs::create_dir(&plugins).expect("the lab's directory is writable");
+        for program in programs {
+            let name = program.file_name().expect("a program has a name");
+            symlink(program, plugins.join(name)).expect("the lab's directory is writable");
+        }
+    }
+
     /// Its path.
     pub fn path(&self) -> &Path {
         &self.path

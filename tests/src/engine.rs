@@ -44,6 +44,9 @@ while :; do
 done
 "#;
 
+/// The option of dockerd for the containerd image store, which is the default from Docker 29 on.
+pub(crate) const CONTAINERD_STORE: &str = "--feature=containerd-snapshotter=true";
+
 /// A running Docker engine.
 #[derive(Debug)]
 pub struct Engine {
@@ -77,11 +80,16 @@ impl Engine {
     /// # Panics
     /// As [`Engine::start`], and when that engine cannot be fetched.
     pub fn start_newest(lab: &Lab, host: &Host, page: &str) -> Self {
+        Self::launch_newest(lab, host, &[]).with_page(lab, page)
+    }
+
+    /// Starts that engine without any image, and does not wait for it.
+    pub(crate) fn launch_newest(lab: &Lab, host: &Host, options: &[&str]) -> Self {
         let programs = newest_programs();
         let path = format!("PATH={}:{}", programs.display(), tools::search_path());
-        let mut engine = Self::launch_program(lab, host, &["env", &path, "dockerd"], &[]);
+        let mut engine = Self::launch_program(lab, host, &["env", &path, "dockerd"], options);
         engine.client = programs.join("docker");
-        engine.with_page(lab, page)
+        engine
     }
 
     /// Waits for the engine, and imports [`IMAGE`].
@@ -126,11 +134,16 @@ impl Engine {
             "--pidfile",
             &pid,
         ];
+        let driver = if options.contains(&CONTAINERD_STORE) {
+            "overlayfs"
+        } else {
+            "overlay2"
+        };
         let settings = [
             "--host",
             &url,
             "--storage-driver",
-            "overlay2",
+            driver,
             "--cgroup-parent",
             &group,
         ];
@@ -475,8 +488,13 @@ fn directory(lab: &Lab, host: &Host) -> PathBuf {
 
 /// Fetches the programs of `tests/scripts/newest-docker`, and returns their directory.
 pub(crate) fn newest_programs() -> PathBuf {
-    let programs = std::env::temp_dir().join("sidecar-tests/docker");
-    let script = crate::project().join("tests/scripts/newest-docker");
+    fetched("newest-docker", "docker")
+}
+
+/// Lets a script of `tests/scripts` fill a directory, as `tests/scripts/install` does, and returns its path.
+pub(crate) fn fetched(script: &str, directory: &str) -> PathBuf {
+    let programs = std::env::temp_dir().join("sidecar-tests").join(directory);
+    let script = crate::project().join("tests/scripts").join(script);
     tools::run(&[
         "env",
         &script.display().to_string(),

@@ -2,11 +2,19 @@
 //!
 //! | arguments | effect |
 //! |---|---|
-//! | `serve NAME PORT…` | answers each connection with its identity: the name, and the variable `BUILD` of its image |
+//! | `serve NAME PORT…` | prints `ready`, and answers each connection with its identity: `NAME/$BUILD#$IMAGE_RELEASE.$FILE_RELEASE` |
+//! | `check PORT…` | fails unless these ports of its container answer |
 //! | `ask NAME HOST:PORT…` | prints its identity, and `HOST:PORT ANSWER at ADDRESS` for each address that answers |
+//!
+//! | variable | effect on `serve` |
+//! |---|---|
+//! | `SIDE_PORT` | opens this port some time before the others |
+//! | `PID_FILE` | does not start if this file exists, and removes it at SIGTERM |
+//! | `FAULT=NAME:KIND` | breaks the server of that name: `Crash`, `OnlySidePort` or `WrongPort` |
 
 use std::{
     env,
+    fs::{self, File},
     io::{
         self,
         ErrorKind::{TimedOut, WouldBlock},
@@ -17,13 +25,23 @@ use std::{
     time::Duration,
 };
 
+use tokio::signal::unix::{SignalKind, signal};
+
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which only the side port is open.
+const WARM_UP: Duration = Duration::from_millis(500);
+/// The side port of a broken release whose predecessor had none.
+const NEW_SIDE_PORT: &str = "9101";
+const WRONG_PORT: &str = "3000";
 
 fn main() -> io::Result<()> {
     let arguments = Vec::from_iter(env::args().skip(1));
-    let identity = |name| format!("{name}/{}", env::var("BUILD").unwrap_or_default());
     match &arguments[..] {
-        [command, name, ports @ ..] if command == "serve" => serve(&identity(name), ports),
+        [command, name, ports @ ..] if command == "serve" => serve(name, ports),
+        [command, ports @ ..] if command == "check" => ports.iter().try_for_each(|port| {
+            let port = port.parse().map_err(io::Error::other)?;
+            answer_of((Ipv4Addr::LOCALHOST, port).into()).map(drop)
+        }),
         [command, name, targets @ ..] if command == "ask" => {
             thread::scope(|scope| {
                 for target in targets {
@@ -36,23 +54,55 @@ fn main() -> io::Result<()> {
     }
 }
 
-fn serve(identity: &str, ports: &[String]) -> io::Result<()> {
-    for port in ports {
-        let port: u16 = port.parse().map_err(io::Error::other)?;
-        let (listener, identity) = (
-            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?,
-            identity.to_owned(),
-        );
-        thread::spawn(move || {
-            for mut client in listener.incoming().flatten() {
-                // A health check hangs up at once.
-                let _ = client.write_all(identity.as_bytes());
-            }
-        });
+fn identity(name: &str) -> String {
+    let [build, image, file] = ["BUILD", "IMAGE_RELEASE", "FILE_RELEASE"]
+        .map(|variable| env::var(variable).unwrap_or_else(|_| "0".to_owned()));
+    format!("{name}/{build}#{image}.{file}")
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn serve(name: &str, ports: &[String]) -> io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let pid_file = env::var_os("PID_FILE");
+    if let Some(path) = &pid_file {
+        let mut file = File::create_new(path)
+            .map_err(|error| io::Error::other(format!("pid file {path:?}: {error}")))?;
+        writeln!(file, "{}", std::process::id())?;
     }
-    loop {
-        thread::park();
+    writeln!(io::stdout(), "starting")?;
+    open_ports(name, ports)?;
+    writeln!(io::stdout(), "ready")?;
+    terminate.recv().await;
+    pid_file.map_or(Ok(()), fs::remove_file)
+}
+
+fn open_ports(name: &str, ports: &[String]) -> io::Result<()> {
+    let fault = env::var("FAULT").unwrap_or_default();
+    let side_port = env::var("SIDE_PORT").ok();
+    if let Some(port) = &side_port {
+        listen(name, port)?;
+        thread::sleep(WARM_UP);
     }
+    match fault.strip_prefix(&format!("{name}:")) {
+        None => ports.iter().try_for_each(|port| listen(name, port)),
+        Some("OnlySidePort") if side_port.is_some() => Ok(()),
+        Some("OnlySidePort") => listen(name, NEW_SIDE_PORT),
+        Some("WrongPort") => listen(name, WRONG_PORT),
+        Some(kind) => Err(io::Error::other(kind)),
+    }
+}
+
+fn listen(name: &str, port: &str) -> io::Result<()> {
+    let port: u16 = port.parse().map_err(io::Error::other)?;
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?;
+    let identity = identity(name);
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            // A health check hangs up at once.
+            let _ = client.write_all(identity.as_bytes());
+        }
+    });
+    Ok(())
 }
 
 #[allow(

@@ -246,7 +246,7 @@ impl Schedule {
 }
 
 /// SplitMix64. No update of a library changes the meaning of a seed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {

@@ -7,9 +7,13 @@
 //! | a new or removed service | the same, without that exception for containers with data |
 //! | a change | the names of other services keep their addresses, unless the command has said otherwise |
 //! | the last change | a tool runs its own program, or names a host on which it does |
+//!
+//! Then `releases` runs `sidecar deploy` on the two hosts. `versions` chooses Compose and the image store.
 
 mod project;
+mod releases;
 mod site;
+mod versions;
 
 use std::{
     collections::BTreeSet,
@@ -20,20 +24,49 @@ use std::{
 };
 
 use self::{
-    project::{Change, POOL, Project},
+    project::{Change, POOL, PROGRAM, Project},
     site::{Programs, Site},
+    versions::{Plugins, Store},
 };
-use crate::{Lab, SETTLED, eventually, faults::variable, wait::pause};
+use crate::{Lab, SETTLED, binary::stripped, eventually, faults::variable, image::Image};
 
-/// Names of the hosts that the lab needs.
-pub const HOSTS: [&str; 3] = ["plain", "left", "right"];
+const HOSTS: [&str; 3] = ["plain", "left", "right"];
 
 /// Runs `SPREAD_SEEDS` seeds, or else `count`, from `SPREAD_SEED` on, and prints a line for each. `program` is `lab-spread`.
+/// The seeds of one image store share a lab, which `new_lab` makes.
 ///
 /// # Panics
 /// At the end, if a seed has shown a difference.
-pub fn compare(lab: &Lab, program: &Path, count: u64) {
-    let sites = [0, 1, 2].map(|host| Site::start(lab, host, program));
+pub fn compare(new_lab: fn(&[&str]) -> Lab, program: &Path, count: u64) {
+    let first = variable("SPREAD_SEED").unwrap_or(1);
+    let all = first..first + variable("SPREAD_SEEDS").unwrap_or(count);
+    let (mut failed, mut logs) = (Vec::new(), String::new());
+    for store in [Store::Classic, Store::Containerd] {
+        let seeds: Vec<_> = all
+            .clone()
+            .filter(|seed| Store::of(*seed) == store)
+            .collect();
+        if seeds.is_empty() {
+            continue;
+        }
+        let lab = new_lab(&HOSTS);
+        let failed_here = run_seeds(&lab, program, store, &seeds);
+        if !failed_here.is_empty() {
+            logs += &lab.logs();
+        }
+        failed.extend(failed_here);
+    }
+    assert!(
+        failed.is_empty(),
+        "{logs}seeds {failed:?} differ; repeat one with SPREAD_SEED=N SPREAD_SEEDS=1"
+    );
+}
+
+/// Returns the seeds that have failed.
+fn run_seeds(lab: &Lab, program: &Path, store: Store, seeds: &[u64]) -> Vec<u64> {
+    let program = stripped(lab, program);
+    let image = Image::of_files(lab, &[(program.as_ref(), &PROGRAM[1..])]);
+    let sites = [0, 1, 2].map(|host| Site::start(lab, host, &image, store));
     let key = sites[0].directory.types("sidecar keygen");
     let agents = [1, 2].map(|host| {
         let agent = sites[host]
@@ -47,28 +80,34 @@ pub fn compare(lab: &Lab, program: &Path, count: u64) {
     for agent in &agents {
         eventually("the agent is ready", SETTLED, || agent.expect_ready());
     }
-    let (first, mut failed) = (variable("SPREAD_SEED").unwrap_or(1), Vec::new());
-    for seed in first..first + variable("SPREAD_SEEDS").unwrap_or(count) {
+    let mut failed = Vec::new();
+    for &seed in seeds {
+        let plugins = Plugins::of(seed);
+        let version = plugins.compose_version();
+        for site in &sites {
+            site.directory
+                .use_plugins(&[&plugins.compose, &plugins.buildx]);
+        }
         let (start, mut project) = (Instant::now(), Project::new(seed));
         let verdict = match run(&sites, &mut project) {
-            Ok(answers) => format!("{answers} equal answers"),
+            Ok(summary) => summary,
             Err(difference) => {
                 failed.push(seed);
+                for site in &sites[1..] {
+                    lab.write(&format!("seed{seed}-{}.log", site.name), &site.describe());
+                }
                 format!("{difference}\n{}", project.describe())
             }
         };
         on_all(&sites, Site::clear).expect("the engines work");
         writeln!(
             io::stderr(),
-            "seed {seed}, {:.0?}: {verdict}",
+            "seed {seed}, Compose {version}, {store:?} store, {:.0?}: {verdict}",
             start.elapsed()
         )
         .expect("the output is open");
     }
-    assert!(
-        failed.is_empty(),
-        "seeds {failed:?} differ; repeat one with SPREAD_SEED=N SPREAD_SEEDS=1"
-    );
+    failed
 }
 
 /// The state of all hosts after `up`, the plain one first.
@@ -78,40 +117,68 @@ struct Deployment {
     programs: Vec<Programs>,
 }
 
-/// Returns the number of compared answers.
-fn run(sites: &[Site<'_>], project: &mut Project) -> Result<usize, String> {
-    let mut deployments = vec![deploy(sites, project)?];
-    for (step, change) in project.changes().into_iter().enumerate() {
+/// Returns a summary of what was compared.
+fn run(sites: &[Site<'_>], project: &mut Project) -> Result<String, String> {
+    let mut changes = project.changes().to_vec();
+    let only_releases = variable("SPREAD_ONLY_RELEASES") == Some(1);
+    if only_releases {
+        // The seed keeps its releases.
+        for change in changes.drain(..) {
+            project.apply(change);
+        }
+    }
+    let mut deployments = vec![up(sites, project)?];
+    for (step, change) in changes.into_iter().enumerate() {
         project.apply(change);
         let explained = |difference| format!("after {change:?}: {difference}");
-        let after = deploy(sites, project).map_err(explained)?;
+        let after = up(sites, project).map_err(explained)?;
         for host in 1..sites.len() {
             check_change(project, change, host, &deployments[step], &after).map_err(explained)?;
         }
         deployments.push(after);
     }
-    if project.has_tool() {
+    if project.has_tool() && !only_releases {
         check_tool(sites)?;
     }
     let spread = deployments
         .iter()
         .flat_map(|deployment| &deployment.programs[1..]);
-    Ok(spread
+    let answers: usize = spread
         .flat_map(Programs::values)
         .map(|program| program.answers.len())
-        .sum())
+        .sum();
+    // Its health checks would only cost processor time from here on.
+    sites[0].clear()?;
+    let last = deployments.last().expect("there is a first one");
+    let broken = releases::run(&sites[1..], project, &last.programs[1..])?;
+    Ok(format!("{answers} equal answers, {broken} refused"))
 }
 
-fn deploy(sites: &[Site<'_>], project: &Project) -> Result<Deployment, String> {
+fn up(sites: &[Site<'_>], project: &Project) -> Result<Deployment, String> {
     let outputs = on_all(sites, |site| site.prepare(project))?;
     on_all(sites, Site::up)?;
+    // Otherwise all hosts could agree on the answers of a project that is still starting.
+    sites[0].await_servers();
+    let programs = settle(
+        || on_all(sites, |site| site.programs(project)),
+        |programs| check_programs(project, programs),
+    )?;
+    Ok(Deployment { outputs, programs })
+}
+
+/// Looks at the hosts until they pass the check. A failure of `look` is final.
+fn settle(
+    look: impl Fn() -> Result<Vec<Programs>, String>,
+    check: impl Fn(&[Programs]) -> Result<(), String>,
+) -> Result<Vec<Programs>, String> {
     let start = Instant::now();
     loop {
-        let programs = on_all(sites, |site| site.programs(project))?;
-        match check_programs(project, &programs) {
-            Ok(()) => return Ok(Deployment { outputs, programs }),
+        let programs = look()?;
+        match check(&programs) {
+            Ok(()) => return Ok(programs),
             Err(difference) if start.elapsed() > SETTLED => return Err(difference),
-            Err(_) => thread::sleep(pause(start)),
+            // A look starts a process in every server, so the pauses grow.
+            Err(_) => thread::sleep(start.elapsed() / 4),
         }
     }
 }

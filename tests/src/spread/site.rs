@@ -2,13 +2,24 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    io,
+    sync::Mutex,
 };
 
-use super::project::{IMAGE, PROGRAM, Project, TOOL};
-use crate::{Engine, Lab, ProjectDirectory};
+use serde_json::Value;
 
-/// The addresses that have given each answer, by `HOST:PORT ANSWER`.
+use super::{
+    project::{DATA, IMAGE, PROGRAM, Project, TOOL},
+    versions::Store,
+};
+use crate::{
+    Engine, Host, Lab, ProjectDirectory, SETTLED,
+    engine::{CONTAINERD_STORE, request},
+    eventually,
+    image::Image,
+};
+
+/// The addresses that have given each answer, by `HOST:PORT NAME/BUILD` or `HOST:PORT hangs`.
 pub(super) type Answers = BTreeMap<String, BTreeSet<String>>;
 /// The services that have their own program on a host.
 pub(super) type Programs = BTreeMap<String, Program>;
@@ -18,8 +29,14 @@ pub(super) struct Program {
     pub(super) containers: BTreeSet<String>,
     /// State and exit code of each container.
     pub(super) states: Vec<String>,
-    /// The answers that one of the containers gets.
+    /// The answers that one of the containers gets, and that of its published port.
     pub(super) answers: Answers,
+    /// The servers that have given these answers, with their releases.
+    pub(super) heard: BTreeSet<(String, String)>,
+    /// The releases of its running servers.
+    pub(super) releases: BTreeSet<String>,
+    /// Names of the volumes with its data.
+    pub(super) volumes: BTreeSet<String>,
 }
 
 pub(super) struct Site<'lab> {
@@ -28,31 +45,59 @@ pub(super) struct Site<'lab> {
     pub(super) directory: ProjectDirectory<'lab>,
     /// Its side of the split; `None` for plain Compose.
     side: Option<usize>,
+    host: &'lab Host,
+    /// The files of all images.
+    image: &'lab Image,
+    /// The instructions of the image behind each tag. A second import would make another image.
+    imported: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl<'lab> Site<'lab> {
-    /// The second side has the system's engine, and the other hosts the newest.
-    pub(super) fn start(lab: &'lab Lab, number: usize, program: &Path) -> Self {
+    /// With the classic store, the second side has the system's engine. All other engines are the newest.
+    pub(super) fn start(lab: &'lab Lab, number: usize, image: &'lab Image, store: Store) -> Self {
         let (host, side) = (lab.host(number), number.checked_sub(1));
-        let engine = match side {
-            Some(1) => Engine::start(lab, host, ""),
-            _ => Engine::start_newest(lab, host, ""),
+        let engine = match (side, store) {
+            (Some(_), Store::Containerd) => Engine::launch_newest(lab, host, &[CONTAINERD_STORE]),
+            (Some(1), Store::Classic) => Engine::launch(lab, host, &[]),
+            _ => Engine::launch_newest(lab, host, &[]),
         };
-        engine.import_files(lab, IMAGE, &[(program, &PROGRAM[1..])], &[]);
+        engine.wait();
+        engine.import(image, IMAGE, &[]);
         let directory = ProjectDirectory::new(lab, number, &engine, "project");
         Self {
             name: &host.name,
             engine,
             directory,
             side,
+            host,
+            image,
+            imported: Mutex::default(),
         }
     }
 
-    /// Writes the files, and returns the output of `sidecar compose`.
-    pub(super) fn prepare(&self, project: &Project) -> Result<String, String> {
+    pub(super) fn runs(&self, project: &Project, server: &str) -> bool {
+        project.servers(self.side).any(|name| name == server)
+    }
+
+    /// Writes the files, and imports the new images of this host's servers.
+    pub(super) fn receive(&self, project: &Project) {
         for (name, text) in project.files() {
             self.directory.write(&name, &text);
         }
+        let mut imported = self.imported.lock().expect("no import has panicked");
+        let servers = project.servers(self.side);
+        for (tag, instructions) in servers.filter_map(|name| project.imported_image(name)) {
+            if imported.get(tag) != Some(&instructions) {
+                let changes: Vec<_> = instructions.iter().map(String::as_str).collect();
+                self.engine.import(self.image, tag, &changes);
+                imported.insert(tag.to_owned(), instructions);
+            }
+        }
+    }
+
+    /// Receives the project, and returns the output of `sidecar compose`.
+    pub(super) fn prepare(&self, project: &Project) -> Result<String, String> {
+        self.receive(project);
         match self.side {
             Some(side) => self.attempts(&format!("sidecar compose {}", project.choice(side))),
             None => Ok(String::new()),
@@ -61,6 +106,47 @@ impl<'lab> Site<'lab> {
 
     pub(super) fn up(&self) -> Result<String, String> {
         self.attempts("timeout 120 docker compose up -d --remove-orphans")
+    }
+
+    /// Waits until the running servers have opened their ports.
+    pub(super) fn await_servers(&self) {
+        for container in self.containers() {
+            if container["Args"][0] != "serve" || container["State"]["Running"] != true {
+                continue;
+            }
+            let line = format!(
+                "GET /containers/{}/logs?stdout=true",
+                text(&container["Id"])
+            );
+            eventually("the server has opened its ports", SETTLED, || {
+                let log = request(self.engine.socket(), &line, "")?;
+                log.ends_with("ready\n").then_some(()).ok_or(log)
+            });
+        }
+    }
+
+    /// Runs `sidecar deploy`, which has to exit with this code, and returns its output.
+    pub(super) fn deploy(&self, flags: &str, exit: u8) -> Result<String, String> {
+        let command = format!("sidecar deploy {flags}");
+        let output = self.attempts(&format!("set +e; {command}; echo exit code $?"))?;
+        let output = format!("{}: `{command}` says:\n{output}", self.name);
+        if output.ends_with(&format!("exit code {exit}")) {
+            Ok(output)
+        } else {
+            Err(format!("{output}, expected {exit}"))
+        }
+    }
+
+    /// Name and time of the last start of each container.
+    pub(super) fn starts(&self) -> Vec<String> {
+        let start = |container: &Value| {
+            format!(
+                "{} {}",
+                text(&container["Name"]),
+                text(&container["State"]["StartedAt"])
+            )
+        };
+        self.containers().iter().map(start).collect()
     }
 
     pub(super) fn run_tool(&self) -> Result<Answers, String> {
@@ -72,8 +158,8 @@ impl<'lab> Site<'lab> {
 
     pub(super) fn programs(&self, project: &Project) -> Result<Programs, String> {
         let mut programs = Programs::new();
-        for id in self.engine.containers(true) {
-            let container = self.engine.inspect(&id);
+        for container in self.containers() {
+            let id = text(&container["Id"]);
             let Some(name) = container["Args"][1]
                 .as_str()
                 .filter(|_| container["Path"] == PROGRAM)
@@ -87,18 +173,49 @@ impl<'lab> Site<'lab> {
             program
                 .states
                 .push(format!("{} {}", state["Status"], state["ExitCode"]));
-            if state["Running"] == true
-                && container["Config"]["Labels"]["com.docker.compose.container-number"] == "1"
-            {
-                let ask = format!(
-                    "docker exec {id} {PROGRAM} ask {name} {}",
-                    project.targets()
-                );
-                program.answers = answers_in(&self.attempts(&ask)?);
+            program.containers.insert(id.to_owned());
+            let mounts = container["Mounts"].as_array().into_iter().flatten();
+            let data = mounts.filter(|mount| mount["Destination"] == DATA);
+            program
+                .volumes
+                .extend(data.map(|mount| text(&mount["Name"]).to_owned()));
+            if state["Running"] != true || container["Args"][0] != "serve" {
+                continue;
             }
-            program.containers.insert(id);
+            program.releases.insert(release_of(&container));
+            if program.answers.is_empty() {
+                let output = self.ask(project, name, id)?;
+                program.answers = answers_in(&output);
+                program.heard = releases_in(&output);
+            }
         }
         Ok(programs)
+    }
+
+    /// Sorted by name, so that each look asks from the same replica.
+    fn containers(&self) -> Vec<Value> {
+        let ids = self.engine.containers(true);
+        let mut containers: Vec<_> = ids.iter().map(|id| self.engine.inspect(id)).collect();
+        containers.sort_by(|one, other| text(&one["Name"]).cmp(text(&other["Name"])));
+        containers
+    }
+
+    /// Calls all targets from a container, and its service's published port from the host.
+    fn ask(&self, project: &Project, name: &str, id: &str) -> Result<String, String> {
+        let targets = project.targets();
+        let output = self.attempts(&format!("docker exec {id} {PROGRAM} ask {name} {targets}"))?;
+        let Some(port) = project.published_port(name) else {
+            return Ok(output);
+        };
+        let stream = self.host.connect((self.host.ip, port).into());
+        let answer = stream.and_then(io::read_to_string).unwrap_or_default();
+        Ok(format!("{output}\npublished:{port} {answer} at host"))
+    }
+
+    /// Its containers and its override file, for the report of a failure.
+    pub(super) fn describe(&self) -> String {
+        self.attempts("docker ps -a; cat compose.override.yaml")
+            .unwrap_or_else(|output| output)
     }
 
     pub(super) fn clear(&self) -> Result<String, String> {
@@ -113,15 +230,46 @@ impl<'lab> Site<'lab> {
     }
 }
 
+/// The server in a key of [`Answers`]; `None` for a call that hangs.
+pub(super) fn server_in(answer: &str) -> Option<&str> {
+    let (_, identity) = answer.split_once(' ')?;
+    identity.split_once('/').map(|(name, _)| name)
+}
+
 fn answers_in(output: &str) -> Answers {
     let mut answers = Answers::new();
     for line in output.lines() {
-        if let [target, answer, "at", address] = Vec::from_iter(line.split(' '))[..] {
+        let words: Vec<_> = line.split_whitespace().collect();
+        if let [target, answer, "at", address] = words[..] {
+            let server = answer.split_once('#').map_or(answer, |(server, _)| server);
             answers
-                .entry(format!("{target} {answer}"))
+                .entry(format!("{target} {server}"))
                 .or_default()
                 .insert(address.to_owned());
         }
     }
     answers
+}
+
+fn releases_in(output: &str) -> BTreeSet<(String, String)> {
+    let release_in = |line: &str| {
+        let (answer, rest) = line.split_once('#')?;
+        let (release, _) = rest.split_once(' ')?;
+        Some((server_in(answer)?.to_owned(), release.to_owned()))
+    };
+    output.lines().filter_map(release_in).collect()
+}
+
+fn release_of(container: &Value) -> String {
+    let number = |prefix| {
+        let mut variables = container["Config"]["Env"].as_array().into_iter().flatten();
+        variables
+            .find_map(|variable| text(variable).strip_prefix(prefix))
+            .unwrap_or("0")
+    };
+    ["IMAGE_RELEASE=", "FILE_RELEASE="].map(number).join(".")
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }

@@ -4,13 +4,14 @@ use blackbox::spread;
 
 use super::*;
 
+/// The first has the oldest Compose, and the second the newest with the containerd image store.
 /// `cargo bench -p blackbox --bench spread` runs more, and its variables apply here too.
 const SEEDS: u64 = 2;
 
 #[test]
 fn random_projects_behave_as_on_one_host() {
     let program = env!("CARGO_BIN_EXE_lab-spread").as_ref();
-    spread::compare(&Lab::new(&spread::HOSTS), program, SEEDS);
+    spread::compare(Lab::new, program, SEEDS);
 }
 
 #[test]

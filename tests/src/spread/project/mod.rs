@@ -1,9 +1,17 @@
 //! A random Compose project, its split over two hosts, and its changes. Pure.
 
+mod image;
+mod releases;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
+use self::image::Recipe;
+pub(super) use self::{
+    image::DATA,
+    releases::{Fault, Releases},
+};
 use crate::faults::Random;
 
 pub(super) const IMAGE: &str = "lab/spread:1";
@@ -13,20 +21,29 @@ pub(super) const TOOL: &str = "tool";
 const ACTIVE: &str = "on";
 /// All servers use the same few ports, so that a wrong address gives a wrong answer.
 const PORTS: [&str; 2] = ["80", "81"];
+/// A port that no service calls, like one for metrics.
+const SIDE_PORT: &str = "9100";
+/// A server publishes this port plus its number.
+const PUBLISHED_BASE: usize = 8000;
+/// The command of a wrong health check.
+const MISSING_PROGRAM: &str = "/missing";
 const NETWORKS: [&str; 2] = ["front", "back"];
 /// An alias that several services may have.
 pub(super) const POOL: &str = "pool";
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Project {
     random: Random,
     name: String,
     services: BTreeMap<String, Value>,
+    /// The images other than [`IMAGE`]: imported ones by their tag, and built ones by their Dockerfile.
+    images: BTreeMap<String, Recipe>,
     /// The servers that `up` starts, each with whether the two hosts run it.
     places: BTreeMap<String, [bool; 2]>,
     /// All host names that the project has ever had.
     host_names: BTreeSet<String>,
     servers_made: usize,
+    releases_made: usize,
     networks_used: usize,
     has_fixed_addresses: bool,
 }
@@ -39,15 +56,43 @@ pub(super) enum Change {
     Move,
 }
 
+/// Properties of a server that exclude each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    Single,
+    NamedVolume,
+    /// Its data is in a `VOLUME` of its image.
+    InheritedVolume,
+    BothHosts,
+    Replicas,
+    Twin,
+}
+
+impl Shape {
+    const CHOICES: [Self; 9] = [
+        Self::Single,
+        Self::Single,
+        Self::Single,
+        Self::NamedVolume,
+        Self::NamedVolume,
+        Self::InheritedVolume,
+        Self::BothHosts,
+        Self::Replicas,
+        Self::Twin,
+    ];
+}
+
 impl Project {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random(seed);
         let mut project = Self {
             name: format!("seed{seed}"),
             services: BTreeMap::new(),
+            images: BTreeMap::new(),
             places: BTreeMap::new(),
             host_names: BTreeSet::new(),
             servers_made: 0,
+            releases_made: 0,
             networks_used: 1 + random.below(2),
             has_fixed_addresses: random.below(4) == 0,
             random,
@@ -82,9 +127,9 @@ impl Project {
                 self.services.entry(name).or_default()["labels"]["release"] = json!("2");
             }
             Change::Move => {
-                for (name, places) in &mut self.places {
-                    if self.services[name]["volumes"].is_null() && self.random.below(3) > 0 {
-                        *places = [!places[0], places[0]];
+                for (name, places) in self.places.clone() {
+                    if !self.has_data(&name) && !self.one_in(3) {
+                        self.places.insert(name, [!places[0], places[0]]);
                     }
                 }
             }
@@ -100,19 +145,31 @@ impl Project {
         let mut files = vec![(".env".to_owned(), format!("COMPOSE_PROFILES={ACTIVE}\n"))];
         for name in self.services.keys() {
             file["volumes"][name] = json!({});
-            files.push((
-                format!("{name}.build"),
-                format!("FROM {IMAGE}\nENV BUILD={name}\n"),
-            ));
+        }
+        for (name, recipe) in self.images.iter().filter(|(_, recipe)| recipe.is_built) {
+            let lines = recipe.instructions().join("\n");
+            files.push((name.clone(), format!("FROM {IMAGE}\n{lines}\n")));
         }
         files.push(("compose.yaml".to_owned(), file.to_string()));
         files
     }
 
+    /// Tag and instructions of a server's image, unless Compose builds it.
+    pub(super) fn imported_image(&self, server: &str) -> Option<(&str, Vec<String>)> {
+        let recipe = self.recipe(server);
+        (!recipe.is_built).then(|| (self.image_of(server), recipe.instructions()))
+    }
+
+    /// The servers of one of the two hosts, or of both.
+    pub(super) fn servers(&self, host: Option<usize>) -> impl Iterator<Item = &str> {
+        let all = self.places.iter();
+        let chosen = all.filter(move |(_, places)| host.is_none_or(|host| places[host]));
+        chosen.map(|(name, _)| name.as_str())
+    }
+
     /// The arguments of `sidecar compose` on one of the two hosts.
     pub(super) fn choice(&self, host: usize) -> String {
-        let chosen = self.places.iter().filter(|(_, places)| places[host]);
-        match Vec::from_iter(chosen.map(|(name, _)| name.as_str())) {
+        match self.servers(Some(host)).collect::<Vec<_>>() {
             names if names.is_empty() => "--none".to_owned(),
             names => names.join(" "),
         }
@@ -127,7 +184,15 @@ impl Project {
     }
 
     pub(super) fn has_data(&self, name: &str) -> bool {
-        self.services[name]["volumes"].is_array()
+        let recipe = self.images.get(self.image_of(name));
+        self.services[name]["volumes"].is_array() || recipe.is_some_and(Recipe::has_data)
+    }
+
+    pub(super) fn published_port(&self, name: &str) -> Option<u16> {
+        let (port, _) = self.services.get(name)?["ports"][0]
+            .as_str()?
+            .split_once(':')?;
+        port.parse().ok()
     }
 
     pub(super) fn has_tool(&self) -> bool {
@@ -139,12 +204,28 @@ impl Project {
             .services
             .iter()
             .map(|(name, service)| format!("  {name}: {service}\n"));
+        let images = self.images.iter();
+        let images =
+            images.map(|(name, recipe)| format!("  {name}: {:?}\n", recipe.instructions()));
         format!(
             "{}  split: {} | {}",
-            String::from_iter(lines),
+            lines.chain(images).collect::<String>(),
             self.choice(0),
             self.choice(1)
         )
+    }
+
+    /// The key of a service's image in `images`.
+    fn image_of(&self, name: &str) -> &str {
+        let service = &self.services[name];
+        let image = service
+            .get("image")
+            .unwrap_or_else(|| &service["build"]["dockerfile"]);
+        image.as_str().expect("a service has an image or a build")
+    }
+
+    fn recipe(&self, server: &str) -> &Recipe {
+        &self.images[self.image_of(server)]
     }
 
     fn add_server(&mut self) {
@@ -157,28 +238,86 @@ impl Project {
         self.add_names(&name, &mut service);
         match self.random.below(5) {
             0 | 1 => {
-                service["healthcheck"] =
-                    json!({ "test": ["CMD", PROGRAM, "ask", "check"], "interval": "1s" });
+                let test = [&["CMD", PROGRAM, "check"], ports].concat();
+                service["healthcheck"] = json!({ "test": test, "interval": "2s", "retries": 30 });
             }
             2 => {
-                service["healthcheck"] =
-                    json!({ "test": ["CMD", "/missing"], "interval": self.pick(&["2s", "1h"]) });
+                service["healthcheck"] = json!({ "test": ["CMD", MISSING_PROGRAM], "interval": self.pick(&["2s", "1h"]) });
             }
             _ => {}
         }
+        if self.one_in(3) {
+            service["environment"]["SIDE_PORT"] = json!(SIDE_PORT);
+        }
+        if self.one_in(2) {
+            service["environment"]["PID_FILE"] = json!("/server.pid");
+            service["stop_signal"] = json!("SIGTERM");
+        }
+        let shape = self.pick(&Shape::CHOICES);
+        self.add_image(&name, &mut service, shape);
+        // Plain Compose cannot give one port to two replicas.
+        if let Some(port) = ports.first().filter(|_| shape != Shape::Replicas) {
+            self.publish(port, &mut service);
+        }
         let mut places = self.pick(&[[true, false], [false, true]]);
-        match self.random.below(7) {
-            0 | 1 => service["volumes"] = json!([format!("{name}:/data")]),
-            2 => places = [true, true],
-            3 if !self.has_fixed_addresses => service["deploy"]["replicas"] = json!(2),
-            4 => self.add_excluded_twin(&name, &mut service),
-            _ => {}
+        match shape {
+            Shape::NamedVolume => service["volumes"] = json!([format!("{name}:{DATA}")]),
+            Shape::BothHosts => places = [true, true],
+            Shape::Replicas if !self.has_fixed_addresses => {
+                service["deploy"]["replicas"] = json!(2)
+            }
+            Shape::Twin => self.add_excluded_twin(&name, &mut service),
+            Shape::Single | Shape::Replicas | Shape::InheritedVolume => {}
+        }
+        if matches!(shape, Shape::NamedVolume | Shape::InheritedVolume) && self.one_in(3) {
+            service["deploy"]["update_config"]["failure_action"] = json!("rollback");
         }
         if self.one_in(7) {
             self.add_job(&name, &mut service);
         }
         self.places.insert(name.clone(), places);
         self.services.insert(name, service);
+    }
+
+    /// Gives a server its own image, or that of an earlier one. The exposed ports need not be those at which it listens.
+    fn add_image(&mut self, name: &str, service: &mut Value, shape: Shape) {
+        let dockerfile = service["build"]["dockerfile"].as_str().map(str::to_owned);
+        let mut images = self.images.iter();
+        let shared = images.find(|(_, recipe)| !recipe.is_built && !recipe.has_data());
+        if let Some(tag) = shared.map(|(tag, _)| tag.clone())
+            && dockerfile.is_none()
+            && shape != Shape::InheritedVolume
+            && self.one_in(3)
+        {
+            service["image"] = json!(tag);
+            return;
+        }
+        let tag = format!("lab/{}-{name}:1", self.name);
+        if dockerfile.is_none() {
+            service["image"] = json!(tag);
+        }
+        let exposed = self
+            .pick(&[&[], &PORTS[..1], &PORTS[..], &[PORTS[0], SIDE_PORT]])
+            .to_vec();
+        let volume = match shape {
+            Shape::InheritedVolume => Some(DATA),
+            Shape::NamedVolume => self.pick(&[None, Some(DATA)]),
+            _ => self.pick(&[None, None, Some("/var/log")]),
+        };
+        let recipe = self.images.entry(dockerfile.unwrap_or(tag)).or_default();
+        recipe.exposed = exposed;
+        recipe.volume = volume;
+    }
+
+    fn publish(&mut self, port: &str, service: &mut Value) {
+        // The other network is internal.
+        if service["networks"].get(NETWORKS[0]).is_none() || self.one_in(3) {
+            return;
+        }
+        service["ports"] = json!([format!("{}:{port}", PUBLISHED_BASE + self.servers_made)]);
+        if self.one_in(2) {
+            service["labels"]["SidecarIngress"] = json!("true");
+        }
     }
 
     fn add_names(&mut self, name: &str, service: &mut Value) {
@@ -224,13 +363,13 @@ impl Project {
     fn add_tool(&mut self) {
         let (mut tool, server) = (self.service(TOOL), self.any_server());
         tool["profiles"] = json!(["tools"]);
-        let volume = if self.has_data(&server) {
+        let volume = if self.services[&server]["volumes"].is_array() {
             &server
         } else {
             TOOL
         };
         if !self.one_in(3) {
-            tool["volumes"] = json!([format!("{volume}:/data")]);
+            tool["volumes"] = json!([format!("{volume}:{DATA}")]);
         }
         self.services.insert(TOOL.to_owned(), tool);
     }
@@ -239,11 +378,14 @@ impl Project {
     fn service(&mut self, name: &str) -> Value {
         // No name server listens at that address, so unknown names fail at once.
         let mut service = json!({ "command": [PROGRAM, "ask", name], "stop_signal": "SIGKILL", "dns": "127.0.0.1", "env_file": ".env" });
-        match self.one_in(if name == TOOL { 2 } else { 6 }) {
-            true => {
-                service["build"] = json!({ "context": ".", "dockerfile": format!("{name}.build") });
-            }
-            false => service["image"] = json!(IMAGE),
+        if self.one_in(if name == TOOL { 2 } else { 5 }) {
+            let dockerfile = format!("{name}.build");
+            service["build"] = json!({ "context": ".", "dockerfile": dockerfile });
+            let recipe = self.images.entry(dockerfile).or_default();
+            recipe.is_built = true;
+            recipe.variables.insert("BUILD", name.to_owned());
+        } else {
+            service["image"] = json!(IMAGE);
         }
         for _ in 0..2 {
             service["networks"][self.pick(&NETWORKS[..self.networks_used])] = json!({});
