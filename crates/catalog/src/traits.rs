@@ -21,8 +21,8 @@ const ANYWHERE: &str = "anywhere";
 const OBSERVED: &str = "observed";
 const REFUSES: &str = "refuses";
 const HELD: &str = "held";
-const UNPROVEN: &str = "unproven";
-const PROVEN: &str = "proven";
+/// Agents of 0.5.0 route by this word too, but write it only until the check has passed once.
+const FALLBACK: &str = "unproven";
 
 /// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -157,37 +157,21 @@ impl Traits {
         }
     }
 
-    /// Whether its only check is a `healthcheck` that has not passed in this run of its container. Compose alone would let
-    /// it have calls.
-    pub fn is_unproven(&self) -> bool {
-        self.value(UNPROVEN).is_some()
+    /// Whether it gets calls by name while no instance of its service is healthy. Its only check is a `healthcheck`, which
+    /// would keep no call from it under Compose alone.
+    pub fn is_fallback(&self) -> bool {
+        self.value(FALLBACK).is_some()
     }
 
-    /// See [`Self::is_unproven`].
-    pub fn set_unproven(&mut self) {
-        self.add(UNPROVEN, "");
+    /// See [`Self::is_fallback`].
+    pub fn set_fallback(&mut self) {
+        self.add(FALLBACK, "");
     }
 
-    /// Removes [`Self::is_unproven`] and [`Self::is_proven`], so that only its status counts.
-    pub fn clear_proof(&mut self) {
-        let words = self
-            .0
-            .split(' ')
-            .filter(|word| ![UNPROVEN, PROVEN].contains(word));
-        self.0 = Vec::from_iter(words).join(" ").into();
-    }
-
-    /// Whether such a check has passed.
-    pub fn is_proven(&self) -> bool {
-        self.value(PROVEN).is_some()
-    }
-
-    /// See [`Self::is_proven`].
-    pub fn set_proven(&mut self) {
-        if !self.is_proven() {
-            self.clear_proof();
-            self.add(PROVEN, "");
-        }
+    /// Removes [`Self::is_fallback`], so that only its status counts.
+    pub fn clear_fallback(&mut self) {
+        let words: Vec<&str> = self.0.split(' ').filter(|word| *word != FALLBACK).collect();
+        self.0 = words.join(" ").into();
     }
 
     /// Whether it drains only because a deploy holds it back. The next agent of its host must not continue that as a drain.

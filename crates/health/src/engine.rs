@@ -469,9 +469,11 @@ impl MonitoredInstance {
         service
             .traits
             .set_refusing(self.refusing.as_deref().unwrap_or_default());
-        // It gets calls without a passed check only while its ports are known to accept them.
-        if service.traits.is_unproven() && (self.is_leaving || self.refusing.is_none()) {
-            service.traits.clear_proof();
+        // It gets calls without a passing check only while its ports are known to accept them.
+        let lacks_pass =
+            matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
+        if lacks_pass && (self.is_leaving || self.refusing.is_none()) {
+            service.traits.clear_fallback();
         }
         LocalUpdate::Present {
             service,

@@ -32,8 +32,8 @@ pub(super) fn guest_targets(
         let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
         for ((protocol, _), offered) in offer.ports() {
             // The end of a tunnel knows the service of a port.
-            let is_unproven = instance.traits.is_unproven() && offered.destination.tunnel.is_some();
-            if !is_usable && !is_unproven {
+            let is_fallback = instance.traits.is_fallback() && offered.destination.tunnel.is_some();
+            if !is_usable && !is_fallback {
                 continue;
             }
             let Destination {

@@ -16,7 +16,7 @@ use super::{
     balancing_labels::{Balancing, instance_token, keeps_connections, share_a_port, stands_by},
     instance_address::target,
     port_ownership::{self, Rank},
-    project_routes::{accepts_unproven, uses_unproven},
+    project_routes::{accepts_as_fallback, uses_fallbacks},
 };
 
 /// Existing instances of one service, healthy or not, and the decisions that depend on them alone.
@@ -203,7 +203,7 @@ impl ServiceInstances {
             ..NamedService::default()
         };
         let mut ports = BTreeMap::<PortKey, Vec<Claim>>::new();
-        let uses_unproven = uses_unproven(self.records());
+        let uses_fallbacks = uses_fallbacks(self.records());
         for offer in self.served().filter(is_in_project) {
             let service = &offer.service;
             if service.traits.has_data() {
@@ -215,8 +215,8 @@ impl ServiceInstances {
             }
             for &(port, offered) in &offer.named {
                 let mut service = service.clone();
-                if uses_unproven && accepts_unproven(&service, port) {
-                    named.unproven_hosts.insert(service.hostname.clone());
+                if uses_fallbacks && accepts_as_fallback(&service, port) {
+                    named.fallback_hosts.insert(service.hostname.clone());
                     // Only this claim has the copy.
                     Arc::make_mut(&mut service).status = Status::Alive;
                 }

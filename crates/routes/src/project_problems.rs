@@ -54,10 +54,10 @@ pub(super) fn problems(
         })?;
         Some(other_project(name, &other.name, &other.hostname))
     });
-    let unproven = named
+    let fallback = named
         .iter()
-        .filter(|(_, service)| service.unproven_hosts.contains(&*snapshot.hostname));
-    let unproven = unproven.map(|(name, _)| self::unproven(name));
+        .filter(|(_, service)| service.fallback_hosts.contains(&*snapshot.hostname));
+    let fallback = fallback.map(|(name, _)| self::fallback(name));
     let mixed = named
         .iter()
         .filter(|(_, service)| !service.tcp_hosts.is_empty());
@@ -66,7 +66,7 @@ pub(super) fn problems(
         .chain(mixed)
         .chain(unshared)
         .chain(misnamed)
-        .chain(unproven)
+        .chain(fallback)
         .collect()
 }
 
@@ -85,11 +85,11 @@ fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
         ))
 }
 
-fn unproven(name: &str) -> Problem {
-    Problem::warning("compose", format!("{name} gets calls although its healthcheck has not passed"))
+fn fallback(name: &str) -> Problem {
+    Problem::warning("compose", format!("{name} gets calls although its healthcheck does not pass"))
 .about(name)
-.because("no instance has passed it yet, so all that accept connections are used")
-.fix("if this lasts, repair the check or shorten its interval; with the label HealthCheck=Docker, calls need a passed check")
+.because("no instance is healthy, so all that accept connections are used")
+.fix("if this lasts, repair the service or its check; with the label HealthCheck=Docker, calls need a passing check")
 }
 
 /// A service of a project that this host has never spread. It is only a warning, since the project may be an unrelated one.

@@ -2,8 +2,9 @@
 //!
 //! Their ports belong to one service each, so they have no owner and no placement. Only the built-in proxy serves them.
 //!
-//! Compose alone ignores a `healthcheck` that nothing waits for, so many are broken or rare. Until one instance has passed
-//! its own, the unproven ones get calls. Their status and the availability stay, and with them every wait for health.
+//! Under Compose alone, a `healthcheck` keeps no call away. So many are broken, and those of a cluster's members pass only while
+//! the members reach each other. While no instance is healthy, the [fallbacks](catalog::Traits::is_fallback) therefore get the
+//! calls. Their status and the availability stay, and with them every wait for health.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,9 +37,9 @@ pub struct NamedService {
     /// Hosts on which its callers store data. Proxies have no use for them.
     #[serde(skip)]
     pub data_hosts: BTreeSet<String>,
-    /// Hosts whose unproven instances get calls.
+    /// Hosts whose instances get calls as fallbacks.
     #[serde(skip)]
-    pub unproven_hosts: BTreeSet<String>,
+    pub fallback_hosts: BTreeSet<String>,
     /// Hosts whose instances keep a route in mode tcp, although others have the mode http.
     #[serde(skip)]
     pub tcp_hosts: BTreeSet<String>,
@@ -67,17 +68,17 @@ impl Availability {
     }
 }
 
-/// Whether the unproven ones among the instances of a service get calls. Never where a check selects the primary.
-pub(super) fn uses_unproven<'a>(mut instances: impl Iterator<Item = &'a Service>) -> bool {
+/// Whether the fallbacks among the instances of a service get calls. Never where a check selects the primary.
+pub(super) fn uses_fallbacks<'a>(mut instances: impl Iterator<Item = &'a Service>) -> bool {
     !instances.any(|instance| {
         let traits = &instance.traits;
-        instance.is_alive() || traits.is_proven() || traits.is_backup() || traits.closes()
+        instance.is_alive() || traits.is_backup() || traits.closes()
     })
 }
 
-/// Whether an instance is unproven, is not drained, and accepts clients at a port.
-pub(super) fn accepts_unproven(instance: &Service, (protocol, number): PortKey) -> bool {
-    instance.traits.is_unproven()
+/// Whether an instance is a fallback, is not drained, and accepts clients at a port.
+pub(super) fn accepts_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
+    instance.traits.is_fallback()
         && matches!(instance.status, Status::Unknown | Status::Unhealthy)
         && (protocol == Protocol::Udp || !instance.traits.refuses(number))
 }

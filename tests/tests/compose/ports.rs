@@ -116,8 +116,8 @@ fn each_port_is_refused_until_the_service_listens_there() {
 }
 
 #[test]
-fn failing_healthcheck_keeps_calls_away_only_after_it_has_passed() {
-    let (lab, engine, _agent) = host();
+fn failing_healthcheck_keeps_calls_away_only_while_another_instance_is_healthy() {
+    let (lab, engine, agent) = host();
     let project = shop(
         &lab,
         &engine,
@@ -139,10 +139,22 @@ fn failing_healthcheck_keeps_calls_away_only_after_it_has_passed() {
 
     project.types("docker exec shop-db-1 /bin/busybox touch /well && sidecar wait shop/db");
     project.types("docker exec shop-db-1 /bin/busybox rm /well");
-    wait("db is not routed", || {
-        let explanation = project.attempts("sidecar explain shop/db");
-        ensure(explanation.is_err(), explanation)
-    });
+    await_doctor(&project, "shop/db gets calls although");
+    await_answer(&project, 80);
+
+    let id = engine.cli("ps -q --filter name=shop-db-1");
+    let await_routed = |is_routed: bool| {
+        wait("the route follows", || {
+            let routes = document(&agent, "/api/v2/routes")?["named_routes"].to_string();
+            ensure(routes.contains(&id) == is_routed, routes)
+        });
+    };
+    project.types(&format!("sidecar drain {id}"));
+    await_routed(false);
+    project.types(&format!("sidecar undrain {id} || true"));
+    await_routed(true);
+    engine.run("healthy", "-l SidecarCompose=shop/db");
+    await_routed(false);
 }
 
 /// The document of a container of the first host.

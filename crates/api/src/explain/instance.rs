@@ -35,7 +35,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         Some(&instance.hostname),
         world,
     ));
-    if project::serves_unproven(instance, world) {
+    if project::serves_as_fallback(instance, world) {
         for step in steps
             .iter_mut()
             .filter(|step| ["check", "record"].contains(&&*step.step))
@@ -44,7 +44,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         }
         steps.push(Finding::ok(
             "route",
-            "it gets calls by name until an instance has passed its healthcheck",
+            "it gets calls by name while no instance passes its healthcheck",
         ));
         steps.extend(instance.claims().map(|claim| {
             Problem::failed(

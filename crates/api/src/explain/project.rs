@@ -80,8 +80,8 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
     steps
 }
 
-/// Whether a named port leads to an instance whose check has not passed.
-pub(super) fn serves_unproven(instance: &Instance, world: &World) -> bool {
+/// Whether a named port leads to an instance whose check does not pass.
+pub(super) fn serves_as_fallback(instance: &Instance, world: &World) -> bool {
     let routes = world.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
     matches!(

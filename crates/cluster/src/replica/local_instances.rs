@@ -542,14 +542,9 @@ impl Replica {
         if is_held {
             record.traits.set_held();
         }
-        // An engine forgets that a check has passed. The record knows it until the container ends, also for the next agent.
-        if own.crash.is_some() {
-            record.traits.clear_proof();
-        } else if stored
-            .as_ref()
-            .is_some_and(|stored| stored.traits.is_proven())
-        {
-            record.traits.set_proven();
+        // This status hides a crash or a drain, which no lack of healthy instances overrides.
+        if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
+            record.traits.clear_fallback();
         }
         self.decide_claims_of(key, now);
         let record = self.with_claim_states(record);

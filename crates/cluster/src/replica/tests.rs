@@ -870,30 +870,31 @@ fn restarted_agent_distinguishes_crash_from_stop() {
 }
 
 #[test]
-fn instance_stays_proven_until_its_container_ends() {
+fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     let mut replica = settled();
-    let mut earlier = service("me", "1", 0, Alive);
-    earlier.traits.set_proven();
     let mut failing = service("me", "1", 0, Unhealthy);
-    failing.traits.set_unproven();
-    let running = |service| LocalUpdate::Present {
-        service,
+    failing.traits.set_fallback();
+    failing.traits.set_sticky(&catalog::Sticky::OwnCookie);
+    let is_fallback = |replica: &Observed| {
+        let record = replica.record("me", "1").unwrap();
+        assert_eq!(record.status, Unhealthy);
+        record.traits.is_fallback()
+    };
+    let running = LocalUpdate::Present {
+        service: failing.clone(),
         checked: true,
         can_serve: false,
         container_names: Vec::new(),
     };
+    replica.local(running, now(101));
+    replica.drain("1", None, now(102));
+    assert!(!is_fallback(&replica));
+    replica.undrain("1", now(103));
+    assert!(is_fallback(&replica));
     let crashed = LocalUpdate::Crashed {
-        service: failing.clone(),
-        ended: now(101).wall,
+        service: failing,
+        ended: now(104).wall,
     };
-    for (update, expected) in [
-        (running(earlier), (true, false)),
-        (running(failing.clone()), (true, false)),
-        (crashed, (false, false)),
-        (running(failing), (false, true)),
-    ] {
-        replica.local(update, now(101));
-        let traits = &replica.snapshot().service("me", "1").unwrap().traits;
-        assert_eq!((traits.is_proven(), traits.is_unproven()), expected);
-    }
+    replica.local(crashed, now(104));
+    assert!(!is_fallback(&replica));
 }

@@ -217,7 +217,9 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     let mut service = service(container, context, ports.announced, &mut warnings);
     add_label_remarks(container, context, &service.name, &mut warnings);
     let check = check(container, &mut warnings);
-    set_proof(container, &mut service);
+    if service.traits.is_in_project() && has_only_healthcheck(container) {
+        service.traits.set_fallback();
+    }
     let listener = listener(container, &service, &mut warnings);
     // A refused container keeps its other warnings, so that one correction can end them all.
     let refused = refusal_remark(container, context.naming, &service);
@@ -304,21 +306,10 @@ fn add_label_remarks(
     }
 }
 
-/// Marks whether the `healthcheck` of a project's container has passed, if it is the only check. Compose alone would let the
-/// container have calls before that, so the record has to tell a slow start from a failure.
-fn set_proof(container: &Container, service: &mut Service) {
-    let has_check_label = container
-        .labels()
-        .any(|(label, _)| label.starts_with(CHECK_KIND));
-    if has_check_label || !service.traits.is_in_project() {
-        return;
-    }
-    match container.health() {
-        Some(Some(true)) => service.traits.set_proven(),
-        // The catalog's writer knows whether it has passed earlier.
-        Some(_) => service.traits.set_unproven(),
-        None => {}
-    }
+/// Whether the engine checks a container, and its owner has set none of our labels for checks.
+fn has_only_healthcheck(container: &Container) -> bool {
+    let mut labels = container.labels();
+    container.health().is_some() && !labels.any(|(label, _)| label.starts_with(CHECK_KIND))
 }
 
 /// Returns the remark about a service that cannot be announced.

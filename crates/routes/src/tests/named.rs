@@ -205,30 +205,29 @@ fn port_is_served_once_a_healthy_instance_has_opened_it() {
 }
 
 #[test]
-fn unproven_instance_gets_calls_until_one_has_passed() {
+fn fallback_gets_calls_while_no_instance_is_healthy() {
     let marked = |host, status, mark: fn(&mut Traits)| {
         let mut instance = with_status(status, member(host, "shop/db"));
         mark(&mut instance.traits);
         instance
     };
     let other = |status, mark| marked("there", status, mark);
-    let mut refusing = other(Status::Unknown, Traits::set_unproven);
+    let mut refusing = other(Status::Unknown, Traits::set_fallback);
     refusing.traits.set_refusing(&[PORT.1]);
     for (other, expected) in [
         (
-            other(Status::Unknown, Traits::set_unproven),
+            other(Status::Unknown, Traits::set_fallback),
             &["here", "there"][..],
         ),
-        (other(Status::Draining, Traits::set_unproven), &["here"]),
+        (other(Status::Draining, Traits::set_fallback), &["here"]),
         (refusing, &["here"]),
-        (other(Status::Unhealthy, Traits::clear_proof), &["here"]),
-        (other(Status::Alive, Traits::clear_proof), &["there"]),
-        (other(Status::Unhealthy, Traits::set_proven), &[]),
+        (other(Status::Unhealthy, Traits::clear_fallback), &["here"]),
+        (other(Status::Alive, Traits::clear_fallback), &["there"]),
         (other(Status::Unhealthy, Traits::set_backup), &[]),
         (other(Status::Unhealthy, Traits::set_closing), &[]),
     ] {
         let routes = routes_here(&[
-            marked("here", Status::Unhealthy, Traits::set_unproven),
+            marked("here", Status::Unhealthy, Traits::set_fallback),
             other.clone(),
         ]);
         assert_eq!(hosts(&routes, "shop/db"), expected, "{other:?}");
