@@ -265,6 +265,11 @@ impl fmt::Debug for Check {
 }
 
 impl Check {
+    fn unreachable() -> Self {
+        let reason = "this host cannot connect to the container".to_owned();
+        Self::Unusable { reason }
+    }
+
     /// Whether it passes only if the agent can connect to the instance.
     pub(super) fn connects(&self) -> bool {
         matches!(
@@ -470,6 +475,9 @@ impl CheckPlan {
                 self.fall_back();
             }
         }
+        if self.kind == CheckKind::AlwaysSuccessful && instance.guidance.is_unreachable {
+            self.check_remaining_ports(instance, defaults);
+        }
         let (notice, spec) = (self.default_notice(), &instance.check);
         // Few programs have the path of the default check.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
@@ -482,6 +490,17 @@ impl CheckPlan {
         } else {
             notice
         });
+    }
+
+    /// The record lacks the ports that this host cannot reach, but the instance is no worker without a port. Only one that still
+    /// serves by UDP stays unchecked.
+    fn check_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+        self.check = match addressed(CheckKind::Tcp, "", instance, defaults) {
+            _ if instance.service.port_list().is_empty() => Check::unreachable(),
+            Ok(check) if !port::is_unchecked(instance) => check,
+            _ => return,
+        };
+        self.kind = CheckKind::Tcp;
     }
 
     fn set_given_check(&mut self, word: &str, instance: &Instance, defaults: &CheckDefaults) {
@@ -504,8 +523,7 @@ impl CheckPlan {
         };
         if check.is_err() && instance.guidance.is_unreachable {
             // Advice about its arguments would mislead: they name a port that was left out.
-            let reason = "this host cannot connect to the container".to_owned();
-            self.check = Check::Unusable { reason };
+            self.check = Check::unreachable();
             return;
         }
         self.check = check.unwrap_or_else(|remark| {

@@ -382,3 +382,18 @@ fn headers_are_sent_by_http_checks_and_never_displayed() {
         ["headers of the health check are ignored because AlwaysSuccessful sends none"]
     );
 }
+
+#[test]
+fn instance_with_an_unreachable_port_is_checked_at_another_or_fails() {
+    let mut standalone = tests::instance("a", None, None);
+    standalone.guidance.is_unreachable = true;
+    let mut member = standalone.clone();
+    member.service.traits.set_project("web");
+    assert!(matches!(planned(&member).0, Check::Tcp { .. }));
+    for mut instance in [standalone, member] {
+        instance.service.ports = None;
+        assert_eq!(planned(&instance).0, Check::unreachable());
+        instance.guidance.is_unreachable = false;
+        assert_eq!(planned(&instance).0, Check::AlwaysSuccessful);
+    }
+}

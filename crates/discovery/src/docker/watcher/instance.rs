@@ -130,11 +130,13 @@ impl DockerWatcher {
         let mut faults = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
         let mut unreachable =
             private.and_then(|private| private.problem(container, &remedy, &command));
+        let mut is_unreachable = unreachable.is_some();
         // A container that has just ended is unreachable, too, and that is no mistake of its owner.
         if unreachable.is_some() && self.may_have_ended(&container.id).await {
             unreachable = None;
+            // Neither is a stop a failure of its check.
+            is_unreachable = !is_stopping;
         }
-        let is_unreachable = unreachable.is_some();
         faults.extend(unreachable);
         faults.extend(self.obstacles(container, unpublishable, is_paused));
         // Report before the early return: the owner of a refused container needs the reason.
