@@ -32,6 +32,8 @@ pub(crate) const GUEST: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// Length after the prefix from which a word counts as a token. Complete ones are longer.
 const CHARS_MIN: usize = 24;
+/// Maximum number of lines of a wrapped token.
+const PIECES_MAX: usize = 64;
 
 /// Content of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,6 +119,25 @@ pub fn is_in(text: &str) -> bool {
         // Names of hosts and clusters may begin like a token, but are in lower case.
         word.len() >= CHARS_MIN && word.iter().any(u8::is_ascii_uppercase)
     })
+}
+
+/// Returns the token in a pasted text. A mail may have wrapped or quoted it, so only its checksum shows where it ends.
+///
+/// # Errors
+/// If the text has no token, or not a complete one.
+pub fn find(text: &str) -> Result<Zeroizing<String>, TokenError> {
+    let (_, rest) = text.split_once(PREFIX).ok_or(TokenError::Prefix)?;
+    let pieces = rest.split(|char: char| !char.is_ascii_alphanumeric() && !"-_".contains(char));
+    // A string that grows would leave copies behind.
+    let mut token = Zeroizing::new(String::with_capacity(text.len()));
+    token.push_str(PREFIX);
+    for piece in pieces.filter(|piece| !piece.is_empty()).take(PIECES_MAX) {
+        token.push_str(piece);
+        if JoinToken::parse(&token) != Err(TokenError::Checksum) {
+            return Ok(token);
+        }
+    }
+    Err(TokenError::Checksum)
 }
 
 impl JoinToken {

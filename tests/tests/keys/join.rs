@@ -279,3 +279,17 @@ fn expelled_host_does_not_join_a_seed_that_has_lost_its_state() {
     assert_eq!(agents[2].expect_members(&["out"]), Ok(()));
     assert_eq!(agents[0].expect_members(&["seed"]), Ok(()));
 }
+
+#[test]
+fn join_warns_of_members_whose_own_addresses_are_unreachable() {
+    let lab = Lab::new(&["first", "second", "third"]);
+    let _agents = [0, 1, 2].map(|host| fresh(&lab, host).start());
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    let second = lab.host(1).ip.to_string();
+    lab.host(2)
+        .output(&["ip", "route", "add", "unreachable", &second]);
+    let line = invite(&lab, 0, &format!("--via {}", lab.host(0).ip));
+    let joined = operate(&lab, 2, &format!("join {line}")).prints(0, &["second"]);
+    let member = format!("cannot connect to second at {second}:{GOSSIP_PORT},");
+    assert_contains(&joined.stderr, &[&member, "SIDECAR_ADVERTISE_IP"]);
+}

@@ -63,7 +63,8 @@ impl GuestSettings {
                 "{VARIABLE} is not set, and no agent runs on this host: {expected}"
             ))
         })?;
-        let line = GuestLine::parse(text).map_err(|error| {
+        let line = keys::token::find(text).and_then(|line| GuestLine::parse(&line));
+        let line = line.map_err(|error| {
             Failure::usage(format!("{VARIABLE} is not usable: {error}; {expected}"))
         })?;
 

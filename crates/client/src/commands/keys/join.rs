@@ -1,7 +1,7 @@
 //! `sidecar join`: gives a join line to the running agent, and waits until the host is a member.
 
 use std::{
-    io::{self, IsTerminal as _, Read as _},
+    io::{self, BufRead, IsTerminal as _, Read as _},
     time::Duration,
 };
 
@@ -12,7 +12,7 @@ use host::{json, task::blocking};
 use keys::{
     commands::JoinOrder,
     store::command_proof,
-    token::{JoinToken, PREFIX},
+    token::{self, JoinToken, TokenError},
 };
 use problem::Problem;
 use zeroize::Zeroizing;
@@ -20,6 +20,7 @@ use zeroize::Zeroizing;
 use super::{
     join_token::service_with_key,
     key_agent::{KeyAgent, POLL_INTERVAL, state_directory},
+    unreachable_members,
 };
 use crate::{
     api_client::{address::Connection, agent::Agent, retry::Retry},
@@ -42,7 +43,7 @@ const INPUT_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug, Args)]
 pub struct Options {
     /// Line of `sidecar invite` or `join-token`; default: standard input, which other users cannot see.
-    line: Option<String>,
+    line: Vec<String>,
     /// Leave the present cluster, although it has other hosts.
     #[arg(long)]
     force: bool,
@@ -55,9 +56,10 @@ pub(crate) async fn run(
     flags: &AgentFlags,
     output: &mut Output,
 ) -> Result<Exit, Failure> {
-    let text = match options.line.as_deref() {
-        None | Some("-") => read_input()?,
-        Some(line) => Zeroizing::new(line.to_owned()),
+    let text = if options.line.is_empty() || options.line == ["-"] {
+        read_input()?
+    } else {
+        Zeroizing::new(options.line.join(" "))
     };
     let order = JoinOrder {
         line: Some(line_in(&text)?.encode().to_string()),
@@ -67,7 +69,9 @@ pub(crate) async fn run(
     let running = KeyAgent::await_start(&options.connection, "join LINE").await?;
     let (running, joined) = give_line(running, &options.connection, flags, &order).await?;
     let overview = await_membership(&running.agent, joined.has_peers).await?;
-    output.table(&hosts_table(running.agent.hosts().await?))?;
+    let hosts = running.agent.hosts().await?;
+    let unreachable = unreachable_members::warning(&hosts.hosts).await;
+    output.table(&hosts_table(hosts))?;
     tell(match (joined.restarts, joined.has_peers) {
         (true, true) => "this host has joined the cluster",
         (true, false) => "this host has taken its own line; other hosts can join it now",
@@ -78,6 +82,9 @@ pub(crate) async fn run(
         tell(&format!(
             "its agent still waits for: {awaited}; see `sidecar doctor`"
         ));
+    }
+    if let Some(warning) = unreachable {
+        tell(&warning);
     }
     if let Some(error) = joined.cannot_connect {
         let port = running.config.gossip_bind.port();
@@ -93,9 +100,12 @@ fn read_input() -> Result<Zeroizing<String>, Failure> {
     let mut text = Zeroizing::new(String::new());
     let read = if io::stdin().is_terminal() {
         tell("paste the line of `sidecar invite`:");
-        io::stdin().read_line(&mut text)
+        read_pasted(&mut io::stdin().lock(), &mut text)
     } else {
-        io::stdin().take(INPUT_BYTES_MAX).read_to_string(&mut text)
+        io::stdin()
+            .take(INPUT_BYTES_MAX)
+            .read_to_string(&mut text)
+            .map(drop)
     };
     read.map_err(|error| {
         Failure::no(format!("cannot read the line from standard input: {error}"))
@@ -103,12 +113,24 @@ fn read_input() -> Result<Zeroizing<String>, Failure> {
     Ok(text)
 }
 
+/// Reads lines while they hold an incomplete token. The rest of a wrapped one would otherwise go to the shell.
+fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
+    loop {
+        let start = text.len();
+        input.read_line(text)?;
+        if text[start..].trim().is_empty() || token::find(text) != Err(TokenError::Checksum) {
+            return Ok(());
+        }
+        if start == 0 {
+            tell("reading the rest of the line; press Enter if there is none");
+        }
+    }
+}
+
 /// Returns the line in a text, which may be all that `sidecar invite` has printed.
 fn line_in(text: &str) -> Result<JoinToken, Failure> {
-    let line = text.find(PREFIX).map_or(text, |start| &text[start..]);
-    let is_end = |char: char| char.is_whitespace() || "\"'".contains(char);
-    let line = line.split(is_end).next().unwrap_or_default();
-    JoinToken::parse(line).map_err(|error| {
+    let token = token::find(text).and_then(|line| JoinToken::parse(&line));
+    token.map_err(|error| {
         let problem = Problem::failed("join", "this is no join line for a host").because(error);
         Failure::of(
             Exit::No,
@@ -180,7 +202,8 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Fa
     let reason = seeds.into_iter().find_map(|seed| seed.reason);
     let problem = Problem::failed("join", "the cluster has admitted this host, but gossip with it fails")
         .because(reason.unwrap_or_default())
-        .fix("the agent keeps the line and goes on trying; for the cause, such as a firewall or a small MTU, run this on both hosts")
+        .fix("the agent keeps the line and goes on trying; for the cause, such as a firewall, a small MTU, or a \
+              SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts")
         .run("sidecar doctor");
     Err(Failure::of(Exit::No, problem))
 }
@@ -235,13 +258,24 @@ mod tests {
             seeds: vec!["10.0.0.1".to_owned()],
         };
         let line = &*token.encode();
+        let (head, tail) = line.split_at(40);
         for text in [
+            format!("run `sudo sidecar join {line}`."),
+            format!("```\n{head}\r\n  {tail}\n```"),
+            format!("> {head}\n> {tail}\n> Regards"),
+            format!("{head}=\n{tail}"),
+            line.replacen('-', "-\n", 1),
             line.clone(),
             format!("SIDECAR_JOIN={line}\r\n"),
             format!("export SIDECAR_JOIN=\"{line}\""),
             format!("  sudo sidecar join {line}\nthis line admits 1 host\n"),
         ] {
             assert_eq!(line_in(&text), Ok(token.clone()));
+        }
+        for pasted in [format!("{head}\n{tail}\n"), format!("{head}\n\n")] {
+            let mut text = String::new();
+            read_pasted(&mut format!("{pasted}ls\n").as_bytes(), &mut text).unwrap();
+            assert_eq!(text, pasted);
         }
         let failure = line_in(&line[..line.len() - 2]).unwrap_err().to_string();
         assert!(

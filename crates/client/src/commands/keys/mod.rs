@@ -6,3 +6,4 @@ pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod join_token;
 mod key_agent;
+mod unreachable_members;

@@ -1,0 +1,50 @@
+//! Connection test from a host that has just joined to the addresses that the members advertise.
+//!
+//! The join itself proves only the address in the line, which `invite --via` may have taken from another network.
+
+use std::{net::SocketAddr, time::Duration};
+
+use api::schema::{Host, HostState};
+use host::text::some_of;
+use tokio::{net::TcpStream, time::timeout};
+
+use crate::terminal::text::printable;
+
+/// Timeout of a connection. The kernel repeats a lost SYN twice in this time.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum number of members that are tested, and that the warning names.
+const TESTED_MAX: usize = 128;
+const NAMED_MAX: usize = 4;
+
+/// Returns the warning about the live members to which this host cannot connect, if there are any.
+pub(super) async fn warning(hosts: &[Host]) -> Option<String> {
+    let is_peer =
+        |host: &&Host| !host.own && matches!(host.state, HostState::Alive | HostState::Suspect);
+    let peers = hosts.iter().filter(is_peer).take(TESTED_MAX);
+    let tests: Vec<_> = peers
+        .filter_map(|peer| {
+            let address = peer.address.as_ref()?.parse().ok()?;
+            Some((&peer.name, address, host::task::spawn(connects(address))))
+        })
+        .collect();
+    let mut unreachable = Vec::new();
+    for (name, address, test) in tests {
+        if matches!(test.await, Ok(false)) {
+            unreachable.push(format!("{} at {address}", printable(name)));
+        }
+    }
+    (!unreachable.is_empty()).then(|| {
+        format!(
+            "warning: this host cannot connect to {}, so it cannot use the services there; on each such member, open that \
+             port, or set SIDECAR_ADVERTISE_IP to an address that all hosts reach and restart the agent",
+            some_of(&unreachable, NAMED_MAX)
+        )
+    })
+}
+
+async fn connects(address: SocketAddr) -> bool {
+    matches!(
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await,
+        Ok(Ok(_))
+    )
+}
