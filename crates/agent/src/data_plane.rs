@@ -191,6 +191,7 @@ impl Agent {
                 threads: config.proxy_threads,
                 open_files: host::process::descriptors::limit(),
                 can_steer: self.host_tx.borrow().can_steer,
+                can_detach: control::kernel::can_detach(),
                 follows_exclusions: true,
                 options,
             };

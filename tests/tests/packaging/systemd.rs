@@ -1,6 +1,6 @@
 //! The project's systemd unit, run by a real systemd.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use blackbox::{
     API_PORT, AgentBuilder, Lab, Responder, Route, SETTLED, ServiceManager, Status, eventually,
@@ -85,18 +85,48 @@ fn unit_starts_restarts_revives_and_stops_the_agent() {
 }
 
 #[test]
-fn kernel_drop_in_enables_the_kernel_data_plane() {
+fn kernel_drop_in_attaches_programs_and_its_removal_detaches_or_reports_them() {
     let lab = Lab::new(&["managed"]);
-    let additions = fs::read_to_string(project().join("packaging/kernel.conf"));
-    let additions = additions.expect("the file exists");
-    let (_, settings) = additions.split_once("[Service]\n").expect("a section");
     // The control groups of this systemd are below that of the lab.
     let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_CGROUP", "/sys/fs/cgroup");
-    let manager = ServiceManager::start(&lab, 0, agent, settings);
-    let started = manager.systemctl(&["start", "sidecar"]);
-    started.expect("it starts");
-    let at = (lab.host(0).ip, API_PORT).into();
-    let local = lab.host(0).get(at, "/api/v2/local").expect("a response");
-    assert_parts(local.body, r#""mechanism": "sockets""#);
-    manager.systemctl(&["stop", "sidecar"]).expect("it stops");
+    let manager = ServiceManager::start(&lab, 0, agent, "");
+    let run = |script: &str| {
+        manager
+            .run(&["sh", "-e", "-c", script])
+            .expect("it succeeds")
+    };
+    let restart = |change: &str| {
+        run(&format!(
+            "{change}; systemctl daemon-reload; systemctl restart sidecar"
+        ))
+    };
+    let local = || {
+        let at = (lab.host(0).ip, API_PORT).into();
+        lab.host(0)
+            .get(at, "/api/v2/local")
+            .expect("a response")
+            .body
+    };
+    let pins = || run("find /sys/fs/bpf -maxdepth 1 -name 'sidecar-*'");
+    let file = "/run/systemd/system/sidecar.service.d/kernel.conf";
+    let add = format!("cp {}/packaging/kernel.conf {file}", project().display());
+
+    // The first proxy has no right to detach programs.
+    restart("mount -t bpf bpf /sys/fs/bpf");
+    restart(&add);
+    assert_parts(local(), r#""mechanism": "sockets""#);
+    restart(&format!("rm {file}"));
+    assert_eq!(pins(), "");
+
+    restart(&add);
+    run(&format!("rm {file}; systemctl daemon-reload"));
+    restart("systemctl kill --signal KILL sidecar");
+    let remedy = format!("rm -r {}", pins());
+    eventually("the programs are a problem", SETTLED, || {
+        ensure(local().contains(&remedy), local())
+    });
+    run(&remedy);
+    eventually("the problem ends", SETTLED, || {
+        ensure(!local().contains(&remedy), local())
+    });
 }

@@ -19,6 +19,7 @@ use aya::{
     maps::MapData,
     programs::{CgroupAttachMode, CgroupSockAddr, Program, links::FdLink},
 };
+use problem::Problem;
 use proxy::bpf::{KernelError, ip_bytes, locked_memory_kib, raise_locked_memory};
 use rustix::{
     fs::{Access, access, statfs},
@@ -128,18 +129,39 @@ pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
     load(settings.bind, None).map(drop)
 }
 
-/// Detaches the programs of all versions.
+/// Detaches the programs of all versions, and logs a failure.
 pub fn detach(gossip_port: u16) {
+    if let Err(problem) = try_detach(gossip_port) {
+        warn!(
+            cause = problem.cause,
+            remedy = problem.command,
+            "{}",
+            problem.what
+        );
+    }
+}
+
+/// Detaches the programs of all versions.
+///
+/// # Errors
+/// If they stay attached.
+pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
     let directory = base_directory(gossip_port).ok();
     let Some(directory) = directory.filter(|directory| directory.exists()) else {
-        return;
+        return Ok(());
     };
-    if let Err(error) = remove_directory(&directory) {
-        let remedy = "rm -r /sys/fs/bpf/sidecar-* as root, if they are still there";
-        return warn!(%error, remedy, "cannot detach the kernel's BPF programs");
-    }
+    remove_directory(&directory).map_err(|error| {
+        let path = directory.display();
+        Problem::failed("kernel", "cannot detach the kernel's BPF programs")
+            .because(format!(
+                "{path}: {error}; they lead clients to outdated endpoints"
+            ))
+            .fix("remove them on the host")
+            .run(format!("sudo rm -r {path}"))
+    })?;
     masquerade::remove(gossip_port);
     info!("detached the kernel's BPF programs");
+    Ok(())
 }
 
 /// Whether this process could detach BPF programs. The BPF file system is read-only for many services.

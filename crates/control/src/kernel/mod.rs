@@ -42,7 +42,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 #[cfg(target_os = "linux")]
 pub use self::{
-    attachment::{can_detach, check_requirements, detach},
+    attachment::{can_detach, check_requirements, detach, try_detach},
     balancer::Balancer,
     driver::KernelPlane,
 };

@@ -25,6 +25,7 @@ mod retire;
 use std::{net::IpAddr, time::Duration};
 
 use catalog::Protocol;
+use problem::{Problem, Reporter};
 use routes::routing_begins;
 use tokio::{
     sync::watch,
@@ -47,6 +48,8 @@ const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which two data planes have a port: for the old one to accept its last clients, and for the new one to start
 /// the listeners that it has confirmed.
 const OVERLAP: Duration = Duration::from_millis(250);
+/// Interval of the attempts to detach BPF programs.
+const DETACH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Change from the data planes of an earlier agent to those of this one.
 #[derive(Debug)]
@@ -75,7 +78,8 @@ impl Succession {
         let is_builtin_alone = self.kind.builtin_ports() == BuiltinPorts::All;
         if !is_builtin_alone {
             self.predecessor_tx.send_replace(predecessor.await);
-            self.detach_programs();
+            // The proxy process may still have the right that this one lacks, so only a later failure counts.
+            let _ = self.detach_programs();
         }
         let needs_numbers = !(is_builtin_alone && view.host.can_steer);
         if needs_numbers {
@@ -99,10 +103,17 @@ impl Succession {
         self.ready.cancel();
 
         // The kernel occupies no port, so it serves until the proxy has opened all.
-        if self.kind == Kind::Builtin {
-            self.detach_programs();
+        let ((), ended) = tokio::join!(self.retire_programs(), self.end_loans(first));
+        ended
+    }
+
+    /// Detaches the BPF programs that this agent does not drive, and reports a problem for as long as that fails.
+    async fn retire_programs(&self) {
+        let mut reporter = Reporter::default();
+        while let Err(problem) = self.detach_programs() {
+            reporter.set([problem]);
+            sleep(DETACH_INTERVAL).await;
         }
-        self.end_loans(first).await
     }
 
     /// Takes each lent port from the built-in proxy when the other data plane serves it, with these routes or newer ones.
@@ -131,9 +142,12 @@ impl Succession {
         Some(())
     }
 
-    fn detach_programs(&self) {
+    fn detach_programs(&self) -> Result<(), Problem> {
         #[cfg(target_os = "linux")]
-        crate::kernel::detach(self.gossip_port);
+        if self.kind != Kind::Kernel || !crate::kernel::can_detach() {
+            crate::kernel::try_detach(self.gossip_port)?;
+        }
+        Ok(())
     }
 
     fn retire_haproxy(&self) {

@@ -30,7 +30,6 @@ use super::{
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
-use crate::kernel;
 use host::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 use host::{collect::CollectMap as _, process::ends_with_parent};
 use proxy::{
@@ -366,7 +365,7 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             let hello = receive_hello(&mut stream).await?;
             if hello.knows_programs {
                 // The worker may still have the rights of an agent that used these programs.
-                let message = if kernel::can_detach() {
+                let message = if settings.can_detach {
                     ToWorker::KeepPrograms
                 } else {
                     ToWorker::DetachPrograms

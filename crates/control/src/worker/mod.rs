@@ -67,6 +67,9 @@ pub struct Settings {
     /// Whether the agent may steer connections. A worker keeps the privileges of the agent that has started it.
     #[serde(default)]
     pub can_steer: bool,
+    /// Whether the agent may detach BPF programs. Its worker needs that right too, for a next agent that lacks it.
+    #[serde(default)]
+    pub can_detach: bool,
     /// Whether the worker follows [`exclusions`] after its replacement. Later workers read this in its command line.
     #[serde(default)]
     pub follows_exclusions: bool,

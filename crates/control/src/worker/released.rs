@@ -70,6 +70,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         threads: None,
         open_files: 1024,
         can_steer: true,
+        can_detach: true,
         follows_exclusions: true,
         options: proxy::builtin::Options::default(),
     };

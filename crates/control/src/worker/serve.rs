@@ -287,10 +287,11 @@ impl Worker {
 fn stop_at_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output = ()> + Send> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // SIGHUP and SIGUSR1 are commands for agents, so the worker ignores them.
+    // SIGHUP, SIGUSR1 and SIGUSR2 are commands for agents, so the worker ignores them.
     let ignored = (
         signal(SignalKind::hangup())?,
         signal(SignalKind::user_defined1())?,
+        signal(SignalKind::user_defined2())?,
     );
     Ok(async move {
         tokio::select! {
