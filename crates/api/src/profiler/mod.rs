@@ -27,9 +27,10 @@ const FETCH_EVERY: Duration = Duration::from_millis(100);
 pub enum ProfileError {
     /// The kernel does not permit this process to take samples.
     #[error(
-        "the kernel does not allow sampling ({0}): run as root, add the capability PERFMON, or set \
-         kernel.perf_event_paranoid to 2 or less; a container also needs a seccomp profile that \
-         allows perf_event_open"
+        "the kernel does not allow sampling ({0}): run `sudo sysctl kernel.perf_event_paranoid=2`; \
+         with a higher value, as on Debian, even root needs the capability SYS_ADMIN, which the \
+         systemd unit lacks; a container also needs the capability PERFMON, or a seccomp profile \
+         that allows perf_event_open"
     )]
     Refused(std::io::Error),
     /// The process has ended, or its executable cannot be read.
