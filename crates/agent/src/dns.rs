@@ -1,11 +1,9 @@
 //! Start-up of the DNS server, if it is configured.
 
-use std::{
-    net::{IpAddr, Ipv4Addr},
-    sync::Arc,
-};
+use std::{net::IpAddr, sync::Arc};
 
 use dns::{self, Facts, SharedStatus};
+use net::bind_address::reachable_ip;
 use routes::{View, is_loopback};
 use tokio::sync::watch;
 
@@ -58,38 +56,5 @@ impl Agent {
                 host::task::blocking(net::linux::resolved_link::unregister).await;
             }
         });
-    }
-}
-
-/// Returns `ip`, or for an unspecified address one that clients can use.
-fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
-    if !ip.is_unspecified() {
-        return ip;
-    }
-    // A socket that is bound to `0.0.0.0` does not accept IPv6.
-    if ip.is_ipv4() && advertised.is_ipv6() {
-        return Ipv4Addr::LOCALHOST.into();
-    }
-    advertised
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unspecified_addresses_resolve_to_a_reachable_one() {
-        for (ip, advertised, expected) in [
-            ("192.168.168.168", "10.0.0.1", "192.168.168.168"),
-            ("127.0.0.1", "10.0.0.1", "127.0.0.1"),
-            ("0.0.0.0", "10.0.0.1", "10.0.0.1"),
-            ("::", "10.0.0.1", "10.0.0.1"),
-            ("::", "2001:db8::1", "2001:db8::1"),
-            ("0.0.0.0", "2001:db8::1", "127.0.0.1"),
-        ] {
-            let [ip, advertised, expected] =
-                [ip, advertised, expected].map(|text| text.parse::<IpAddr>().unwrap());
-            assert_eq!(reachable_ip(ip, advertised), expected, "{ip} {advertised}");
-        }
     }
 }

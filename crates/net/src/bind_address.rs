@@ -43,6 +43,18 @@ fn record_added_address(address: IpAddr) {
     }
 }
 
+/// Returns `ip`, or for an unspecified address one that clients can use.
+pub fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
+    if !ip.is_unspecified() {
+        return ip;
+    }
+    // A socket that is bound to `0.0.0.0` does not accept IPv6.
+    if ip.is_ipv4() && advertised.is_ipv6() {
+        return Ipv4Addr::LOCALHOST.into();
+    }
+    advertised
+}
+
 /// Makes sure that `wanted` can be bound; `0.0.0.0`, `::` and loopback addresses always can. Returns whether it was added.
 ///
 /// # Errors
@@ -167,6 +179,22 @@ fn add(_wanted: IpAddr) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unspecified_addresses_resolve_to_a_reachable_one() {
+        for (ip, advertised, expected) in [
+            ("192.168.168.168", "10.0.0.1", "192.168.168.168"),
+            ("127.0.0.1", "10.0.0.1", "127.0.0.1"),
+            ("0.0.0.0", "10.0.0.1", "10.0.0.1"),
+            ("::", "10.0.0.1", "10.0.0.1"),
+            ("::", "2001:db8::1", "2001:db8::1"),
+            ("0.0.0.0", "2001:db8::1", "127.0.0.1"),
+        ] {
+            let [ip, advertised, expected] =
+                [ip, advertised, expected].map(|text| text.parse::<IpAddr>().unwrap());
+            assert_eq!(reachable_ip(ip, advertised), expected, "{ip} {advertised}");
+        }
+    }
 
     #[test]
     fn loopback_and_unspecified_addresses_are_always_present() {

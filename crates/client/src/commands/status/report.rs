@@ -7,6 +7,7 @@ use std::{
 
 use api::schema::{Condition, Host, HostState, Instance, Local, Overview, ServiceSummary};
 use host::text::counted;
+use net::bind_address::reachable_ip;
 use problem::{Finding, Problem, Severity, shell_word};
 use serde::Serialize;
 
@@ -91,13 +92,15 @@ impl<'a> Report<'a> {
 }
 
 /// Returns the address of the page. The user's browser is seldom on the agent's host, so it is not a loopback address if the API
-/// is open at all addresses.
+/// is open at the host's own.
 fn page(place: &Place, own: Option<IpAddr>, documents: &Documents) -> String {
     let is_open =
-        |bound: &SocketAddr| bound.ip().is_unspecified() && bound.port() == place.address.port;
-    let own = own.filter(|_| place.is_this_host() && documents.bound.iter().any(is_open));
-    match own {
-        Some(ip) => place.on(&ip.to_string()).url("/ui/"),
+        |bound: &&SocketAddr| bound.ip().is_unspecified() && bound.port() == place.address.port;
+    let own = own.filter(|_| place.is_this_host());
+    match documents.bound.iter().find(is_open).zip(own) {
+        Some((bound, own)) => place
+            .on(&reachable_ip(bound.ip(), own).to_string())
+            .url("/ui/"),
         None => place.url("/ui/"),
     }
 }
