@@ -196,7 +196,7 @@ impl Probe for Prober {
                 reason: reason.clone(),
             }),
             Check::External { words } => {
-                let output = command::run(words, limit, &self.orphans).await?;
+                let output = command::run_unprotected(words, limit, &self.orphans).await?;
                 Ok(passed("exit status 0", &output))
             }
             Check::HttpGet { url, headers } => self.http_get(url, headers, limit).await,

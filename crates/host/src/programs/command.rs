@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::programs::reaper::ProcessReaper;
+use crate::programs::{oom_score, reaper::ProcessReaper};
 
 /// Variables of the agent with secret values, which are never shown and never passed to commands.
 pub const SECRETS: &[&str] = &["SIDECAR_JOIN", "SIDECAR_GOSSIP_KEY", "SIDECAR_API_TOKEN"];
@@ -73,11 +73,32 @@ pub async fn run(
     limit: Duration,
     orphans: &ProcessReaper,
 ) -> Result<String, CommandError> {
+    run_with(words, limit, orphans, drop).await
+}
+
+/// Like [`run`], for a program that must not share this process's protection against the OOM killer.
+pub async fn run_unprotected(
+    words: &[String],
+    limit: Duration,
+    orphans: &ProcessReaper,
+) -> Result<String, CommandError> {
+    run_with(words, limit, orphans, oom_score::unprotect).await
+}
+
+async fn run_with(
+    words: &[String],
+    limit: Duration,
+    orphans: &ProcessReaper,
+    after_start: fn(u32),
+) -> Result<String, CommandError> {
     let program = words.first().cloned().unwrap_or_default();
     let (mut group, mut output) = match start(words, orphans) {
         Ok(started) => started,
         Err(cause) => return Err(CommandError::Start { program, cause }),
     };
+    if let Some(pid) = group.child.id() {
+        after_start(pid);
+    }
     let ended = async {
         loop {
             tokio::select! {

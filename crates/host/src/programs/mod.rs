@@ -1,6 +1,7 @@
 //! Other programs, which this process starts and ends.
 
 pub mod command;
+mod oom_score;
 pub mod program_output;
 pub mod reaper;
 pub mod shell_words;
