@@ -66,8 +66,7 @@ impl Agent {
             (stored, containers)
         });
         let (stored, containers) = stored.await;
-        self.host_tx
-            .send_modify(|host| host.containers.clone_from(&containers));
+        self.host_tx.send_modify(|host| containers.restore(host));
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         host::task::spawn_tracked(
             &self.tasks,

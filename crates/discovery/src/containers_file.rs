@@ -1,11 +1,14 @@
-//! The containers with private ports on disk, for a next agent that does not reach the engine at first.
+//! Facts about containers on disk, for a next agent that does not reach the engine at first.
 //!
 //! That agent gets the records of its instances from the cluster. The proxy connects to their addresses only if it can test
-//! their residences.
+//! their residences. At a boot it routes before the engine starts, and has to leave the published ports to their containers.
 
-use std::{collections::BTreeMap, fs};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+};
 
-use catalog::{LocalHost, PrivateContainer};
+use catalog::{LocalHost, PrivateContainer, Protocol};
 use host::{
     files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
@@ -23,41 +26,57 @@ const FILE: StateFile = StateFile {
     loss: "unpublished ports are refused until the engine answers",
 };
 
-type Containers = BTreeMap<String, PrivateContainer>;
-
-#[derive(Serialize, Deserialize)]
-struct Document {
+/// Facts of [`LocalHost`] that only the engine can tell.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredContainers {
     /// The numbers of processes and interfaces begin anew with each start of the kernel.
     boot: String,
-    containers: Containers,
+    containers: BTreeMap<String, PrivateContainer>,
+    #[serde(default)]
+    published: BTreeSet<(Protocol, u16)>,
 }
 
-/// Loads the containers that the previous agent stored since the start of this host. Blocks.
-pub fn load(directory: &StateDirectory) -> Containers {
-    let document = directory.load_json::<Document>(FILE);
-    let document = document.filter(|document| document.boot == boot_id());
-    document.map_or_else(Containers::new, |document| document.containers)
+impl StoredContainers {
+    /// Copies the facts to `host`.
+    pub fn restore(&self, host: &mut LocalHost) {
+        host.containers.clone_from(&self.containers);
+        host.published.clone_from(&self.published);
+    }
+
+    /// Takes the facts of `host`, and returns whether they differ.
+    fn update(&mut self, host: &LocalHost) -> bool {
+        let differs = self.containers != host.containers || self.published != host.published;
+        if differs {
+            self.containers.clone_from(&host.containers);
+            self.published.clone_from(&host.published);
+        }
+        differs
+    }
 }
 
-/// Stores each change of the `stored` containers until `shutdown`.
+/// Loads the facts that the previous agent stored and that still hold. Blocks.
+pub fn load(directory: &StateDirectory) -> StoredContainers {
+    let mut stored: StoredContainers = directory.load_json(FILE).unwrap_or_default();
+    let boot = boot_id();
+    if stored.boot != boot {
+        stored.containers.clear();
+    }
+    StoredContainers { boot, ..stored }
+}
+
+/// Stores each change of the `stored` facts until `shutdown`.
 pub async fn keep(
     directory: StateDirectory,
-    mut stored: Containers,
+    mut stored: StoredContainers,
     mut host_rx: watch::Receiver<LocalHost>,
     shutdown: CancellationToken,
 ) {
     while changed(&mut host_rx, &shutdown).await {
-        let containers = host_rx.borrow_and_update().containers.clone();
-        if containers != stored {
-            stored.clone_from(&containers);
-            directory.save_json(FILE, &document(containers)).await;
+        let differs = stored.update(&host_rx.borrow_and_update());
+        if differs {
+            directory.save_json(FILE, &stored).await;
         }
     }
-}
-
-fn document(containers: Containers) -> Document {
-    let boot = boot_id();
-    Document { boot, containers }
 }
 
 fn boot_id() -> String {
@@ -70,25 +89,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn format_is_stable_and_valid_for_one_boot() {
+    fn format_is_stable_and_only_published_ports_outlast_a_boot() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
         let containers = concat!(
             r#"{"aaaaaaaaaaaa":{"ip":"172.17.0.2","residence":{"known":{"port":{"index":7,"name_hash":1,"bridge":3},"process":9}},"#,
             r#""namespace":null}}"#
         );
-        let content = |boot: &str| format!(r#"{{"boot":"{boot}","containers":{containers}}}"#);
+        let content = |boot: &str| {
+            format!(r#"{{"boot":"{boot}","containers":{containers},"published":[["tcp",80]]}}"#)
+        };
         fs::write(path.path().join(FILE.name), content(&boot_id())).unwrap();
-        let loaded = document(load(&directory));
+        let loaded = load(&directory);
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content(&boot_id()));
         fs::write(path.path().join(FILE.name), content("earlier")).unwrap();
-        assert!(load(&directory).is_empty());
+        let mut host = LocalHost::default();
+        load(&directory).restore(&mut host);
+        assert!(host.containers.is_empty());
+        assert_eq!(host.published, [(Protocol::Tcp, 80)].into());
     }
 
     #[test]
     fn files_of_released_versions_survive() {
         host::released::assert_state_survives(FILE, |directory| {
-            FILE.encode(&directory.load_json::<Document>(FILE).unwrap())
+            FILE.encode(&directory.load_json::<StoredContainers>(FILE).unwrap())
         });
     }
 }

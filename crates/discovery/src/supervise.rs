@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, net::IpAddr, path::Path, time::Duration};
 
 use problem::{Problem, Reporter};
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -17,19 +17,35 @@ use net::resolver::Resolver;
 
 /// Timeout for an engine's answer, after which it counts as absent.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time in which a local socket refuses a request if it has no engine.
+const LOCAL_ENGINE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after the start for which the stored ports of containers are kept free for an engine that is absent.
+const ENGINE_EXPECTED_FOR: Duration = Duration::from_secs(300);
 /// Interval at which absent sources are looked for again.
 const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The available sources: an engine that answers, a static file that exists.
+/// The available sources: an engine that answers or is about to start, a static file that exists.
 pub async fn present(
     docker: &EngineEndpoint,
     static_file: &Path,
     resolver: &Resolver,
 ) -> Vec<SourceName> {
-    let engine = docker::ping_engine(docker, resolver, ENGINE_TIMEOUT).await;
-    let engine = engine.is_ok().then_some(SourceName::Docker);
+    let engine = has_engine(docker, resolver)
+        .await
+        .then_some(SourceName::Docker);
     let file = static_file.exists().then_some(SourceName::Static);
     engine.into_iter().chain(file).collect()
+}
+
+async fn has_engine(endpoint: &EngineEndpoint, resolver: &Resolver) -> bool {
+    if !matches!(endpoint, EngineEndpoint::Unix(_)) {
+        return docker::ping_engine(endpoint, resolver, ENGINE_TIMEOUT)
+            .await
+            .is_ok();
+    }
+    // At a boot, systemd holds the socket, and starts the engine when this agent routes.
+    let answer = docker::ping_engine(endpoint, resolver, LOCAL_ENGINE_TIMEOUT).await;
+    matches!(answer, Ok(_) | Err(EngineError::Timeout(_)))
 }
 
 /// Runs `sources`, and with `automatic` also those that appear later, until `shutdown`.
@@ -53,6 +69,8 @@ pub async fn run(
     }
     if automatic {
         supervisor.detect(sources, &mut tasks).await;
+    } else if !sources.contains(&SourceName::Docker) {
+        supervisor.forget_published_ports();
     }
     while tasks.join_next().await.is_some() {}
 }
@@ -70,6 +88,7 @@ impl Supervisor {
     async fn detect(&self, mut started: Vec<SourceName>, tasks: &mut JoinSet<()>) {
         let settings = &self.settings;
         let (mut reload_rx, mut reporter) = (settings.reload_rx.clone(), Reporter::default());
+        let began = Instant::now();
         loop {
             let has_file = started.contains(&SourceName::Static) || settings.static_file.exists();
             let mut error = None;
@@ -77,6 +96,9 @@ impl Supervisor {
                 error = docker::ping_engine(&settings.docker, &self.resolver, ENGINE_TIMEOUT)
                     .await
                     .err();
+            }
+            if error.is_some() && began.elapsed() >= ENGINE_EXPECTED_FOR {
+                self.forget_published_ports();
             }
             reporter.set(
                 error
@@ -102,6 +124,12 @@ impl Supervisor {
                 Ok(()) = reload_rx.changed() => {}
             }
         }
+    }
+
+    /// Drops the ports that the previous agent has stored, as no engine will correct them.
+    fn forget_published_ports(&self) {
+        let host_tx = &self.settings.host_tx;
+        host_tx.send_if_modified(|host| !std::mem::take(&mut host.published).is_empty());
     }
 
     /// The problem of an engine that was not chosen. A host with a static file needs none.
@@ -179,5 +207,22 @@ impl Supervisor {
                 static_file::run(config, sources_tx, settings.reload_rx, events_tx, stop).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn socket_that_accepts_requests_has_an_engine_before_its_first_answer() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("docker.sock");
+        let (endpoint, resolver) = (EngineEndpoint::Unix(path.clone()), Resolver::default());
+        assert!(!has_engine(&endpoint, &resolver).await);
+        let _listener = UnixListener::bind(path).unwrap();
+        assert!(has_engine(&endpoint, &resolver).await);
     }
 }
