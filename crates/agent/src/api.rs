@@ -21,7 +21,7 @@ use cluster::readiness;
 use history::collect::ClusterHistory;
 use host::{files::state_file::StateDirectory, journal::Cursor};
 use keys::store::KeyStore;
-use net::{api_beacon, port_trouble::AgentPort};
+use net::{api_beacon, bind_address::reachable_ip, port_trouble::AgentPort};
 use problem::Reporter;
 use proxy::plane::Reports;
 use routes::View;
@@ -171,6 +171,7 @@ impl Agent {
                 join_tx: inputs.join_tx,
             })),
         };
+        self.start_withdrawal(api.clone());
         self.start_http(api, api_logged);
     }
 
@@ -236,10 +237,9 @@ impl Agent {
     }
 }
 
-/// URL of the page. If the API is bound to all addresses, the URL has the advertised one.
+/// URL of the page. If the API is bound to all addresses, the URL has the advertised one where it listens there.
 fn page_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String {
-    let ip = Some(bound.ip()).filter(|ip| !ip.is_unspecified());
-    let ip = ip.unwrap_or(advertised);
+    let ip = reachable_ip(bound.ip(), advertised);
     let scheme = if is_encrypted { "https" } else { "http" };
     format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
 }

@@ -30,6 +30,7 @@ mod stored_state;
 mod systemd;
 mod traffic;
 mod tunnels;
+mod withdrawal;
 mod writer;
 
 use std::{
@@ -94,6 +95,8 @@ struct Agent {
     shutdown: CancellationToken,
     /// Cancelled when the proxy serves the first routes, or has logged why it does not.
     proxy_ready: CancellationToken,
+    /// Cancelled when this host is about to shut down.
+    withdrawal: CancellationToken,
     /// Cancelled before `shutdown` when this host leaves the cluster.
     leaving: CancellationToken,
     /// Cancelled when this machine turns out to be a copy after it has joined.
@@ -172,6 +175,7 @@ async fn run_member(
         gossip_tasks: TaskTracker::new(),
         shutdown: CancellationToken::new(),
         proxy_ready: CancellationToken::new(),
+        withdrawal: signals.withdrawal.clone(),
         leaving: CancellationToken::new(),
         found_original: CancellationToken::new(),
     };

@@ -93,6 +93,7 @@ impl Agent {
         );
         let config = HealthConfig {
             listeners_tx,
+            withdrawal: self.withdrawal.clone(),
             host_tx: self.host_tx.clone(),
             ..health_config(&self.config, advertise_rx, checks_tx)
         };

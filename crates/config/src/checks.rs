@@ -19,6 +19,7 @@ pub fn health_config(
     checks_tx: watch::Sender<Checks>,
 ) -> HealthConfig {
     HealthConfig {
+        withdrawal: Default::default(),
         advertise_rx,
         bind_ip: config.bind_ip,
         default_endpoint: config.default_check_endpoint.clone(),

@@ -163,6 +163,7 @@ impl<P: Probe> HealthChecker<P> {
         mut reports_rx: mpsc::Receiver<TaskReport>,
     ) {
         let mut has_sources = true;
+        let mut has_withdrawn = false;
         let mut advertise_rx = self.config.advertise_rx.clone();
         loop {
             let release = self.damped_until.values().min().copied();
@@ -182,6 +183,10 @@ impl<P: Probe> HealthChecker<P> {
                 }
                 Ok(()) = advertise_rx.changed() => self.handle_new_address(),
                 () = self.nat.changed() => self.handle_new_address(),
+                () = self.config.withdrawal.cancelled(), if !has_withdrawn => {
+                    has_withdrawn = true;
+                    self.monitor_all()
+                }
                 () = until(release) => self.release_damped(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
@@ -208,6 +213,10 @@ impl<P: Probe> HealthChecker<P> {
     /// Plans all checks again: they contain the advertised address, or the local one in its place.
     fn handle_new_address(&mut self) -> Vec<LocalUpdate> {
         self.defaults = check_defaults(&self.config);
+        self.monitor_all()
+    }
+
+    fn monitor_all(&mut self) -> Vec<LocalUpdate> {
         let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
         let mut updates = Vec::new();
         for instance in instances {

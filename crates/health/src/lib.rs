@@ -97,6 +97,8 @@ pub struct HealthConfig {
     pub host_tx: watch::Sender<LocalHost>,
     /// Receives the listeners of instances.
     pub listeners_tx: watch::Sender<Listeners>,
+    /// Cancelled when the host is about to shut down. All instances then count as stopping.
+    pub withdrawal: CancellationToken,
 }
 
 /// Checks the instances of `sources` until `shutdown`, or until the receiver of `updates` is closed.

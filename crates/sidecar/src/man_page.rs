@@ -5,11 +5,15 @@ use clap::{Arg, Command};
 use client::terminal::EXIT_CODES_HELP;
 use config::variables::VARIABLES;
 
-const SIGNALS: [(&str, &str); 3] = [
+const SIGNALS: [(&str, &str); 4] = [
     ("SIGTERM, SIGINT", "Leave the cluster and stop"),
     (
         "SIGUSR1",
         "Stop for a restart: the services of this host stay in all routes, and the proxy keeps running",
+    ),
+    (
+        "SIGUSR2",
+        "Prepare for a shutdown of the host: its instances count as stopping, and its clients keep their routes",
     ),
     ("SIGHUP", "Read the static file again"),
 ];

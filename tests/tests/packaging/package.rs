@@ -1,5 +1,6 @@
 //! The Debian package, installed by apt in a new Debian system that runs a real systemd.
 
+mod boots;
 mod release;
 mod upgrades;
 

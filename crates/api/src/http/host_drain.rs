@@ -85,6 +85,27 @@ pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) ->
     .await
 }
 
+/// Waits until the stopping instances of this host have lost their callers to other hosts, or until the time is over.
+pub async fn await_withdrawal(api: &Api, within: Duration) {
+    let until = Instant::now() + within;
+    let mut views_rx = api.views_rx.clone();
+    // The shutdown goes on whatever the outcome of each step.
+    let _ = timeout_at(until, views_rx.wait_for(|view| is_withdrawn(view))).await;
+    let view = current(api);
+    let mut instances = own_instances(&view);
+    instances.retain(|record| !record.is_alive());
+    let _ = confirm(api, &instances, false, until).await;
+    await_connections(&view, &instances, until).await;
+}
+
+/// Whether this host serves only services that no other host can take over.
+fn is_withdrawn(view: &View) -> bool {
+    let mut serving = own_instances(view);
+    serving.retain(|record| record.is_alive());
+    let last = without_substitute(&serving, view);
+    serving.iter().all(|record| last.contains(&*record.name))
+}
+
 fn current(api: &Api) -> Arc<View> {
     api.views_rx.borrow().clone()
 }

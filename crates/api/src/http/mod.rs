@@ -83,6 +83,7 @@ pub use access::Access;
 use access::ClientAddresses;
 pub use envoy_v1::EnvoyV1;
 use host::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
+pub use host_drain::await_withdrawal;
 pub use key_commands::JoinRequest;
 use limits::Limits;
 pub use profile::Profiler;

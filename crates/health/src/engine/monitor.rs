@@ -43,9 +43,10 @@ impl<P: Probe> HealthChecker<P> {
     /// that replaces its `predecessor`.
     pub(super) fn monitor(
         &mut self,
-        instance: Instance,
+        mut instance: Instance,
         predecessor: Option<&str>,
     ) -> Option<LocalUpdate> {
+        instance.is_leaving |= self.config.withdrawal.is_cancelled();
         let (id, name) = (&instance.service.id, &instance.service.name);
         let url = self.nat.listener(&instance);
         self.update_listener(id, url.map(|url| (format!("Service({name}-{id})"), url)));

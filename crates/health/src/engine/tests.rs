@@ -87,6 +87,7 @@ struct Engine {
 
 fn config() -> HealthConfig {
     HealthConfig {
+        withdrawal: CancellationToken::new(),
         advertise_rx: watch::channel(Ipv4Addr::LOCALHOST.into()).1,
         bind_ip: [192, 168, 168, 168].into(),
         default_endpoint: "/version".to_owned(),

@@ -9,6 +9,7 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::watch,
 };
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 /// Way to stop.
@@ -27,6 +28,9 @@ pub struct Signals {
     interrupt: Signal,
     restart: Signal,
     reload: Signal,
+    withdraw: Signal,
+    /// Cancelled when this host is about to shut down (SIGUSR2).
+    pub withdrawal: CancellationToken,
     /// Number of requests to reread files (SIGHUP).
     pub reloads_tx: watch::Sender<u64>,
 }
@@ -43,18 +47,25 @@ impl Signals {
             interrupt: listen(SignalKind::interrupt(), "SIGINT")?,
             restart: listen(SignalKind::user_defined1(), "SIGUSR1")?,
             reload: listen(SignalKind::hangup(), "SIGHUP")?,
+            withdraw: listen(SignalKind::user_defined2(), "SIGUSR2")?,
+            withdrawal: CancellationToken::new(),
             reloads_tx: watch::Sender::default(),
         })
     }
 
     /// Waits for the next signal to stop. Each SIGHUP before it increments `reloads_tx`, which makes the agent reread its
-    /// files.
+    /// files. SIGUSR2 cancels `withdrawal`.
     pub async fn stop(&mut self) -> Stop {
         loop {
             let (name, stop) = tokio::select! {
                 _ = self.terminate.recv() => ("SIGTERM", Stop::Leave),
                 _ = self.interrupt.recv() => ("SIGINT", Stop::Leave),
                 _ = self.restart.recv() => ("SIGUSR1", Stop::Restart),
+                _ = self.withdraw.recv() => {
+                    info!("got SIGUSR2: this host shuts down");
+                    self.withdrawal.cancel();
+                    continue;
+                }
                 _ = self.reload.recv() => {
                     info!("got SIGHUP: reading the static file again");
                     self.reloads_tx.send_modify(|count| *count += 1);

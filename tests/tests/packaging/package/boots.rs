@@ -1,0 +1,97 @@
+//! Order of the package's units and a substitute for Docker's. `tests/scripts/machine` has real boots.
+
+use blackbox::{AgentBuilder, Lab, Responder, SETTLED, Status, eventually, haproxy_target};
+
+use super::{PACKAGE, PORT, SERVICE_PORT, System, web};
+use crate::fixtures::check::serves;
+
+/// It records whether a service port is open at its start, and its stop lasts while `/run/grace` exists.
+const ENGINE: &str = "[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=-/bin/bash -c ': </dev/tcp/192.168.168.168/9500 && touch /run/reached'
+ExecStop=/bin/sh -c 'touch /run/stopping; while [ -e /run/grace ]; do sleep 0.1; done'
+";
+/// A shutdown that stops the services, and leaves systemd and the mounts.
+const SHUTDOWN: &str =
+    "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shutdown.target\n";
+/// The start of both in one transaction, as at a boot, and the way back.
+const BOOT: &str =
+    "systemctl daemon-reload; timeout 60 systemctl start boot.target; systemctl is-active docker";
+const STOP: &str = "systemctl stop boot.target docker sidecar sidecar-routing.target";
+const DROP_IN: &str = "/etc/systemd/system/sidecar.service.d/own.conf";
+
+fn with_engine(lab: &Lab) -> System<'_> {
+    let system = System::start(lab);
+    system.write("/etc/systemd/system/docker.service", ENGINE);
+    system.write("/etc/systemd/system/end.target", SHUTDOWN);
+    system.write(
+        "/etc/systemd/system/boot.target",
+        "[Unit]\nWants=docker.service sidecar.service\n",
+    );
+    system.run("mkdir /etc/systemd/system/sidecar.service.d");
+    system.apt(&format!("install {PACKAGE}"));
+    system
+}
+
+#[test]
+fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
+    let lab = Lab::new(&["packaged", "other"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let system = with_engine(&lab);
+    let sole = haproxy_target("sole", "http", PORT, SERVICE_PORT + 1);
+    system.configure("", &[web(), sole]);
+    let other = AgentBuilder::new(&lab, 1).without("SIDECAR_CLUSTER_NAME");
+    let other = other.services(&[web()]).start();
+    let has_status =
+        |status| other.expect_instances("web", &[("other", Status::Alive), ("packaged", status)]);
+
+    system.run(STOP);
+    system.run(BOOT);
+    system.run("test -e /run/reached");
+    system.run("systemctl restart sidecar-shutdown; test ! -e /run/sidecar/withdrawn");
+    eventually("both instances serve", SETTLED, || {
+        has_status(Status::Alive)
+    });
+
+    system.run("touch /run/grace; systemctl start --no-block end.target");
+    eventually("the engine stops", SETTLED, || {
+        system.manager.run(&["ls", "/run/stopping"])
+    });
+    system.run("test -e /run/sidecar/withdrawn");
+    assert_eq!(has_status(Status::Draining), Ok(()));
+    for host in lab.hosts() {
+        assert_eq!(serves(host, SERVICE_PORT, "other"), Ok(()));
+        assert_eq!(serves(host, SERVICE_PORT + 1, "packaged"), Ok(()));
+    }
+    system.run("rm /run/grace");
+    eventually("the host has left", SETTLED, || {
+        has_status(Status::Tombstone)
+    });
+}
+
+#[test]
+fn engine_starts_although_the_agent_fails_hangs_or_is_ordered_after_it() {
+    let lab = Lab::new(&["packaged"]);
+    let system = with_engine(&lab);
+    assert_eq!(system.property("JobRunningTimeoutUSec"), "30s");
+    for program in ["/bin/false", "/bin/sleep infinity"] {
+        let settings =
+            format!("[Unit]\nJobRunningTimeoutSec=1\n[Service]\nExecStart=\nExecStart={program}\n");
+        system.run(STOP);
+        system.write(DROP_IN, &settings);
+        system.run(BOOT);
+    }
+
+    system.run(STOP);
+    system.write(
+        "/etc/systemd/system/vpn.target",
+        "[Unit]\nAfter=docker.service\n",
+    );
+    system.write(DROP_IN, "[Unit]\nWants=vpn.target\nAfter=vpn.target\n");
+    let output = system.apt(&format!("install --reinstall {PACKAGE}"));
+    assert!(output.contains("unmask sidecar-routing.target"), "{output}");
+    system.run(STOP);
+    system.run(BOOT);
+    assert_eq!(system.property("ActiveState"), "active");
+}
