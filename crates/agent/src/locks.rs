@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use cluster::locks::{Grantor, Holder, Request};
+#[cfg(target_os = "linux")]
+use discovery::docker::stand_in_callers::StandInCallers;
 use host::{files::state_file::StateDirectory, task::blocking};
 use routes::View;
 use tokio::sync::{mpsc, watch};
@@ -40,7 +42,9 @@ impl Agent {
         #[cfg(target_os = "linux")]
         if let Some(path) = directory.path() {
             let stand_ins = path.join(super::data_plane::STAND_INS);
-            self.spawn(socket::serve(stand_ins, requests_tx.clone()));
+            let callers = StandInCallers::new(self.config.docker.clone(), self.resolver.clone());
+            self.spawn(callers.clone().follow(self.host_tx.subscribe()));
+            self.spawn(socket::serve(stand_ins, requests_tx.clone(), callers));
         }
         requests_tx
     }

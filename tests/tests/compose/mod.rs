@@ -11,6 +11,7 @@ mod jobs;
 mod ports;
 mod releases;
 mod scrapes;
+mod shutdown;
 mod splits;
 mod spread;
 mod tutorial;

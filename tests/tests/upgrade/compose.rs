@@ -102,11 +102,8 @@ fn project_of_a_release_loses_no_call_and_keeps_its_database() {
     let answer = front.types("docker exec shop-web-1 /bin/busybox wget -qO- http://db/");
     assert_eq!(answer, "back");
 
-    // An upgrade keeps the image of stand-ins, until a prune removes it.
-    front.types(
-        "docker compose down; docker rmi sidecar-stand-in-never-pull:made-by-sidecar-compose",
-    );
-    deploy(&front, &sidecar(), "");
+    // An upgrade keeps the program of stand-ins, until the user asks.
+    deploy(&front, &sidecar(), "--renew-stand-ins");
     let version = front.types("docker exec shop-db-1 /sidecar --version");
     assert_eq!(contains(version, env!("CARGO_PKG_VERSION")), Ok(()));
 }

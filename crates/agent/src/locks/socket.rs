@@ -1,4 +1,4 @@
-//! The socket at which the lock containers of jobs ask for their locks.
+//! The socket at which the lock containers of jobs ask for their locks, and stand-ins whether they may end.
 
 use std::{
     convert::Infallible,
@@ -8,8 +8,9 @@ use std::{
 };
 
 use cluster::locks::{self, Outcome};
+use discovery::docker::stand_in_callers::StandInCallers;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use net::linux::job_lock::{self, Reply, Request, SOCKET_NAME};
+use net::linux::job_lock::{self, Question, Reply, Request, SOCKET_NAME};
 use problem::{Problem, Reporter};
 use tokio::{
     net::UnixStream,
@@ -24,10 +25,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Passes requests to the holder, without end.
-pub(super) async fn serve(directory: PathBuf, requests_tx: mpsc::Sender<locks::Request>) {
+pub(super) async fn serve(
+    directory: PathBuf,
+    requests_tx: mpsc::Sender<locks::Request>,
+    callers: StandInCallers,
+) {
     let mut reporter = Reporter::default();
     loop {
-        let Err(error) = accept(&directory, &requests_tx, &mut reporter).await;
+        let Err(error) = accept(&directory, &requests_tx, &callers, &mut reporter).await;
         let problem = Problem::warning("compose", "jobs cannot ask this agent for their locks")
             .because(format!(
                 "{}: {error}",
@@ -42,6 +47,7 @@ pub(super) async fn serve(directory: PathBuf, requests_tx: mpsc::Sender<locks::R
 async fn accept(
     directory: &Path,
     requests_tx: &mpsc::Sender<locks::Request>,
+    callers: &StandInCallers,
     reporter: &mut Reporter,
 ) -> io::Result<Infallible> {
     let mut listener = job_lock::listen(directory)?;
@@ -50,7 +56,7 @@ async fn accept(
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                connections.push(answer(accepted?.0, requests_tx));
+                connections.push(answer(accepted?.0, requests_tx, callers));
             }
             Some(_) = connections.next() => {}
             _ = checks.tick() => if !directory.join(SOCKET_NAME).exists() {
@@ -64,9 +70,24 @@ async fn accept(
 async fn answer(
     mut container: UnixStream,
     requests_tx: &mpsc::Sender<locks::Request>,
+    callers: &StandInCallers,
 ) -> Option<()> {
-    let request = timeout(REQUEST_TIMEOUT, Request::receive(&mut container)).await;
-    let Request { job, dependencies } = request.ok()?.ok()?;
+    let question = timeout(REQUEST_TIMEOUT, Question::receive(&mut container)).await;
+    let reply = match question.ok()?.ok()? {
+        Question::Lock(request) => take_lock(request, requests_tx).await?,
+        Question::End { service, waited } => {
+            if callers.need(&service, waited).await {
+                Reply::Held(format!("a caller of {service} may be stopping"))
+            } else {
+                Reply::Granted(format!("no caller of {service} is stopping"))
+            }
+        }
+    };
+    reply.send(&mut container).await.ok()
+}
+
+async fn take_lock(request: Request, requests_tx: &mpsc::Sender<locks::Request>) -> Option<Reply> {
+    let Request { job, dependencies } = request;
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let granted = format!("job {job} has its lock");
     let attempt = locks::Request::Job {
@@ -75,11 +96,10 @@ async fn answer(
         outcome_tx,
     };
     requests_tx.send(attempt).await.ok()?;
-    let reply = match outcome_rx.await.ok()? {
+    Some(match outcome_rx.await.ok()? {
         Outcome::Granted(None) => Reply::Granted(granted),
         Outcome::Granted(Some(warning)) => Reply::Granted(warning.to_string()),
         Outcome::Held(problem) => Reply::Held(problem.to_string()),
         Outcome::Failed(problem) => Reply::Failed(problem.to_string()),
-    };
-    reply.send(&mut container).await.ok()
+    })
 }

@@ -30,7 +30,7 @@ impl ComposeService {
     }
 
     /// Time that its open calls may take.
-    pub(super) fn grace_period(&self) -> Duration {
+    pub(crate) fn grace_period(&self) -> Duration {
         let period = self.stop_grace_period.as_deref();
         period.and_then(parse_duration).unwrap_or(GRACE_PERIOD)
     }

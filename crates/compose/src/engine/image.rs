@@ -17,8 +17,8 @@ use crate::{
 /// `up --pull always` and after a prune.
 ///
 /// A new image of an existing name would make Compose recreate the stand-ins. So an upgrade keeps the image, and a program with
-/// a new command line needs another name. That of 0.4.0 is `sidecar-stand-in:1`.
-pub const NAME: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose";
+/// new behaviour needs another name. That of 0.4.0 is `sidecar-stand-in:1`, and that of 0.5.0 lacks the number.
+pub const NAME: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
 /// Path of the program in it.
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;

@@ -44,6 +44,7 @@ pub(crate) fn add_lock(
         cluster_name(project, name),
     ];
     container.entrypoint.extend_from_slice(&dependencies);
+    container.image = Some(plan.image_of(&plan.lock_of(name)).to_owned());
     container.network_mode = Some("none");
     container.restart = Some("no");
     // It waits for all that the job waits for, so that the job starts as soon as this host has the lock.

@@ -9,6 +9,7 @@ pub mod coverage;
 pub(crate) mod jobs;
 pub(crate) mod override_entry;
 pub(crate) mod recreation;
+mod renewal;
 
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::{PARTNER, PARTNERS_MAX, port_text};
@@ -50,7 +51,7 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
         } else {
             let settings = match plan.choice.stand_ins.get(name) {
                 Some(choice) => addresses.apply(name, replacement(base(name), plan, name, choice)),
-                None if plan.is_skipped_job(name) => completed(base(name), name),
+                None if plan.is_skipped_job(name) => completed(base(name), plan, name),
                 None => refusal(base(name), plan, name).absent(),
             };
             text += &settings.text(name, " !override");
@@ -209,10 +210,17 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
     settings
 }
 
+/// `name` is that of a stand-in that serves clients.
+fn set_program(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
+    settings.image = Some(plan.image_of(name).to_owned());
+    let period = plan.grace_period_of(name);
+    settings.stop_grace_period = period.map(|period| format!("{}s", period.as_secs()));
+}
+
 /// A stand-in in the place of its service, for all containers and reverse proxies of this host.
 fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Entry {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    settings.image = Some(plan.image_of(name).to_owned());
+    set_program(&mut settings, plan, name);
     let words = &mut settings.entrypoint;
     match plan.lasting(name) {
         Some(container) => {
@@ -274,7 +282,7 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     for network in service.networks.keys() {
         settings.set_aliases(network, plan.link_aliases(name, network));
     }
-    settings.image = Some(plan.image_of(&plan.double_of(name)).to_owned());
+    set_program(&mut settings, plan, &plan.double_of(name));
     let words = &mut settings.entrypoint;
     let lasting = plan.lasting(&plan.double_of(name));
     match lasting.filter(|container| !container.entrypoint.is_empty()) {
@@ -295,7 +303,7 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
 /// A stand-in that publishes the ports of a local service. Its settings follow only from those and from the networks.
 fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let service = &plan.project.services[name];
-    settings.image = Some(plan.image_of(&plan.ingress_of(name)).to_owned());
+    set_program(&mut settings, plan, &plan.ingress_of(name));
     settings.entrypoint.truncate(WORDS_BEFORE_PORTS);
     settings
         .entrypoint
@@ -328,7 +336,8 @@ fn partners(project: &Project, name: &str) -> Vec<String> {
 }
 
 /// A container that succeeds at once, in the place of a job.
-fn completed(mut settings: Entry, job: &str) -> Entry {
+fn completed(mut settings: Entry, plan: &Plan<'_>, job: &str) -> Entry {
+    settings.image = Some(plan.image_of(job).to_owned());
     settings.network_mode = Some("none");
     settings.entrypoint = [image::PROGRAM, JOB_COMMAND, job].map(str::to_owned).into();
     settings.restart = Some("no");

@@ -29,6 +29,7 @@ pub(crate) struct Entry {
     pub(crate) pull_policy: Option<&'static str>,
     pub(crate) restart: Option<&'static str>,
     pub(crate) security_opt: &'static [&'static str],
+    pub(crate) stop_grace_period: Option<String>,
     pub(crate) sysctls: Value,
     pub(crate) userns_mode: Option<&'static str>,
     pub(crate) volumes: Value,

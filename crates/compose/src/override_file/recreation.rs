@@ -16,7 +16,6 @@ use documents::Instance;
 use net::linux::stand_in::port_text;
 
 use crate::{
-    engine::image,
     plan::{Drawback, Plan, choice::Guesses, links::Meaning},
     project::container::LocalContainer,
 };
@@ -99,23 +98,6 @@ impl<'a> Plan<'a> {
         self.container(name).filter(|container| {
             !container.is_uncovered() && !self.is_moving(name) && !self.recreated.contains_key(name)
         })
-    }
-
-    /// The image of a stand-in. A lasting one keeps that of an earlier version.
-    pub(crate) fn image_of(&self, name: &str) -> &'a str {
-        let kept = self
-            .lasting(name)
-            .and_then(|container| container.image.as_deref());
-        kept.unwrap_or(image::NAME)
-    }
-
-    /// Whether a stand-in keeps the image of an earlier version. Then no container may protect the present one from a prune.
-    pub fn keeps_earlier_image(&self) -> bool {
-        let mut stand_ins = self
-            .containers
-            .iter()
-            .filter(|container| container.is_stand_in);
-        stand_ins.any(|stand_in| self.image_of(&stand_in.service) != image::NAME)
     }
 
     pub(crate) fn choose_guesses(&mut self) {

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use catalog::Timestamp;
@@ -85,6 +86,8 @@ pub struct LocalContainer {
     pub(crate) fixed_addresses: Vec<IpAddr>,
     /// Whether it has the label that `--http` sets.
     pub(crate) is_http: bool,
+    /// Its `stop_grace_period`.
+    pub(crate) stop_timeout: Option<Duration>,
 }
 
 impl LocalContainer {
@@ -150,6 +153,10 @@ impl LocalContainer {
             addresses: networks.addresses().collect(),
             fixed_addresses,
             is_http: label("ProxyMode") == "http",
+            stop_timeout: config
+                .stop_timeout
+                .and_then(|seconds| seconds.try_into().ok())
+                .map(Duration::from_secs),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use net::linux::job_lock::{Reply, Request};
+use net::linux::job_lock::{Question, Reply, Request};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep, timeout},
@@ -62,7 +62,8 @@ async fn repeat(request: &Request) -> io::Result<()> {
 }
 
 async fn ask(request: &Request) -> Reply {
-    let reply = timeout(REPLY_TIMEOUT, request.send(Path::new(PROXY_DIRECTORY))).await;
+    let question = Question::Lock(request.clone());
+    let reply = timeout(REPLY_TIMEOUT, question.send(Path::new(PROXY_DIRECTORY))).await;
     let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     reply.unwrap_or_else(|error| {
         Reply::Failed(format!(

@@ -9,6 +9,7 @@
 mod health;
 mod lock;
 mod sockets;
+mod stop;
 
 use std::{
     ffi::OsString,
@@ -111,11 +112,16 @@ async fn serve(service: &str, words: &[String]) -> io::Result<()> {
         is_routed_tx,
         last_line: String::new(),
     };
+    let stopped = async {
+        tokio::select! {
+            _ = terminate.recv() => stop::outlast_callers(service).await,
+            _ = interrupt.recv() => {}
+        }
+    };
     tokio::select! {
         error = stand_in.follow_proxies() => return Err(error),
         outcome = health::answer(is_routed_rx) => outcome?,
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        () = stopped => {}
     }
     if let Some(channel) = &stand_in.channel {
         let _ = timeout(STOP_TIMEOUT, channel.finish()).await;

@@ -36,6 +36,9 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
             targets: texts
                 .filter_map(|alias| targets::parse_alias(alias, PROJECT_VARIABLE))
                 .collect(),
+            stop_timeout: value("stop_grace_period:")
+                .as_str()
+                .and_then(host::text::values::parse_duration),
             hash,
             ..LocalContainer::default()
         }
@@ -55,6 +58,7 @@ fn hashes(file: &str) -> BTreeMap<String, String> {
 #[derive(Default)]
 struct Host {
     file: String,
+    renews: bool,
     drawbacks: Vec<(String, Drawback)>,
 }
 
@@ -70,6 +74,7 @@ impl Host {
             &cluster,
             &containers,
         );
+        plan.renew_stand_ins(self.renews);
         let render = |plan: &Plan<'_>| override_file::render(plan, "/run/alpha/stand-ins");
         plan.foresee(&hashes(&render(&plan)));
         let mut changed = hashes(&self.file);
@@ -226,4 +231,33 @@ fn neither_a_move_nor_a_drawback_restarts_a_caller_with_links() {
             .contains("api")
     );
     assert!(host.file.contains(r#""restart":false"#));
+}
+
+#[test]
+fn stand_ins_get_a_longer_grace_period_only_on_request() {
+    let with = |period| project(json!({ "worker": { "stop_grace_period": period }, "db": {} }));
+    let mut host = Host::default();
+    host.deploy(&with("20.5s"), "worker");
+    assert_eq!(host.deploy(&with("1m"), "worker"), "");
+    host.renews = true;
+    assert_eq!(host.deploy(&with("20.5s"), "worker"), "");
+    assert_eq!(host.deploy(&with("1m"), "worker"), "db db-stand-in");
+    assert!(settings(&host.file, "db").contains(r#"stop_grace_period: "65s""#));
+}
+
+#[test]
+fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
+    let (project, cluster) = (shop(json!({})), cluster(&[]));
+    for (exit_code, is_kept) in [(0, true), (1, false)] {
+        let containers = [LocalContainer {
+            service: "db".into(),
+            is_stand_in: true,
+            image: Some("earlier".into()),
+            exit_code,
+            ..LocalContainer::default()
+        }];
+        let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);
+        plan.renew_stand_ins(false);
+        assert_eq!(plan.has_earlier_program("db"), is_kept);
+    }
 }

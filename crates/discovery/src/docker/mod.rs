@@ -10,6 +10,7 @@
 //! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
 //! `observation` and `watcher::sockets` follow the ports at which the containers of projects listen.
 //! `jobs` follows the jobs of Compose projects, for their locks. `inventory` lists the traces of their data.
+//! `stand_in_callers` tells a stand-in when it may end.
 //! `watcher::callers` and `control_groups` identify the containers that call services.
 //!
 //! Not here: the meaning of a container's labels (`labels`) and their correction (`correction`, `run_line`),
@@ -32,6 +33,7 @@ pub mod project;
 mod published;
 mod run_line;
 mod shared_network;
+pub mod stand_in_callers;
 mod stop;
 mod summary;
 mod watcher;

@@ -88,7 +88,8 @@ pub struct Config {
     labels: Option<Labels>,
     /// A number or a name.
     pub(super) stop_signal: Option<Value>,
-    pub(super) stop_timeout: Option<i64>,
+    /// In seconds.
+    pub stop_timeout: Option<i64>,
     #[serde(default, deserialize_with = "or_default")]
     pub(super) exposed_ports: Map<String, Value>,
 }

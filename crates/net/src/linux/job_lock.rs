@@ -2,8 +2,10 @@
 //!
 //! The socket is beside that of the [stand-ins](super::stand_in), and of the same kind. The image of the container outlives
 //! upgrades of the agent, so every later agent has to accept these messages.
+//!
+//! A stand-in that has got its stop signal asks in the same way whether it may end.
 
-use std::{fmt, io, path::Path};
+use std::{fmt, io, path::Path, time::Duration};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -26,12 +28,23 @@ pub struct Request {
     pub dependencies: Vec<String>,
 }
 
+/// The message of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Question {
+    Lock(Request),
+    /// Whether a stand-in may end, this long after its stop signal. An agent of 0.5.0 hangs up.
+    End {
+        service: String,
+        waited: Duration,
+    },
+}
+
 /// Reply of the agent, with a text for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// The job may start.
+    /// The job may start, or the stand-in end.
     Granted(String),
-    /// Another host has the lock.
+    /// Another host has the lock, or a caller needs the stand-in.
     Held(String),
     /// The agent cannot tell whether another host has it.
     Failed(String),
@@ -43,6 +56,19 @@ impl Request {
         Some(Self {
             job: words.next()?,
             dependencies: words.collect(),
+        })
+    }
+}
+
+impl Question {
+    fn parse(text: &str) -> Option<Self> {
+        let Some(rest) = text.strip_prefix("end ") else {
+            return Request::parse(text).map(Self::Lock);
+        };
+        let mut words = rest.split(' ');
+        Some(Self::End {
+            service: words.next()?.to_owned(),
+            waited: Duration::from_millis(words.next()?.parse().ok()?),
         })
     }
 
@@ -63,6 +89,15 @@ impl Request {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         Ok(request)
+    }
+}
+
+impl fmt::Display for Question {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Lock(request) => request.fmt(f),
+            Self::End { service, waited } => write!(f, "end {service} {}", waited.as_millis()),
+        }
     }
 }
 
@@ -124,6 +159,9 @@ mod tests {
             let request = Request::parse(text).unwrap();
             assert_eq!(request.job, "shop/migrate");
             assert_eq!(request.to_string(), text);
+        }
+        for text in ["lock shop/migrate", "end shop/db 1500"] {
+            assert_eq!(Question::parse(text).unwrap().to_string(), text);
         }
         for text in ["granted a b", "held a b", "failed a b"] {
             assert_eq!(Reply::parse(text).unwrap().to_string(), text);

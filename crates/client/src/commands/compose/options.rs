@@ -26,6 +26,9 @@ pub(in crate::commands) struct ProjectOptions {
     /// Go on although data may be split or left behind, as for a restore.
     #[arg(long)]
     pub(super) force: bool,
+    /// Replace outdated stand-ins, as after an upgrade; this ends their open connections.
+    #[arg(long)]
+    pub(super) renew_stand_ins: bool,
     /// Compose file, as for docker compose.
     #[arg(short, long, value_name = "FILE")]
     pub(super) file: Vec<PathBuf>,

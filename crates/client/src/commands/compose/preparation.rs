@@ -178,6 +178,7 @@ impl Facts {
         weigh_objections(&mut plan, &planned, options.force)?;
         warn(plan.doubts());
         plan.remember_usages();
+        plan.renew_stand_ins(options.renew_stand_ins);
         Ok(plan)
     }
 

@@ -128,9 +128,22 @@ pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
     let new_ingresses = plan.local.iter().filter(|name| gets_ingress(plan, name));
     let notes = modes
         .chain(new_ingresses.filter_map(|name| plan.note_on_ingress(name)))
+        .chain(note_on_outdated_stand_ins(plan))
         .chain(notes_on_homes(plan))
         .chain(notes_on_recreation(plan));
     notes.map(|note| printable_message(&note)).collect()
+}
+
+fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
+    let outdated = plan.outdated_stand_ins();
+    let running = outdated.iter().filter(|stand_in| stand_in.is_running);
+    let names: Vec<_> = running.map(|stand_in| &stand_in.service).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "These stand-ins are outdated, and may end before their callers in a shutdown: {}. `--renew-stand-ins` replaces them, which ends their open connections.",
+            some_of(names, NAMED_MAX)
+        )
+    })
 }
 
 fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {

@@ -1,0 +1,48 @@
+//! Stand-ins whose callers stop at the same time.
+
+use super::*;
+
+/// After its stop signal, `worker` is busy for longer than a stand-in takes to end, and then calls `db`.
+fn services() -> String {
+    format!(
+        "services:
+  worker:
+    image: {IMAGE}
+    command:
+      - /bin/busybox
+      - sh
+      - -c
+      - trap '/bin/busybox sleep 3; /bin/busybox wget -qO /out/result http://db/; exit' TERM; /bin/busybox sleep 999 & wait
+    volumes: ['.:/out']
+    labels: {{ SidecarData: 'false' }}
+    stop_grace_period: 10m
+  db: {{ image: {IMAGE}, stop_signal: SIGKILL }}
+"
+    )
+}
+
+#[test]
+fn stand_in_outlasts_only_the_callers_that_stop_with_it() {
+    let lab = Lab::new(&["front", "back"]);
+    let engines = [
+        Engine::start_newest(&lab, lab.host(0), "front"),
+        Engine::start(&lab, lab.host(1), "back"),
+    ];
+    let _agents = agents(&lab, &engines);
+    let [_back, front] = [(1, "db"), (0, "worker")].map(|(host, service)| {
+        let project = ProjectDirectory::new(&lab, host, &engines[host], "shop");
+        project.write("compose.yaml", &services());
+        project.types(&format!(
+            "sidecar compose {service} && docker compose up -d"
+        ));
+        project
+    });
+    wait("the worker reaches db", || {
+        front.attempts("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/")
+    });
+
+    // Both steps would time out if a stand-in waited for its kill.
+    front.types("docker stop shop-db-1");
+    engines[0].stop();
+    assert_eq!(front.types("cat result"), "back");
+}
