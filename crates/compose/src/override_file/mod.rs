@@ -23,7 +23,7 @@ use crate::{
         Project,
         targets::{PROJECT_VARIABLE, sides},
     },
-    stand_in::{CHECK_COMMAND, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
+    stand_in::{CHECK_COMMAND, CHECK_RETRIES, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
 };
 
 /// Program, command and service, in the entry point of a stand-in.
@@ -270,8 +270,14 @@ fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandI
         settings.profiles.clone_from(&service.profiles);
     }
     if choice.has_check {
+        // An earlier program reports a failure only once.
+        let retries = if plan.has_earlier_program(name) {
+            1
+        } else {
+            CHECK_RETRIES
+        };
         // A check lasts until the state changes: see `stand_in::health`.
-        settings.healthcheck = json!({ "test": ["CMD", image::PROGRAM, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": 1 });
+        settings.healthcheck = json!({ "test": ["CMD", image::PROGRAM, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
     }
     settings
 }

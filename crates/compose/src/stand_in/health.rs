@@ -1,8 +1,9 @@
 //! Health check of a stand-in.
 //!
-//! An engine starts a process for each check, which costs far more than all else that a stand-in does. So a check ends only
-//! when it has news for the engine, and sleeps until then. The first news is that the service is routed: the container is
-//! `starting` before, and `depends_on` waits.
+//! An engine starts a process for each check, which costs far more than all else that a stand-in does. So a check sleeps until the
+//! state changes. The first change is that the service is routed: the container is `starting` before, and `depends_on` waits.
+//!
+//! The stand-in cannot see whether the engine has taken an answer, or has failed to start a check. So it also repeats the state.
 
 use std::{
     io::{self, Read as _},
@@ -10,12 +11,23 @@ use std::{
         linux::net::SocketAddrExt as _,
         unix::net::{SocketAddr, UnixStream},
     },
+    time::Duration,
 };
 
-use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch};
+use host::task::until;
+use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instant};
 
 /// Abstract name of the socket for checks, in the network of the container.
 const SOCKET_NAME: &str = "sidecar-stand-in";
+/// Number of failed checks that make the container unhealthy. One that the engine cannot start counts too.
+pub(crate) const CHECK_RETRIES: u32 = 3;
+/// Pauses before the first repetition of a state, and before later ones.
+const FIRST_PAUSE: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_secs(300);
+/// Time from an answer after which the next check is late. Docker gives up on the start of one after 30 s.
+const LATE_AFTER: Duration = Duration::from_secs(20);
+/// Maximum number of waiting checks. The oldest one fails.
+const CHECKS_MAX: usize = 16;
 
 /// Waits for the result of one check.
 pub(super) fn check() -> io::Result<()> {
@@ -29,26 +41,122 @@ pub(super) fn check() -> io::Result<()> {
 }
 
 /// Answers checks, without end.
-pub(super) async fn answer(mut is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
-    let listener = UnixListener::bind(format!("\0{SOCKET_NAME}"))?;
-    let mut counts_as_healthy = false;
-    let (mut check, _) = listener.accept().await?;
+pub(super) async fn answer(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
+    answer_at(
+        UnixListener::bind(format!("\0{SOCKET_NAME}"))?,
+        is_routed_rx,
+    )
+    .await
+}
+
+async fn answer_at(
+    listener: UnixListener,
+    mut is_routed_rx: watch::Receiver<bool>,
+) -> io::Result<()> {
+    let (mut checks, mut schedule) = (Vec::new(), Schedule::default());
     loop {
-        let has_news = tokio::select! {
-            _ = is_routed_rx.wait_for(|is_routed| *is_routed != counts_as_healthy) => true,
-            next = listener.accept() => {
-                check = next?.0;
-                false
+        schedule.follow(*is_routed_rx.borrow_and_update());
+        let due = schedule.due(Instant::now()).filter(|_| !checks.is_empty());
+        tokio::select! {
+            Ok(()) = is_routed_rx.changed() => {}
+            accepted = listener.accept() => {
+                schedule.note_check(checks.len(), Instant::now());
+                if checks.len() == CHECKS_MAX {
+                    checks.remove(0);
+                }
+                checks.push(accepted?.0);
             }
-        };
-        if has_news {
-            let is_routed = !counts_as_healthy;
-            let answered = check.write_all(&[u8::from(is_routed)]).await;
-            counts_as_healthy = is_routed && answered.is_ok();
-            (check, _) = listener.accept().await?;
-        } else {
-            // An engine that begins a second check has given up the first, or has restarted and forgotten the state.
-            counts_as_healthy = false;
+            () = until(due) => {
+                // Any of them may be the one for which the engine still waits.
+                for mut check in checks.drain(..) {
+                    let _ = check.write_all(&[u8::from(schedule.is_routed == Some(true))]).await;
+                }
+                schedule.note_answer(Instant::now());
+            }
+        }
+    }
+}
+
+/// The times of the answers. Pure.
+#[derive(Default)]
+struct Schedule {
+    /// `None` until the service is routed for the first time.
+    is_routed: Option<bool>,
+    /// Number of answers since the last change or irregular check, and the time of the latest.
+    answers: Option<(u32, Instant)>,
+}
+
+impl Schedule {
+    fn follow(&mut self, is_routed: bool) {
+        if is_routed != self.is_routed.unwrap_or(false) {
+            self.is_routed = Some(is_routed);
+            self.answers = None;
+        }
+    }
+
+    /// A check is irregular if it is late, or if others are `unanswered`.
+    fn note_check(&mut self, unanswered: usize, now: Instant) {
+        self.answers
+            .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_AFTER);
+    }
+
+    fn note_answer(&mut self, now: Instant) {
+        let count = self.answers.map_or(0, |(count, _)| count);
+        self.answers = Some((count.saturating_add(1), now));
+    }
+
+    fn due(&self, now: Instant) -> Option<Instant> {
+        let needed = if self.is_routed? { 1 } else { CHECK_RETRIES };
+        Some(match self.answers {
+            Some((count, at)) if count == needed => at + FIRST_PAUSE,
+            Some((count, at)) if count > needed => at + PAUSE,
+            _ => now,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[test]
+    fn change_is_told_at_once_and_repeated_without_end() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        schedule.follow(false);
+        assert_eq!(schedule.due(now), None);
+        for (is_routed, seconds) in [(true, [0, 20, 300, 300]), (false, [0, 0, 0, 20])] {
+            for pause in seconds.map(Duration::from_secs) {
+                schedule.follow(is_routed);
+                schedule.note_check(0, now);
+                assert_eq!(schedule.due(now), Some(now + pause));
+                schedule.note_answer(now);
+            }
+        }
+    }
+
+    #[test]
+    fn late_check_is_answered_at_once() {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        schedule.follow(true);
+        schedule.note_answer(start);
+        schedule.note_answer(start);
+        let now = start + LATE_AFTER;
+        schedule.note_check(0, now);
+        assert_eq!(schedule.due(now), Some(now));
+    }
+
+    #[tokio::test]
+    async fn check_that_the_engine_has_given_up_fails_no_other() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("checks");
+        let (_is_routed_tx, is_routed_rx) = watch::channel(true);
+        tokio::spawn(answer_at(UnixListener::bind(&path).unwrap(), is_routed_rx));
+        let connect = async || tokio::net::UnixStream::connect(&path).await.unwrap();
+        assert_eq!(connect().await.read_u8().await.unwrap(), 1);
+        for mut check in [connect().await, connect().await] {
+            assert_eq!(check.read_u8().await.unwrap(), 1);
         }
     }
 }

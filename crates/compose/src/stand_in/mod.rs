@@ -28,6 +28,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+pub(crate) use self::health::CHECK_RETRIES;
 use self::sockets::Sockets;
 
 /// First arguments of the program and of its health check.
