@@ -94,7 +94,8 @@ mod tests {
             "db": { "depends_on": { "chown": done } },
             "chown": {},
             "admin": { "depends_on": { "demo": { "condition": done["condition"], "required": false } } },
-            "demo": { "profiles": ["demo"] },
+            "demo": { "profiles": ["demo"], "depends_on": { "login": done } },
+            "login": { "profiles": ["demo"] },
         });
         for service in services.as_object_mut().unwrap().values_mut() {
             service["networks"] = json!({ "default": null });
@@ -149,6 +150,14 @@ mod tests {
         assert!(!entry(&file, "seed-lock").contains("profiles"));
         assert!(entry(&file, "demo-lock").contains(r#"profiles: ["demo"]"#));
         assert!(entry(&file, "chown-lock").contains(r#""replicas":0"#));
+    }
+
+    #[test]
+    fn job_of_an_inactive_profile_does_not_start_the_jobs_that_it_requires() {
+        let file = file(true);
+        assert!(entry(&file, "seed").contains("profiles: !reset"));
+        assert!(!entry(&file, "login").contains("profiles: !reset"));
+        assert!(entry(&file, "login-lock").contains(r#"profiles: ["demo"]"#));
     }
 
     #[test]

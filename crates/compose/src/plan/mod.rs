@@ -209,11 +209,25 @@ impl<'a> Plan<'a> {
         added
     }
 
-    /// Whether a local service starts without its profiles.
+    /// Whether a service starts without its profiles: it is chosen, or a local service that starts requires it. An optional
+    /// job of an inactive profile is local too, but does not start.
     pub(crate) fn is_wanted(&self, name: &str) -> bool {
-        let local = self.local.iter();
-        let mut required = local.flat_map(|local| self.project.services[*local].requirements());
-        self.choice.services.contains(name) || required.any(|required| required == name)
+        let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
+        while let Some(name) = open.pop() {
+            if self.choice.services.contains(name) {
+                return true;
+            }
+            for local in &self.local {
+                let service = &self.project.services[*local];
+                if service.requirements().any(|required| required == name) && seen.insert(*local) {
+                    if service.profiles.is_empty() || service.is_switched_on {
+                        return true;
+                    }
+                    open.push(local);
+                }
+            }
+        }
+        false
     }
 
     /// The services of the project that no host runs, as after a commit that has added one.

@@ -28,6 +28,7 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
             plan.local.contains(name.as_str()),
             plan.choice.stand_ins.get(name),
         ) {
+            (true, _) if !plan.is_active(name) => "on demand",
             (true, _) if plan.project.is_job(name) => "job",
             (true, _) => "runs",
             (false, Some(stand_in)) if stand_in.is_active => "stand-in",
@@ -48,7 +49,7 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
 /// Names the effects that a user would not expect.
 pub(in crate::commands) fn notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = vec![String::new()];
-    for name in &plan.local {
+    for name in plan.local.iter().filter(|name| plan.is_active(name)) {
         notes.extend(notes_on_local(plan, name));
     }
     for name in plan
