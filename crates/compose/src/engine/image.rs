@@ -3,14 +3,14 @@
 //! The image has no `build`. Compose would then accept `up --pull always`, but `build --no-cache` would recreate all
 //! stand-ins under their callers.
 
-use std::{collections::BTreeSet, fs, io};
+use std::{collections::BTreeSet, fs, io, time::SystemTime};
 
-use docker::{DockerClient, within};
+use docker::{DockerClient, EngineError, within};
 
 use crate::{
     Failure,
     failure::{cause_of, failure},
-    programs::process::TIMEOUT,
+    programs::process::{TIMEOUT, run},
 };
 
 /// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for
@@ -24,20 +24,40 @@ pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Makes the image, unless the engine has it.
+///
+/// The engine stores a name durably, but not the files. So the image gets its name only when these are on the disk.
 pub async fn provide(docker: &DockerClient) -> Result<(), Failure> {
     if docker.image(NAME).await.is_ok() {
         return Ok(());
     }
     let fail = |cause: String| failure(&format!("cannot make the image {NAME}"), &cause);
-    let archive = archive().map_err(|error| fail(error.to_string()))?;
-    let import = docker.import(NAME, "ENV LD_LIBRARY_PATH=/lib", archive);
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let draft = format!("{NAME}-unfinished-{}", now.as_nanos());
+    let archive = archive(&draft).map_err(|error| fail(error.to_string()))?;
+    let import = docker.import(&draft, "ENV LD_LIBRARY_PATH=/lib", archive);
     within(TIMEOUT, import)
+        .await
+        .map_err(|error| fail(cause_of(&error)))?;
+    // Only root could find the engine's file systems. An unrelated one may hang, so this is a process, and may fail.
+    let _ = run(&["sync"], &[]).await;
+    within(TIMEOUT, finish(docker, &draft))
         .await
         .map_err(|error| fail(cause_of(&error)))
 }
 
-fn archive() -> io::Result<Vec<u8>> {
+async fn finish(docker: &DockerClient, draft: &str) -> Result<(), EngineError> {
+    // The command of another project may have been faster, and have containers of its image by now.
+    if docker.image(NAME).await.is_err() {
+        let (repository, tag) = NAME.split_once(':').unwrap_or_default();
+        docker.tag(draft, repository, tag).await?;
+    }
+    docker.remove_image(draft).await
+}
+
+fn archive(draft: &str) -> io::Result<Vec<u8>> {
     let mut archive = Vec::new();
+    // The engine would reuse the files of an equal archive, which a power failure may have truncated.
+    append(&mut archive, "draft", draft.as_bytes());
     append(&mut archive, &PROGRAM[1..], &fs::read("/proc/self/exe")?);
     // The program of `cargo install` is not static.
     let mappings = fs::read_to_string("/proc/self/maps")?;
