@@ -176,6 +176,9 @@ impl DockerClient {
         let software = response.software();
         let body = response.whole(INFO_BYTES_MAX).await?;
         let mut info: Info = serde_json::from_slice(&body).unwrap_or_default();
+        info.is_podman = software
+            .as_ref()
+            .is_some_and(|software| software.starts_with("Libpod"));
         info.is_docker = software.is_some_and(|software| software.starts_with("Docker "));
         Ok(info)
     }

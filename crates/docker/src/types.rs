@@ -28,7 +28,7 @@ pub use self::{
     exec::Exec,
     host_address::{HostAddress, without_brackets},
     image::Image,
-    info::Info,
+    info::{EngineKind, Info},
     inspection::{EngineHealth, Inspected, PortBinding},
     mount::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
     network::{Network, Pool},

@@ -24,6 +24,7 @@ const NO_SUBJECTS: [&str; 0] = [];
 /// `containers` lack those that go before any service starts.
 pub fn objections<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<Objection> {
     let mut objections = Vec::from_iter(unfit_agent(plan));
+    objections.extend(plan.objection_to_rootless_engine());
     objections.extend(stranger(plan));
     objections.extend(unseen_project(plan));
     for name in plan.project.services.keys() {

@@ -8,6 +8,7 @@
 
 pub mod choice;
 pub mod differences;
+mod engine_kind;
 mod ingress;
 pub(crate) mod links;
 pub mod objection;
@@ -15,6 +16,7 @@ pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use docker::EngineKind;
 use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 
 use self::choice::{Choice, StandInChoice};
@@ -35,6 +37,8 @@ pub struct ClusterFacts {
     pub is_guest: bool,
     /// Whether the agent takes the locks of jobs.
     pub has_locks: bool,
+    /// The engine of this host.
+    pub engine: EngineKind,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
     /// `None` if the agent is of an earlier version.

@@ -47,6 +47,8 @@ pub enum Code {
     Relocation,
     /// The service, and the other container.
     SecondWriter,
+    /// The project.
+    RootlessEngine,
     /// A code of a later version.
     #[serde(other)]
     Other,

@@ -16,9 +16,25 @@ pub struct Info {
     /// From the head of the answer.
     #[serde(skip)]
     pub(crate) is_docker: bool,
+    #[serde(skip)]
+    pub(crate) is_podman: bool,
+}
+
+/// The ways in which an engine differs from Docker as root.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct EngineKind {
+    pub is_podman: bool,
+    pub is_rootless: bool,
 }
 
 impl Info {
+    pub fn kind(&self) -> EngineKind {
+        EngineKind {
+            is_podman: self.is_podman,
+            is_rootless: self.is_rootless(),
+        }
+    }
+
     /// The values that tell an engine from others: `Name`, `DockerRootDir` and `ID`. Copies of a machine share the ID.
     pub fn identity(self) -> Vec<String> {
         // Podman makes up an ID for each answer.

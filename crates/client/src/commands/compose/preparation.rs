@@ -19,7 +19,7 @@ use compose::{
     project::{Project, container::LocalContainer},
 };
 use discovery::SourceName;
-use docker::DockerClient;
+use docker::{DockerClient, EngineKind};
 use host::files::draft::Draft;
 use problem::{Finding, Problem};
 
@@ -106,6 +106,8 @@ impl Facts {
         let agent = Agent::of(&options.connection)?;
         let (mut cluster, directory) = ask_agent(&agent, options.force).await?;
         let (containers, store) = engine?;
+        // A filter in front of the socket may refuse this request.
+        cluster.engine = docker.info().await.unwrap_or_default().kind();
         if last.is_none_or(|last| !services.is_subset(&last.services)) {
             cluster.inventories = agent.inventories(&project.name).await?.unwrap_or_default();
         }
@@ -150,6 +152,7 @@ impl Facts {
             &self.cluster,
             containers,
         );
+        plan.check_links()?;
         plan.check_ingresses()?;
         plan.choice.http.clone_from(&self.http);
         if !options.clears_http() {
@@ -330,6 +333,7 @@ async fn ask_agent(
     };
     let cluster = ClusterFacts {
         has_locks,
+        engine: EngineKind::default(),
         hostname: overview.hostname,
         is_guest: overview.guest.is_some(),
         status: overview.status,

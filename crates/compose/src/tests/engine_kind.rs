@@ -1,0 +1,30 @@
+//! Podman and rootless engines.
+
+use super::*;
+
+#[test]
+fn podman_runs_only_what_needs_no_link() {
+    let (project, mut cluster) = (project(json!({ "web": {}, "db": {} })), cluster(&[]));
+    for (is_podman, chosen, is_accepted) in
+        [(false, "web", true), (true, "web", false), (true, "", true)]
+    {
+        cluster.engine.is_podman = is_podman;
+        let plan = Plan::new(&project, names(chosen), None, &cluster, &[]);
+        assert_eq!(plan.check_links().is_ok(), is_accepted, "{chosen}");
+    }
+}
+
+#[test]
+fn rootless_engine_runs_only_what_gets_no_calls() {
+    let (project, mut cluster) = (project(json!({ "worker": {}, "db": {} })), cluster(&[]));
+    cluster.engine.is_rootless = true;
+    assert!(objections(&project, "db", &cluster, &[]).contains("rootless"));
+    assert_eq!(objections(&project, "", &cluster, &[]), "");
+
+    let containers = recreation::containers_of(&file(&project, "worker", ""));
+    let plan = Plan::new(&project, names("worker"), None, &cluster, &containers);
+    assert!(plan.objection_to_rootless_engine().is_none());
+
+    cluster.is_guest = true;
+    assert!(!objections(&project, "db", &cluster, &[]).contains("rootless"));
+}
