@@ -42,7 +42,7 @@ impl Plan<'_> {
             !project.ports(name).is_empty()
                 || self
                     .container(name)
-                    .is_none_or(|own| !own.has_labels || own.exposes_ports)
+                    .is_none_or(|own| !own.has_labels || !own.exposed.is_empty())
         };
         let name = self.local.iter().find(|name| {
             !project.is_job(name) && !project.services[**name].is_hidden() && may_be_called(name)

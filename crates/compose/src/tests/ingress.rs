@@ -76,7 +76,7 @@ fn label_that_cannot_work_is_refused() {
     ] {
         let (project, cluster) = (shop(&changes), cluster(&[]));
         let plan = |chosen| Plan::new(&project, names(chosen), None, &cluster, &[]);
-        let Err(Failure::Failed(problem)) = plan("web").check_ingresses() else {
+        let Err(Failure { problem, .. }) = plan("web").check_ingresses() else {
             panic!("{changes} is accepted");
         };
         assert!(problem.to_string().contains(cause), "{problem}");
