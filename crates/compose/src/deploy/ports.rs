@@ -54,13 +54,16 @@ impl PortUse {
         }
         let dropped = &(&self.declared - declared) | &(&self.exposed - &exposed);
         let kept = &self.open - &dropped;
-        let added = &(declared - &self.declared) - &self.open;
-        // A new port in the file may take the place of the image's.
-        let meant = if added.is_empty() { &exposed } else { declared };
-        let all = &kept & &(meant | &self.called);
-        let one_of = if kept != self.open {
-            // A port has gone, so a new one is its replacement.
-            &added | &(&exposed - &self.exposed)
+        let added = &(&(declared - &self.declared) | &(&exposed - &self.exposed)) - &self.open;
+        let used = &kept & &(&exposed | &self.called);
+        // A newly declared port may take the place of one that the file never named, and so cannot drop.
+        let all = if added.is_empty() {
+            used.clone()
+        } else {
+            &used & declared
+        };
+        let one_of = if kept != self.open || all != used {
+            &added | &(&used - &all)
         } else if all.is_empty() && !added.is_empty() {
             &added | &kept
         } else {
@@ -89,7 +92,7 @@ impl Required {
                 format!("the old container listened at {}", list(&missing)),
             )
         } else if !self.one_of.is_empty() && self.one_of.is_disjoint(&open) {
-            (&self.one_of, format!("it declares {}", list(&self.one_of)))
+            (&self.one_of, format!("not at {}", list(&self.one_of)))
         } else if self.any && open.is_empty() {
             return Some("it listens at no port, unlike the old container".to_owned());
         } else {
@@ -165,6 +168,10 @@ mod tests {
             ("80io", "80i 9o", false),
             ("80do 9o", "80do", true),
             ("80oc 9o", "9o", false),
+            ("80oc", "81o", false),
+            ("80oc", "81do", true),
+            ("80oc", "81io", true),
+            ("80oc 9o", "81d 9o", false),
             ("80o", "", false),
             ("80o", "81o", true),
             ("80do 443dio", "80do 443i", true),

@@ -323,7 +323,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Fault::Pending(reason) => (late(reason), ""),
             Fault::Port(reason) => (
                 late(reason),
-                "if that is right, correct its ports in the Compose file, or give it a healthcheck",
+                "if that is right, make `expose` and `ports` name only its present ports, or give it a healthcheck",
             ),
         };
         let mut failure = self.blame(container, &reason).await;

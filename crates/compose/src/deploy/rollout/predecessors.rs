@@ -165,32 +165,44 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .iter()
                 .find(|listener| container.exposed.contains(&listener.port()));
             if let Some(local) = local.filter(|_| open.is_empty()) {
+                // It is no worker, so the agent goes on checking it.
                 self.warn(&format!(
                     "{name} listens only at {local}, which no other container reaches"
                 ));
-                continue;
-            }
-            let declared = self.release.declared_ports(name);
-            let meant = if declared.is_empty() {
-                &container.exposed
             } else {
-                &declared
-            };
-            let is_known = self.record().ports.get(*name).is_some_and(|earlier| {
-                earlier.open == open && earlier.exposed == container.exposed
-            });
-            if !meant.is_empty()
-                && meant.is_disjoint(&open)
-                && !is_known
-                && !self.release.has_own_check(container)
-            {
-                self.warn(&format!(
-                    "{name} exposes {}, but listens at {} so far",
-                    ports::list(meant),
-                    ports::list(&open)
-                ));
+                self.warn_of_closed_ports(container, &open);
+                self.record_ports(container, open);
             }
-            self.record_ports(container, open);
+        }
+    }
+
+    fn warn_of_closed_ports(&self, container: &LocalContainer, open: &Ports) {
+        let name = &container.service;
+        let earlier = self.record().ports.get(name).cloned().unwrap_or_default();
+        let lost = &(&earlier.called & &earlier.open) - open;
+        if !lost.is_empty() {
+            self.warn(&format!(
+                "{name} no longer listens at {}, which had calls",
+                ports::list(&lost)
+            ));
+        }
+        let declared = self.release.declared_ports(name);
+        let meant = if declared.is_empty() {
+            &container.exposed
+        } else {
+            &declared
+        };
+        let is_news = earlier.open != *open || earlier.exposed != container.exposed;
+        if is_news
+            && !meant.is_empty()
+            && meant.is_disjoint(open)
+            && !self.release.has_own_check(container)
+        {
+            self.warn(&format!(
+                "{name} exposes {}, but listens at {} so far",
+                ports::list(meant),
+                ports::list(open)
+            ));
         }
     }
 
