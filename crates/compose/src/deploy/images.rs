@@ -1,11 +1,14 @@
 //! The images of a release. They are complete before any container is touched.
 
-use std::{io, process::Stdio};
+use std::{env, io, process::Stdio};
 
 use tokio::process::Command;
 
 use super::{engine::DockerEngine, release::Release};
 use crate::{Failure, engine::image, failure::failure};
+
+/// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
+const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
 /// The user's wishes.
 #[derive(Debug, Clone, Copy)]
@@ -78,6 +81,9 @@ pub async fn provide(
         .args(&words[1..])
         .stdin(Stdio::null())
         .stdout(io::stderr());
+    if env::var_os(NO_ATTESTATIONS).is_none() {
+        command.env(NO_ATTESTATIONS, "1");
+    }
     let cause = match command.kill_on_drop(true).status().await {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => format!("Compose has ended with {status}"),

@@ -161,7 +161,10 @@ impl Snapshot {
         let mut settings = described["Config"].clone();
         settings["HostConfig"] = host::json::decode(&host_settings).unwrap_or_default();
         settings["HostConfig"]["Mounts"] = self.mounts().into();
-        settings["Image"] = json!(self.image);
+        // A stand-in writes no file, and the next override file repeats the name of its image.
+        if !self.container.is_stand_in {
+            settings["Image"] = json!(self.image);
+        }
         settings["Labels"][LABEL] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();

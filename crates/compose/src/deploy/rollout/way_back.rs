@@ -57,8 +57,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         saved.retain(|container| save == Save::Yes && self.is_predecessor(container));
         for container in &saved {
             // The snapshot may fail for that, which is better known while the container serves.
-            if !self.engine.has_image_of(container).await {
-                self.save(container).await?;
+            if !self.engine.has_image_of(container).await
+                && let Err(mut failure) = self.save(container).await
+            {
+                failure.problem.what += ", whose image a build or a prune has removed";
+                return Err(failure);
             }
         }
         let drained = self.guarded(successors, self.drain(containers)).await;
