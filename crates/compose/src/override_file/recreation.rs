@@ -17,7 +17,7 @@ use net::linux::stand_in::port_text;
 
 use crate::{
     plan::{Drawback, Plan, choice::Guesses, links::Meaning},
-    project::container::LocalContainer,
+    project::{Project, container::LocalContainer},
 };
 
 /// The containers that are recreated for a drawback.
@@ -66,6 +66,29 @@ impl<'a> Plan<'a> {
             .flat_map(|name| self.with_joiners(name));
         for name in Vec::from_iter(joiners) {
             self.recreated.entry(name).or_default();
+        }
+        self.choose_guesses();
+    }
+
+    /// Adds what Compose before 2.29.3 does: it recreates a service with each of its dependencies. In the project `with_file`,
+    /// these include stand-ins, which the user does not expect.
+    pub fn foresee_dependents(&mut self, with_file: &Project) {
+        for name in self.local.clone() {
+            let is_cause = |other: &&str| {
+                let is_added = !self.project.services[name].depends_on.contains_key(*other);
+                let is_dependency = with_file.services[name].depends_on.contains_key(*other);
+                let was_dependency = self.is_moving(other)
+                    && self.project.callees(name).any(|callee| callee == *other);
+                (is_added && is_dependency) || was_dependency
+            };
+            if self.container(name).is_some_and(LocalContainer::is_up)
+                && let Some(other) = self.recreated.keys().copied().find(is_cause)
+            {
+                self.recreated
+                    .entry(name)
+                    .or_default()
+                    .get_or_insert_with(|| Drawback::Dependency(other.to_owned()));
+            }
         }
         self.choose_guesses();
     }

@@ -82,6 +82,8 @@ pub enum Drawback {
     NoLink(String),
     /// Another service names this port of it, which the cluster does not know.
     UnknownPort(String),
+    /// It depends on this stand-in, with which an earlier Compose recreates it.
+    Dependency(String),
 }
 
 impl<'a> Plan<'a> {

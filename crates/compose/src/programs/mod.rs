@@ -26,8 +26,9 @@ const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
 pub struct Compose {
     words: Vec<String>,
     env_files: Vec<PathBuf>,
-    /// Whether `--no-deps` gives a container another hash than a plain `up` expects.
-    pub(crate) hashes_dependencies: bool,
+    /// Whether `--no-deps` gives a container another hash than a plain `up` expects. Such a version also recreates all
+    /// dependents of a recreated service.
+    pub hashes_dependencies: bool,
 }
 
 /// A project with its override file.

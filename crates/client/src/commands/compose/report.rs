@@ -178,6 +178,7 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
         Drawback::NoLink(callee) => {
             format!("it would call only this host's {callee}, without the stand-in")
         }
+        Drawback::Dependency(other) => format!("{other} changes, and Compose is older than 2.29.3"),
         Drawback::UnknownPort(port) => format!("the cluster does not know its port {port}"),
     };
     let mut notes = Vec::new();
