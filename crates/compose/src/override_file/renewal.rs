@@ -13,12 +13,14 @@ use crate::{
 
 /// Time for a stand-in to end after its last caller.
 const GRACE_MARGIN: Duration = Duration::from_secs(5);
+/// Time for which a container has to run before Docker takes its restart for a success.
+const RESTART_TRIAL: Duration = Duration::from_secs(10);
 
 impl<'a> Plan<'a> {
     /// Has `up` replace the outdated stand-ins: all if that `is_asked`, or else those that have failed, as with a damaged image.
     pub fn renew_stand_ins(&mut self, is_asked: bool) {
         for stand_in in self.outdated_stand_ins() {
-            if is_asked || (!stand_in.is_up() && stand_in.exit_code != 0) {
+            if is_asked || self.has_failed(stand_in) {
                 self.recreated.insert(&stand_in.service, None);
             }
         }
@@ -64,6 +66,15 @@ impl<'a> Plan<'a> {
             Some(container) => container.stop_timeout,
             None => Some(self.new_grace_period()),
         }
+    }
+
+    /// A container in a restart loop is up for moments, in which it has no exit code.
+    fn has_failed(&self, container: &LocalContainer) -> bool {
+        if !container.is_up() {
+            return container.exit_code != 0;
+        }
+        let times = self.project.survey.at.zip(container.last_run);
+        container.restarts > 0 && times.is_some_and(|(now, start)| now.since(start) < RESTART_TRIAL)
     }
 
     /// It covers all services, since any may move to this host. The engine stores whole seconds.

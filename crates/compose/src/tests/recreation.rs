@@ -247,13 +247,17 @@ fn stand_ins_get_a_longer_grace_period_only_on_request() {
 
 #[test]
 fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
-    let (project, cluster) = (shop(json!({})), cluster(&[]));
-    for (exit_code, is_kept) in [(0, true), (1, false)] {
+    let (mut project, cluster) = (shop(json!({})), cluster(&[]));
+    project.survey.at = Some(catalog::Timestamp::EPOCH);
+    for (exit_code, restarts, is_kept) in [(0, 0, true), (1, 0, false), (0, 3, false)] {
         let containers = [LocalContainer {
             service: "db".into(),
             is_stand_in: true,
             image: Some("earlier".into()),
             exit_code,
+            restarts,
+            is_running: restarts > 0,
+            last_run: project.survey.at,
             ..LocalContainer::default()
         }];
         let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);
