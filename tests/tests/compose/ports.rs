@@ -202,8 +202,8 @@ fn agent_gives_a_deploy_portless_services_called_ports_and_holds() {
     for (command, status) in [(&*take, "Draining"), ("end", "Alive"), (&*take, "Draining")] {
         let path = format!("/api/v2/holds/shop%2Fdb/{command}");
         assert_eq!(post(&agent, &path).status, 200);
-        let held = document(&agent, &format!("/api/v2/instances/dock/{new}")).unwrap();
-        assert_eq!(held["instance"]["status"], status);
+        let detail = document(&agent, &format!("/api/v2/instances/dock/{new}")).unwrap();
+        assert_eq!(detail["instance"]["status"], status);
     }
     shows("next", "/instance/status", json!("Alive"));
 }

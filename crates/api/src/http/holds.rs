@@ -39,7 +39,7 @@ pub(super) async fn end(member: &MemberCommands, service: String, head: &Parts) 
 }
 
 async fn send(member: &MemberCommands, service: String, order: HoldOrder) -> Outcome {
-    let held = order != HoldOrder::End;
+    let is_held = order != HoldOrder::End;
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = HoldRequest {
         service: service.clone(),
@@ -51,7 +51,7 @@ async fn send(member: &MemberCommands, service: String, order: HoldOrder) -> Out
         reply_rx.await.ok()
     };
     match timeout(COMMAND_TIMEOUT, exchange).await {
-        Ok(Some(Ok(()))) => Ok(json(encode(&Hold { held }))),
+        Ok(Some(Ok(()))) => Ok(json(encode(&Hold { held: is_held }))),
         Ok(Some(Err(TooManyHolds))) => {
             let message =
                 format!("cannot hold {service}: this host has the maximum of {HOLDS_MAX} holds");
