@@ -3,7 +3,7 @@
 //! Services are reached at `192.168.168.168:<ServicePort>` on every host: an address that is not routed,
 //! which containers on a bridge reach through their host. Some interface must have it; this module adds it
 //! to the loopback interface if none has. On Linux it does so by netlink; elsewhere it only returns the
-//! command. The caller reports the result.
+//! command.
 //!
 //! The address is never removed: an agent that stops cannot know which other programs use it (another
 //! agent, HAProxy or Envoy on this host, established connections).
