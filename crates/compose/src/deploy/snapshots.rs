@@ -51,36 +51,39 @@ pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Sna
     Ok(snapshots)
 }
 
-/// Keeps the images of a project's containers where the engine would not, and releases those of all removed containers.
+/// Keeps the images of a project's containers where the engine would not.
 pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Failure> {
     let fail = |error| engine_failure("cannot keep the images of the running containers", &error);
     if !docker.info().await.map_err(fail)?.has_containerd_store() {
         return Ok(());
     }
+    let containers = engine::containers(docker, project).await?;
+    for container in containers.iter().filter(|container| !container.is_stand_in) {
+        match docker.tag(&container.image_id, KEPT, &container.id).await {
+            // It is lost already, which matters only for a snapshot.
+            Err(EngineError::NotFound { .. }) => {}
+            tagged => tagged.map_err(fail)?,
+        }
+    }
+    Ok(())
+}
+
+/// Ends that for the removed containers of all projects, unless they have a snapshot.
+pub async fn release_images(docker: &DockerClient) -> Result<(), Failure> {
+    let fail = |error| engine_failure("cannot release the images of removed containers", &error);
+    let pattern = format!("{REPOSITORY}/*");
     let names = docker
-        .image_names(&[Filter::Reference(KEPT)])
+        .image_names(&[Filter::Reference(KEPT), Filter::Reference(&pattern)])
         .await
         .map_err(fail)?;
-    let mut kept: Vec<_> = names
-        .iter()
-        .filter_map(|name| name.strip_prefix(KEPT)?.strip_prefix(':'))
-        .collect();
-    for container in engine::containers(docker, project).await? {
-        if !container.is_stand_in && !kept.contains(&container.id.as_str()) {
-            match docker.tag(&container.image_id, KEPT, &container.id).await {
-                // It is lost already, which matters only for a snapshot.
-                Err(EngineError::NotFound { .. }) => {}
-                tagged => tagged.map_err(fail)?,
-            }
-        }
-        kept.retain(|id| *id != container.id);
-    }
-    for id in kept {
-        if let Err(EngineError::NotFound { .. }) = docker.describe(id).await {
-            docker
-                .remove_image(&format!("{KEPT}:{id}"))
-                .await
-                .map_err(fail)?;
+    for name in &names {
+        if let Some((KEPT, id)) = name.split_once(':')
+            && !names
+                .iter()
+                .any(|other| other.starts_with(&format!("{REPOSITORY}/{id}")))
+            && let Err(EngineError::NotFound { .. }) = docker.describe(id).await
+        {
+            docker.remove_image(name).await.map_err(fail)?;
         }
     }
     Ok(())
@@ -109,6 +112,14 @@ impl Snapshot {
         let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
         docker.commit(id, &repository, tag, (LABEL, &label)).await?;
         Ok(snapshot)
+    }
+
+    /// The same settings with the image of the container, and so without the files that it has written.
+    pub(super) fn without_files(&self) -> Self {
+        Self {
+            image: self.container.image_id.clone(),
+            ..self.clone()
+        }
     }
 
     /// See [`Engine::create`](super::effects::Engine::create).

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, World, image};
+use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, IGNORES_STOP, World, image};
 use super::*;
 use crate::{
     Failure, FailureKind,
@@ -226,7 +226,10 @@ async fn old_containers_return_after_a_crash() {
         for name in before.as_object().unwrap().keys() {
             assert_eq!(run.world.serving(name), world.serving(name), "{run:?}");
         }
-        assert!(run.world.snapshots.is_empty(), "{run:?}");
+        assert!(
+            run.world.snapshots.is_empty() && !run.output.contains("starts anew"),
+            "{run:?}"
+        );
     }
 }
 
@@ -313,4 +316,23 @@ async fn independent_services_share_their_watch_and_fail_by_themselves() {
     let images: Vec<_> = run.world.containers.iter().map(image).collect();
     assert_eq!(images, ["old", "new", "new", "new"]);
     assert_eq!(run.output.matches("no calls seen").count(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_that_leaves_its_pid_file_returns_from_its_image() {
+    for name in ["web", "former"] {
+        let first = deploy(
+            &World::default(),
+            &with_image(&json!({ name: published() }), IGNORES_STOP),
+            None,
+        )
+        .await;
+        let run = deploy(
+            &first.world,
+            &with_image(&json!({ "web": published() }), CRASHES),
+            None,
+        )
+        .await;
+        assert_eq!(run.world.serving(name), [IGNORES_STOP], "{run:?}");
+    }
 }

@@ -239,6 +239,7 @@ async fn roll_out(
     if !steps.is_empty() {
         // The user's own build may come before the next run.
         warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
+        warn_if_failed(snapshots::release_images(docker).await);
     }
     let Err(failure) = outcome else {
         progress.lines(&[report::summary(release, steps, progress.began.elapsed())]);

@@ -169,7 +169,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         patience: Patience,
     ) -> Option<Fault> {
         if let Some(reason) = end_of(earlier, container) {
+            // The successor of a renamed service replaces one that has worked, and that is down meanwhile.
+            let is_successor = !self.is_outdated(container)
+                && self
+                    .release
+                    .orphans()
+                    .any(|orphan| orphan.is_up() && orphan.conflicts_with(container));
             return match patience {
+                _ if is_successor => Some(Fault::Final(reason)),
                 Patience::Restarts if container.is_running => Some(Fault::Pending(reason)),
                 Patience::Restarts
                     if container.has_succeeded() && self.release.may_end(&container.service) =>

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use super::{health::Patience, task::Task};
 use crate::{
-    Failure,
+    Failure, FailureKind,
     deploy::{
         effects::{Agent, Ending, Engine},
         release::{Replacement, Way, names_of, services_of},
@@ -29,10 +29,17 @@ pub(super) enum Save {
 }
 
 /// A predecessor as the engine has it.
+#[derive(Clone)]
 struct Predecessor {
     container: LocalContainer,
     /// Only if the container is gone.
     snapshot: Option<Snapshot>,
+}
+
+impl Predecessor {
+    fn runs(&self) -> bool {
+        self.snapshot.is_none() && self.container.is_running
+    }
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
@@ -101,7 +108,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    async fn save(&self, container: &LocalContainer) -> Result<(), Failure> {
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure> {
         let name = &container.name;
         self.begin(&container.service, &format!("save {name}"));
         let snapshot = self.engine.save(container).await.map_err(|mut failure| {
@@ -111,8 +118,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         })?;
         let snapshots = &mut self.rollout.changes.borrow_mut().snapshots;
         snapshots.retain(|earlier| earlier.container.id != container.id);
-        snapshots.push(snapshot);
-        Ok(())
+        snapshots.push(snapshot.clone());
+        Ok(snapshot)
     }
 
     pub(super) async fn remove(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
@@ -187,9 +194,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.record()
             .unfinished
             .retain(|name, _| !services.contains(&name.as_str()));
-        let was_away = old
-            .iter()
-            .all(|old| old.snapshot.is_some() || !old.container.is_running);
+        let was_away = !old.iter().any(Predecessor::runs);
         Ok(format!(
             "the old {name} serves{}",
             if was_away { " again" } else { "" }
@@ -257,16 +262,42 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Lets predecessors serve again, whether they are drained, stopped or removed.
     async fn restore(&self, old: &[Predecessor]) -> Result<(), Failure> {
+        let (drained, stopped): (Vec<_>, Vec<_>) = old.iter().cloned().partition(Predecessor::runs);
+        for predecessor in &drained {
+            self.end_own_drain(&predecessor.container).await?;
+        }
+        if stopped.is_empty() {
+            return Ok(());
+        }
+        let mut started = self.bring_back(&stopped).await?;
+        match self
+            .await_health(&started, Patience::None, self.deadline())
+            .await
+        {
+            Ok(_) => {}
+            Err(failure) if failure.kind == FailureKind::Unhealthy => {
+                self.warn(&format!("{failure}; it starts anew from its image"));
+                started = self.bring_back_without_files(stopped, &started).await?;
+                self.await_health(&started, Patience::Restarts, self.deadline())
+                    .await?;
+            }
+            Err(failure) => return Err(failure),
+        }
+        for container in &started {
+            self.end_own_drain(container).await?;
+            self.end_holds(&[&container.service]).await?;
+        }
+        self.tolerate_unconfirmed(self.await_routes(&started).await)
+    }
+
+    /// Starts predecessors, and returns their containers.
+    async fn bring_back(&self, stopped: &[Predecessor]) -> Result<Vec<LocalContainer>, Failure> {
         let (mut returned, mut started) = (BTreeMap::new(), Vec::new());
         for Predecessor {
             container,
             snapshot,
-        } in old
+        } in stopped
         {
-            if snapshot.is_none() && container.is_running {
-                self.end_own_drain(container).await?;
-                continue;
-            }
             self.begin(
                 &container.service,
                 &format!("bring back {}", container.name),
@@ -283,17 +314,26 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.engine.start(&id).await?;
             started.push(self.engine.inspect(&id).await?);
         }
-        if started.is_empty() {
-            return Ok(());
-        }
         self.begin(&services_of(&started), "wait until healthy");
-        self.await_health(&started, Patience::Restarts, self.deadline())
-            .await?;
-        for container in &started {
-            self.end_own_drain(container).await?;
-            self.end_holds(&[&container.service]).await?;
+        Ok(started)
+    }
+
+    /// A program that its stop has killed leaves its pid file, and may start only in a new container. That is the second choice,
+    /// since it lacks the secrets that Compose has copied into the old one.
+    async fn bring_back_without_files(
+        &self,
+        mut stopped: Vec<Predecessor>,
+        failed: &[LocalContainer],
+    ) -> Result<Vec<LocalContainer>, Failure> {
+        for predecessor in &mut stopped {
+            let snapshot = match predecessor.snapshot.take() {
+                Some(snapshot) => snapshot,
+                None => self.save(&predecessor.container).await?,
+            };
+            predecessor.snapshot = Some(snapshot.without_files());
         }
-        self.tolerate_unconfirmed(self.await_routes(&started).await)
+        self.discard(failed).await?;
+        self.bring_back(&stopped).await
     }
 
     fn with_outcome(&self, mut failure: Failure, undone: Result<String, Failure>) -> Failure {

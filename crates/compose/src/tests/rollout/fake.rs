@@ -31,6 +31,8 @@ pub(super) const CRASHES: &str = "crashes";
 pub(super) const HANGS: &str = "hangs";
 /// It answers each call with an error.
 pub(super) const ERRS: &str = "errs";
+/// It is killed in the end, and so leaves its pid file.
+pub(super) const IGNORES_STOP: &str = "ignores-stop";
 const HOLD_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,7 +180,9 @@ impl World {
     }
 
     fn stop(&mut self, id: &str) -> Result<(), Failure> {
-        self.with_pid_file.remove(id);
+        if image(self.get(id)?) != IGNORES_STOP {
+            self.with_pid_file.remove(id);
+        }
         self.drained.remove(id);
         let container = self.get(id)?;
         container.is_running = false;
@@ -367,10 +371,11 @@ impl Engine for Fake<'_> {
             world
                 .snapshots
                 .iter()
-                .any(|other| other.image == snapshot.image)
+                .any(|other| other.container.id == snapshot.container.id)
         );
         let id = world.create(snapshot.container.clone())?;
-        if snapshot.description["pid_file"] == true {
+        if snapshot.image != snapshot.container.image_id && snapshot.description["pid_file"] == true
+        {
             world.with_pid_file.insert(id.clone());
         }
         Ok(id)
