@@ -33,7 +33,7 @@ pub struct DockerEngine {
     pub(super) project: String,
     pub(super) docker: DockerClient,
     words: Vec<String>,
-    hashes_dependencies: bool,
+    pub(super) hashes_dependencies: bool,
 }
 
 impl DockerEngine {

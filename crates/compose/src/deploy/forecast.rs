@@ -47,7 +47,43 @@ pub(super) async fn changes(
             &cause,
         )
     })?;
-    parse(&report, &compared)
+    let mut changes = parse(&report, &compared)?;
+    // Such a Compose also names the dependents of a changed service. Their calls pass a stand-in, so they can stay.
+    if engine.hashes_dependencies {
+        for container in compared {
+            if changes.outdated.contains(&container.id)
+                && is_unchanged(engine, release, container).await
+            {
+                changes.outdated.remove(&container.id);
+            }
+        }
+    }
+    Ok(changes)
+}
+
+async fn is_unchanged(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    container: &LocalContainer,
+) -> bool {
+    let (name, service) = (&container.service, release.service(&container.service));
+    let image = service
+        .image
+        .clone()
+        .unwrap_or_else(|| format!("{}-{name}", engine.project));
+    let calls_directly = service.depends_on.keys().any(|other| {
+        release.plan.local.contains(other.as_str())
+            && !release.is_job(other)
+            && !release.is_announced(other)
+    });
+    release.plan.has_settings(container)
+        && !calls_directly
+        && !has_temporary_name(container)
+        && engine
+            .docker
+            .image(&image)
+            .await
+            .is_ok_and(|image| image.id == container.image_id)
 }
 
 pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Failure> {

@@ -31,6 +31,7 @@ enum Recreate {
 impl<'a> Plan<'a> {
     /// Decides which containers get the present settings. `hashes` are Compose's for the file in which all keep theirs.
     pub fn foresee(&mut self, hashes: &BTreeMap<String, String>) {
+        self.hashes.clone_from(hashes);
         let services = &self.project.services;
         for name in self.containers.iter().map(|container| &container.service) {
             // `up` puts the ID of the joined container into the settings, so the hashes always differ.
@@ -90,7 +91,12 @@ impl<'a> Plan<'a> {
                     .get_or_insert_with(|| Drawback::Dependency(other.to_owned()));
             }
         }
-        self.choose_guesses();
+    }
+
+    /// Whether Compose has shown that a container has the settings of its service.
+    pub(crate) fn has_settings(&self, container: &LocalContainer) -> bool {
+        self.lasting(&container.service).is_some()
+            && self.hashes.get(&container.service) == Some(&container.hash)
     }
 
     /// Whether a local service has a container with data.

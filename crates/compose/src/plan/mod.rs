@@ -64,6 +64,8 @@ pub struct Plan<'a> {
     pub(crate) doubles: BTreeSet<&'a str>,
     /// Services of the override file whose containers `up` recreates, each with the reason if this command causes that.
     pub recreated: BTreeMap<&'a str, Option<Drawback>>,
+    /// Compose's hash of each service, with the settings that its container may keep.
+    pub(crate) hashes: BTreeMap<String, String>,
     /// Drawbacks of the containers that stay.
     pub drawbacks: Vec<(&'a str, Drawback)>,
     pub choice: Choice,
@@ -110,6 +112,7 @@ impl<'a> Plan<'a> {
             remote_tools: BTreeMap::new(),
             doubles: BTreeSet::new(),
             recreated: BTreeMap::new(),
+            hashes: BTreeMap::new(),
             drawbacks: Vec::new(),
             choice: Choice {
                 project: project.name.clone(),

@@ -8,6 +8,8 @@ use super::description::Config;
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Image {
+    #[serde(default)]
+    pub id: String,
     repo_tags: Option<Vec<String>>,
     config: Option<Config>,
 }

@@ -72,6 +72,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let is_read = displacement.is_none() && coverage::is_read(seen, &meant.project);
     warn(displacement.clone());
     warn(coverage::unnamed_in_profiles(&plan));
+    if compose.hashes_dependencies {
+        plan.foresee_dependents(&meant.project);
+    }
 
     output.table(&report::table(&plan))?;
     output.lines(&report::notes(&plan))?;

@@ -195,9 +195,6 @@ impl Facts {
         if !self.containers.is_empty() {
             let hashes = self.source.compose.hashes(&checked.1).await;
             plan.foresee(hashes.as_ref().unwrap_or(&BTreeMap::new()));
-            if self.source.compose.hashes_dependencies {
-                plan.foresee_dependents(&checked.1.project);
-            }
             warn_if_failed(hashes.map(drop));
         }
         Addresses::of(plan).check()?;
