@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of ports in a message.
 const NAMED_MAX: usize = 8;
+/// From here on, the kernel gives out ports to programs that ask for any.
+const FIRST_RANDOM: u16 = 32_768;
 
 pub(crate) type Ports = BTreeSet<u16>;
 
@@ -64,7 +66,8 @@ impl PortUse {
         };
         let one_of = if kept != self.open || all != used {
             &added | &(&used - &all)
-        } else if all.is_empty() && !added.is_empty() {
+        } else if all.is_empty() && kept.first().is_some_and(|port| *port < FIRST_RANDOM) {
+            // Nothing says which of them matters, and calls may have been forgotten in a restart.
             &added | &kept
         } else {
             Ports::new()
@@ -173,7 +176,9 @@ mod tests {
             ("80oc", "81io", true),
             ("80oc 9o", "81d 9o", false),
             ("80o", "", false),
-            ("80o", "81o", true),
+            ("80o", "81o", false),
+            ("80o", "81do", true),
+            ("40000o", "40001o", true),
             ("80do 443dio", "80do 443i", true),
             ("80dioc", "80i 81do", true),
             ("80do 9do", "81d 9do", false),

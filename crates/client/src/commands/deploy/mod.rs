@@ -256,6 +256,7 @@ async fn roll_out(
             .await
             .map(|all| all.instances)
             .unwrap_or_default();
+        warn(report::direct_callers(release, &containers));
         progress.table(&report::versions(
             release,
             &containers,

@@ -153,6 +153,40 @@ pub(super) fn summary(release: &Release<'_>, steps: &[Step<'_>], time: Duration)
     })
 }
 
+/// After a failure: the containers of plain Compose that are left beside new ones. They call without stand-ins.
+pub(super) fn direct_callers(
+    release: &Release<'_>,
+    containers: &[LocalContainer],
+) -> Option<Problem> {
+    let is_new = |container: &LocalContainer| {
+        release
+            .plan
+            .containers
+            .iter()
+            .all(|earlier| earlier.id != container.id)
+    };
+    let running = containers
+        .iter()
+        .filter(|container| container.is_up() && !container.is_stand_in);
+    let (new, mut left): (Vec<_>, Vec<_>) = running.cloned().partition(is_new);
+    left.retain(LocalContainer::is_uncovered);
+    if new.is_empty() || left.is_empty() {
+        return None;
+    }
+    let what = format!(
+        "{} may still call the old address of {}",
+        services_of(&left),
+        services_of(&new)
+    );
+    let problem =
+        Problem::warning("compose", what).because("Compose has started them without stand-ins");
+    Some(
+        problem.fix(
+            "restart those that resolve names only once, as nginx does, with `docker restart`",
+        ),
+    )
+}
+
 /// Shows the release of each local service after a failure.
 pub(super) fn versions(
     release: &Release<'_>,

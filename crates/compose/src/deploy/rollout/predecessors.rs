@@ -120,14 +120,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     async fn ports_of_old(&self, name: &str, old: &[LocalContainer]) -> PortUse {
-        let recorded = self
-            .record()
-            .ports
-            .get(name)
-            .map(|ports| ports.declared.clone());
+        let recorded = self.record().ports.get(name).cloned();
         // A container does not tell the ports of its file from those of its image.
-        let declared = recorded.unwrap_or_else(|| self.release.declared_ports(name));
-        let mut ports = PortUse::default();
+        let (declared, called) = match recorded {
+            Some(ports) => (ports.declared, ports.called),
+            None => (self.release.declared_ports(name), Ports::new()),
+        };
+        let mut ports = PortUse {
+            called,
+            ..PortUse::default()
+        };
         for container in old {
             ports
                 .declared
@@ -207,13 +209,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     fn record_ports(&self, container: &LocalContainer, open: Ports) {
-        let ports = PortUse {
-            declared: self.release.declared_ports(&container.service),
-            exposed: container.exposed.clone(),
-            open,
-            called: Ports::new(),
-        };
-        self.record().ports.insert(container.service.clone(), ports);
+        let mut record = self.record();
+        let ports = record.ports.entry(container.service.clone()).or_default();
+        ports.declared = self.release.declared_ports(&container.service);
+        ports.exposed.clone_from(&container.exposed);
+        ports.called.retain(|port| open.contains(port));
+        ports.open = open;
     }
 
     /// After all steps, the other entries are those of services that have left this host.
