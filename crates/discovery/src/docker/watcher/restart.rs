@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
+use catalog::Residence;
 use docker::{EngineEndpoint, EngineError};
 use host::text::counted;
 use hyper::StatusCode;
@@ -42,7 +43,10 @@ impl DockerWatcher {
             return Ok(());
         }
         // An engine that shuts down stops its containers, and may be gone before it has reported their ends.
-        let stopping = self.announced.keys().filter(|id| self.is_stopping(id));
+        let stopping = self
+            .announced
+            .keys()
+            .filter(|id| self.is_stopping(id) && !self.is_seen_stopping(id));
         for id in stopping.cloned().collect::<Vec<_>>() {
             self.withdraw(&id).await?;
         }
@@ -59,6 +63,21 @@ impl DockerWatcher {
         Ok(())
     }
 
+    /// Whether a container stops, and the kernel will show its end. It may serve until then.
+    fn is_seen_stopping(&self, id: &str) -> bool {
+        self.is_stopping(id)
+            && self.announced_private().any(|(other, private)| {
+                other == id
+                    && matches!(
+                        private.residence,
+                        Residence::Known {
+                            process: Some(_),
+                            ..
+                        }
+                    )
+            })
+    }
+
     /// Withdraws a container whose end no event has reported.
     pub(super) async fn withdraw(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).ended(Instant::now());
@@ -71,7 +90,9 @@ impl DockerWatcher {
             return Ok(());
         }
         match self.client.ping(STARTING_AFTER).await {
-            Err(EngineError::Timeout(_)) => {}
+            // With socket activation, a request also waits while the old engine still stops its containers.
+            Err(EngineError::Timeout(_))
+                if !self.announced.keys().any(|id| self.is_seen_stopping(id)) => {}
             result => return Ok(result?),
         }
         let withdrawn = mem::take(&mut self.announced);
