@@ -10,6 +10,7 @@ use super::{
     changes::Changes,
     release::{Release, Replacement, Step, Way},
 };
+use crate::project::container::LocalContainer;
 
 /// Number of services that are replaced at a time, unless the user names one.
 const PARALLEL_MAX: usize = 16;
@@ -100,8 +101,14 @@ fn may_join(
 /// One call of Compose starts several services, unless one waits for the health of another: that wait has no time limit there.
 fn add_start<'a>(release: &Release<'a>, steps: &mut Vec<Step<'a>>, name: &'a str) {
     let mut awaited = release.service(name).healthy_dependencies();
+    // Stand-ins that are replaced together may exchange their addresses.
+    let replaces = |name: &str| release.containers(name).any(LocalContainer::is_up);
     match steps.last_mut() {
-        Some(Step::Start(services)) if !awaited.any(|other| services.contains(&other)) => {
+        Some(Step::Start(services))
+            if !replaces(name)
+                && !replaces(services[0])
+                && !awaited.any(|other| services.contains(&other)) =>
+        {
             services.push(name);
         }
         _ => steps.push(Step::Start(vec![name])),

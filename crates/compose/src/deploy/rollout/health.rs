@@ -189,6 +189,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         match container.health {
             HealthState::Unhealthy => {
                 let output = container.health_output.trim();
+                let output = if output.is_empty() {
+                    "no output"
+                } else {
+                    output
+                };
                 return Some(Fault::Final(format!("its healthcheck fails: {output}")));
             }
             HealthState::Starting => {
