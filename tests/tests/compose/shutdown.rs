@@ -2,20 +2,28 @@
 
 use super::*;
 
-/// After its stop signal, `worker` is busy for longer than a stand-in takes to end, and then calls `db`.
+/// After its stop signal, `worker` is busy until the engine has closed its socket. Then it calls the remote `db`, and the local
+/// `api`, which serves until that is done.
 fn services() -> String {
     format!(
         "services:
-  worker:
+  worker: &worker
     image: {IMAGE}
     command:
       - /bin/busybox
       - sh
       - -c
-      - trap '/bin/busybox sleep 3; /bin/busybox wget -qO /out/result http://db/; exit' TERM; /bin/busybox sleep 999 & wait
+      - trap '/bin/busybox sleep 7; /bin/busybox wget -qO /out/result http://db/ http://api/; >/out/done; exit' TERM; /bin/busybox sleep 999 & wait
     volumes: ['.:/out']
     labels: {{ SidecarData: 'false' }}
     stop_grace_period: 10m
+  api:
+    <<: *worker
+    command:
+      - /bin/busybox
+      - sh
+      - -c
+      - echo +api >index.html; /bin/busybox httpd; until [ -e /out/done ]; do /bin/busybox sleep 0.2; done
   db: {{ image: {IMAGE}, stop_signal: SIGKILL }}
 "
     )
@@ -29,7 +37,7 @@ fn stand_in_outlasts_only_the_callers_that_stop_with_it() {
         Engine::start(&lab, lab.host(1), "back"),
     ];
     let _agents = agents(&lab, &engines);
-    let [_back, front] = [(1, "db"), (0, "worker")].map(|(host, service)| {
+    let [_back, front] = [(1, "db"), (0, "worker api")].map(|(host, service)| {
         let project = ProjectDirectory::new(&lab, host, &engines[host], "shop");
         project.write("compose.yaml", &services());
         project.types(&format!(
@@ -38,11 +46,11 @@ fn stand_in_outlasts_only_the_callers_that_stop_with_it() {
         project
     });
     wait("the worker reaches db", || {
-        front.attempts("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/")
+        front.attempts("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/ http://api/")
     });
 
     // Both steps would time out if a stand-in waited for its kill.
     front.types("docker stop shop-db-1");
     engines[0].stop();
-    assert_eq!(front.types("cat result"), "back");
+    assert_says(&front.types("cat result"), &["back", "+api"]);
 }

@@ -335,7 +335,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Fault::Pending(reason) => (late(reason), ""),
             Fault::Port(reason) => (
                 late(reason),
-                "if that is right, make `expose` and `ports` name only its present ports, or give it a healthcheck",
+                "to change a port, name only the new one in `expose` or `ports`, or add a healthcheck",
             ),
         };
         let mut failure = self.blame(container, &reason).await;
