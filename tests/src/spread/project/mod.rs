@@ -264,7 +264,7 @@ impl Project {
             Shape::NamedVolume => service["volumes"] = json!([format!("{name}:{DATA}")]),
             Shape::BothHosts => places = [true, true],
             Shape::Replicas if !self.has_fixed_addresses => {
-                service["deploy"]["replicas"] = json!(2)
+                service["deploy"]["replicas"] = json!(2);
             }
             Shape::Twin => self.add_excluded_twin(&name, &mut service),
             Shape::Single | Shape::Replicas | Shape::InheritedVolume => {}

@@ -151,7 +151,7 @@ impl<'a> Printer<'a> {
             let mut output = self.output.borrow_mut();
             match &mut self.actions.borrow_mut()[..] {
                 [oldest, others @ ..] if oldest.is_live => {
-                    oldest.count_up(others.len(), &mut output)
+                    oldest.count_up(others.len(), &mut output);
                 }
                 all => all.iter_mut().for_each(|action| action.remind(&mut output)),
             }

@@ -112,7 +112,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             }
             match fault {
                 Fault::Pending(reason) | Fault::Port(reason) if Instant::now() < deadline => {
-                    self.detail(&reason)
+                    self.detail(&reason);
                 }
                 fault => return Err(self.give_up(&container, fault).await),
             }
