@@ -1,6 +1,7 @@
 //! Stand-ins whose callers stop at the same time.
 
 use super::*;
+use crate::fixtures::dock::program_beside_engine;
 
 /// After its stop signal, `worker` is busy until the engine has closed its socket. Then it calls the remote `db`, and the local
 /// `api`, which serves until that is done.
@@ -36,7 +37,18 @@ fn stand_in_outlasts_only_the_callers_that_stop_with_it() {
         Engine::start_newest(&lab, lab.host(0), "front"),
         Engine::start(&lab, lab.host(1), "back"),
     ];
-    let _agents = agents(&lab, &engines);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let agent = |host: usize| {
+        private(&lab, host, &token)
+            .env("SIDECAR_DISCOVERY", "docker")
+            .env("DOCKER_URL", &engines[host].url())
+    };
+    // Without the engine, only its process shows that a stopping container still runs.
+    let agents = [
+        agent(0).program(&program_beside_engine(&lab, "")).start(),
+        agent(1).start(),
+    ];
+    agents.iter().for_each(wait_ready);
     let [_back, front] = [(1, "db"), (0, "worker api")].map(|(host, service)| {
         let project = ProjectDirectory::new(&lab, host, &engines[host], "shop");
         project.write("compose.yaml", &services());

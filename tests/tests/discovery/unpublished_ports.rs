@@ -1,15 +1,15 @@
 //! Containers without published ports, as their own host reaches them: directly, from inside their network namespaces, or
 //! not at all.
 
-use std::{fs, iter, net::TcpStream, time::Duration};
+use std::{iter, net::TcpStream, time::Duration};
 
-use blackbox::{Agent, Engine, Lab, Route, Status, eventually, sidecar, throughout};
+use blackbox::{Agent, Engine, Lab, Route, Status, eventually, throughout};
 use serde_json::Value;
 
 use crate::fixtures::{
     agent::output_of,
     check::{SETTLED, ensure},
-    dock::{Dock, HTTP_CHECK, PAGE},
+    dock::{Dock, HTTP_CHECK, PAGE, program_beside_engine},
     source::{eventually_by_command, has_parts, record},
 };
 
@@ -28,16 +28,7 @@ pub(crate) fn with_visible_processes(wrapper: &str, prepare: fn(&Lab, &Engine)) 
     let lab = Lab::new(&["dock"]);
     let engine = Engine::start(&lab, lab.host(0), PAGE);
     prepare(&lab, &engine);
-    let is_engine = |process: &i32| {
-        fs::read_to_string(format!("/proc/{process}/comm")).is_ok_and(|name| name == "dockerd\n")
-    };
-    let process = lab.host(0).processes("dockerd").into_iter().find(is_engine);
-    let script = format!(
-        "#!/bin/sh\nexec nsenter --pid --target {} unshare --mount-proc {wrapper} '{}'\n",
-        process.expect("the engine runs"),
-        sidecar().display()
-    );
-    let program = lab.script("agent", &script);
+    let program = program_beside_engine(&lab, wrapper);
     let agents = vec![engine.agent(&lab, 0).program(&program).start()];
     Dock {
         agents,
