@@ -1,7 +1,5 @@
 //! The operations that read from an agent. Those whose answer a command prints as JSON return a [`Document`].
 
-#[cfg(target_os = "linux")]
-use std::collections::BTreeSet;
 use std::{
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -133,26 +131,6 @@ impl Agent {
         let (host, id) = (percent_encoded(host), percent_encoded(id));
         let path = format!("/api/v2/instances/{host}/{id}");
         self.get(&path).await?.read()
-    }
-
-    /// Fetches the TCP ports at which a container of the agent's host has had calls; none if they are unknown.
-    #[cfg(target_os = "linux")]
-    pub(crate) async fn called_ports(
-        &self,
-        service: &str,
-        id: &str,
-    ) -> Result<BTreeSet<u16>, Failure> {
-        let filter = Filter {
-            service: Some(service),
-            ..Filter::default()
-        };
-        let instances = self.instances_with(filter).await?.read()?.instances;
-        let mut ports = BTreeSet::new();
-        // The copy of a machine has the same IDs. The agent reports ports only for its own instance.
-        for instance in instances.iter().filter(|instance| instance.id == id) {
-            ports.extend(self.instance(&instance.hostname, id).await?.called_ports);
-        }
-        Ok(ports)
     }
 
     /// Fetches the evidence of the failed checks of unhealthy instances, as far as their hosts answer.

@@ -67,7 +67,7 @@ pub trait Agent {
     async fn check(&self, id: &str) -> Result<Check, Failure>;
     /// The calls of the last minute, from all hosts.
     async fn calls(&self, service: &str) -> Result<Vec<Calls>, Failure>;
-    async fn called_ports(&self, service: &str, id: &str) -> Result<BTreeSet<u16>, Failure>;
+    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Failure>;
     /// Drains an instance for the `timeout`. Answers after a `wait` for all hosts, and one of `idle` for open calls.
     async fn drain(
         &self,

@@ -70,8 +70,9 @@ impl effects::Agent for LocalAgent<'_> {
         Ok(calls.collect())
     }
 
-    async fn called_ports(&self, service: &str, id: &str) -> Result<BTreeSet<u16>, Failure> {
-        Ok(self.api.called_ports(service, id).await?)
+    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Failure> {
+        let detail = self.api.instance(self.hostname, id).await?;
+        Ok(detail.called_ports.into_iter().collect())
     }
 
     async fn drain(

@@ -139,10 +139,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 self.release
                     .open_ports(container, self.engine.listeners(container).as_ref()),
             );
-            let called = self
-                .agent
-                .called_ports(&self.release.qualified(name), &container.id)
-                .await;
+            let called = self.agent.called_ports(&container.id).await;
             ports.called.extend(called.unwrap_or_default());
         }
         ports

@@ -429,7 +429,7 @@ impl Agent for Fake<'_> {
             .collect())
     }
 
-    async fn called_ports(&self, _: &str, _: &str) -> Result<BTreeSet<u16>, Failure> {
+    async fn called_ports(&self, _: &str) -> Result<BTreeSet<u16>, Failure> {
         self.call("called_ports").await.map(|_| BTreeSet::new())
     }
 
