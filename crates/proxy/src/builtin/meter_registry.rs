@@ -17,7 +17,10 @@ use catalog::{Protocol, ProxyMode};
 use futures_util::future::BoxFuture;
 
 use super::{
-    metrics::call_meter::{Holder, Meter},
+    metrics::{
+        call_meter::{Holder, Meter},
+        refusals::Refusals,
+    },
     served_port::ServedPort,
     upstream::Upstream,
 };
@@ -45,6 +48,8 @@ struct AllMeters {
     sources: Mutex<SourceMeters>,
     /// Instances that have had a call. Each endpoint and each call in progress holds a reference.
     instances: Mutex<Vec<(InstanceName, Arc<Meter>)>>,
+    /// Those of the connected stand-ins.
+    refusals: Mutex<Vec<Weak<Mutex<Refusals>>>>,
     /// Whether to look up the control groups of this host's clients, which costs a system call for each connection.
     has_host_network: AtomicBool,
 }
@@ -114,10 +119,23 @@ impl Meters {
         Some(meter.clone())
     }
 
+    /// Includes the refusals of a stand-in in all readings, until the result is dropped.
+    #[cfg(target_os = "linux")]
+    pub(super) fn add_refusals(&self, refusals: Refusals) -> Arc<Mutex<Refusals>> {
+        let refusals = Arc::new(Mutex::new(refusals));
+        let mut all = lock(&self.0.refusals);
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&refusals));
+        refusals
+    }
+
     /// Returns the calls since the last reading: see [`Reading`] for `has_host_network`.
     pub fn take(&self, has_host_network: bool) -> Readout {
         self.0.has_host_network.store(has_host_network, Relaxed);
-        let calls = lock(&self.0.sources).take();
+        let mut calls = lock(&self.0.sources).take();
+        for refusals in lock(&self.0.refusals).iter().filter_map(Weak::upgrade) {
+            calls.extend(lock(&refusals).take());
+        }
         // Outside of the lock, for which the first call to an instance waits.
         let mut meters = std::mem::take(&mut *lock(&self.0.instances));
         let mut instances = Vec::new();

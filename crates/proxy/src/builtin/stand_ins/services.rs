@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use routes::{NamedServices, PortKey, Route, ScrapeTargets};
+use routes::{NamedService, NamedServices, PortKey, Route, ScrapeTargets};
 use tokio::sync::{Notify, watch};
 
 use crate::{
@@ -127,14 +127,18 @@ impl StandInServices {
 }
 
 impl Registration {
-    /// Whether a service that shares a name with this one serves a port. Only the newer of two stand-ins may know the other.
-    pub(super) fn has_partner_at(&self, port: PortKey, routes: &NamedServices) -> bool {
+    /// Whether a service that shares a name with this one `serves`. Only the newer of two stand-ins may know the other.
+    pub(super) fn has_partner(
+        &self,
+        routes: &NamedServices,
+        serves: &dyn Fn(&NamedService) -> bool,
+    ) -> bool {
         let by_name = lock(&self.services.by_name);
         let own = by_name.get(&self.name);
         by_name.iter().any(|(name, other)| {
             let is_partner = other.partners.contains(&self.name)
                 || own.is_some_and(|own| own.partners.contains(name));
-            is_partner && routes.get(name).is_some_and(|other| other.serves(port))
+            is_partner && routes.get(name).is_some_and(|other| serves(other))
         })
     }
 

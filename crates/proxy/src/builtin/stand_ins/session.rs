@@ -30,6 +30,7 @@ use super::{
 use crate::builtin::{
     client_wait::{ACCEPT_WAIT_MAX, Outlook},
     listen::listener::{self, Listener, OpenSocket, Tether},
+    metrics::refusals::Refusals,
     proxy_state::Shared,
     served_port::ServedPort,
     udp::{IDLE_TIMEOUT_SINGLE, ServiceSocket},
@@ -153,9 +154,7 @@ async fn greet(channel: &StandInChannel) -> Option<Greeting> {
     let reason = if !is_trusted(user) {
         format!("user {user} of the host is neither root nor the agent's user")
     } else if version != VERSION {
-        format!(
-            "its messages have version {version}, expected {VERSION}; run `sidecar compose` again"
-        )
+        format!("its messages have version {version}, expected {VERSION}; deploy the project again")
     } else {
         return Some(Greeting {
             service,
@@ -175,6 +174,10 @@ impl StandInSession {
         for port in open_ports {
             self.request(*port).await?;
         }
+        let process = self.channel.0.peer_cred().ok().and_then(|peer| peer.pid());
+        let refusals =
+            process.and_then(|process| Refusals::of_process(process, &self.service.name));
+        let refusals = refusals.map(|refusals| self.shared.meters.add_refusals(refusals));
         let mut reported = None;
         let mut wait_end = None;
         loop {
@@ -201,6 +204,9 @@ impl StandInSession {
                 // Only such a stand-in undoes this when its proxy has gone.
                 self.ports.iter_mut().for_each(LentPort::delay_connects);
             }
+            if let Some(refusals) = &refusals {
+                crate::lock(refusals).set_refusing(self.fails_all_clients(&service, &routes));
+            }
             wait_end = (service.availability == Availability::Down)
                 .then(|| wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
             // Without a verdict, the health of the stand-in stays.
@@ -222,6 +228,15 @@ impl StandInSession {
                 received = self.channel.receive() => drop(received?),
             }
         }
+    }
+
+    /// Whether its clients are refused for lack of an instance, and have no other service of that name to go on to.
+    fn fails_all_clients(&self, service: &NamedService, routes: &NamedServices) -> bool {
+        service.availability == Availability::Down
+            && self.ports.iter().all(|port| port.key.0 != Protocol::Tcp)
+            && !self
+                .service
+                .has_partner(routes, &|other| other.availability == Availability::Routed)
     }
 
     /// Moves the scrape port to the first number that the service does not use. Returns whether the service has targets.
@@ -283,7 +298,9 @@ impl StandInSession {
                 .is_some_and(|route| route.mode != ProxyMode::Tcp || port.key.0 == Protocol::Udp);
             let yields = port.key.0 == Protocol::Tcp
                 && !service.serves(port.key)
-                && self.service.has_partner_at(port.key, routes);
+                && self
+                    .service
+                    .has_partner(routes, &|other| other.serves(port.key));
             yields || (!stays && port.wait_end.is_some_and(|end| end <= now))
         };
         while let Some(index) = self.ports.iter().position(is_due) {

@@ -1,0 +1,109 @@
+//! Clients that a stand-in refuses. They reach no socket, so only the kernel counts them: in a network without an open port,
+//! each reset that it sends is a refusal. Reading that counter needs no privilege, and works with stand-ins of all versions.
+
+use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf};
+
+use crate::calls::Calls;
+
+/// The refusals of one stand-in.
+#[derive(Debug)]
+pub(in crate::builtin) struct Refusals {
+    service: String,
+    /// The counters of its network. An open file would keep that network alive.
+    path: PathBuf,
+    /// Resets until the last look; `None` while resets have other causes.
+    resets: Option<u64>,
+    /// Refusals since the last reading.
+    count: u64,
+}
+
+impl Refusals {
+    /// Returns `None` unless the process is visible, and has a network of its own.
+    pub(in crate::builtin) fn of_process(process: i32, service: &str) -> Option<Self> {
+        let path = PathBuf::from(format!("/proc/{process}/net/snmp"));
+        let own = fs::metadata("/proc/self/net/snmp").ok()?;
+        (fs::metadata(&path).ok()?.ino() != own.ino()).then(|| Self::new(path, service))
+    }
+
+    fn new(path: PathBuf, service: &str) -> Self {
+        Self {
+            service: service.to_owned(),
+            path,
+            resets: None,
+            count: 0,
+        }
+    }
+
+    /// Begins or ends a time in which all clients are refused.
+    pub(in crate::builtin) fn set_refusing(&mut self, is_refusing: bool) {
+        if !is_refusing {
+            self.update();
+            self.resets = None;
+        } else if self.resets.is_none() {
+            self.resets = self.read();
+        }
+    }
+
+    /// Returns the refusals since the last reading as failed calls, if there are any.
+    pub(in crate::builtin) fn take(&mut self) -> Option<Calls> {
+        self.update();
+        let count = std::mem::take(&mut self.count);
+        (count > 0).then(|| Calls {
+            service: self.service.clone(),
+            total: count,
+            errors: count,
+            ..Calls::default()
+        })
+    }
+
+    fn update(&mut self) {
+        if let Some(before) = self.resets
+            && let Some(resets) = self.read()
+        {
+            self.count += resets.saturating_sub(before);
+            self.resets = Some(resets);
+        }
+    }
+
+    /// The counters of TCP are a line of names and a line of values, and include IPv6.
+    fn read(&self) -> Option<u64> {
+        let text = fs::read_to_string(&self.path).ok()?;
+        let mut lines = text.lines().filter(|line| line.starts_with("Tcp:"));
+        let column = lines
+            .next()?
+            .split(' ')
+            .position(|name| name == "OutRsts")?;
+        lines.next()?.split(' ').nth(column)?.parse().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resets_count_once_and_only_while_all_clients_are_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut refusals = Refusals::new(file.path().to_owned(), "shop/db");
+        for (resets, is_refusing, errors) in [
+            (5, false, None),
+            (7, true, None),
+            (10, true, Some(3)),
+            (11, false, Some(1)),
+            (20, false, None),
+        ] {
+            fs::write(
+                &file,
+                format!("Ip: A\nIp: 1\nTcp: InErrs OutRsts\nTcp: 0 {resets}\n"),
+            )
+            .unwrap();
+            refusals.set_refusing(is_refusing);
+            assert_eq!(refusals.take().map(|calls| calls.errors), errors);
+        }
+    }
+
+    #[test]
+    fn network_of_the_host_is_not_counted() {
+        assert!(Refusals::of_process(std::process::id().cast_signed(), "shop/db").is_none());
+    }
+}
