@@ -50,6 +50,12 @@ impl Agent {
         directory: StateDirectory,
     ) -> anyhow::Result<Option<HostKeys>> {
         if self.config.gossip_security.keys == GossipKeys::None {
+            if self.config.seeds.is_empty()
+                && let Some(problem) =
+                    blocking(move || problems::lost_line(directory.path()?)).await
+            {
+                self.report(problem);
+            }
             return Ok(None);
         }
         let (config, ip) = (self.config.clone(), self.advertised());

@@ -1,7 +1,7 @@
 //! Problems of the keys. Most are a change that was left half done: everything works in that state, so nothing else shows that
 //! a leaked key still admits hosts.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use cluster::{join::seeds::LineSource, member_meta};
 use host::text::some_of;
@@ -12,7 +12,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     key_document::{KeyDocument, Protection},
     roster::Act,
-    store::{KeyStore, host_key_file},
+    store::{
+        KeyStore, host_key_file,
+        state_files::{self, KEYS_FILE},
+    },
     trust::{Refusal, Trust},
 };
 
@@ -23,6 +26,25 @@ const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Interval at which the keys of an operator are counted.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH: &str = "sudo sidecar join-token --finish";
+/// Remedy and command for a single host without a key.
+pub const INVITE_AND_JOIN: &str =
+    "give `sudo sidecar join` the line of a member's invitation, or begin a cluster here";
+/// See [`INVITE_AND_JOIN`].
+pub const INVITE: &str = "sudo sidecar invite";
+
+/// Returns the problem of an agent without keys and seeds, if an earlier one has encrypted its gossip. Blocks.
+pub fn lost_line(state_directory: &Path) -> Option<Problem> {
+    let stored = state_files::read(state_directory).ok()??;
+    (stored.token.is_some() && stored.document.protection != Protection::Open).then(|| {
+        Problem::failed("keys", "this host has lost its join line, and runs alone in plain text")
+            .because("its state directory has the keys of a cluster")
+            .fix(format!(
+                "restore SIDECAR_JOIN, or run `{INVITE}` on a member and `sudo sidecar join` with its line here; to stay \
+                 alone, delete {} and restart the agent",
+                state_directory.join(KEYS_FILE).display()
+            ))
+    })
+}
 
 /// Reports the problems of the keys that the agents manage, without end.
 pub async fn report(store: Arc<KeyStore>, line: LineSource) {
@@ -72,7 +94,7 @@ fn expelled(command: Act, line: LineSource) -> Problem {
             "to admit it again, run this on a member, and {}",
             line.how_to_replace()
         ))
-        .run("sudo sidecar invite")
+        .run(INVITE)
 }
 
 fn retired_line() -> Problem {

@@ -148,6 +148,7 @@ fn member_outlives_its_inviter_and_keeps_its_key_from_a_new_cluster() {
 
     fs::remove_file(state_directory(&lab, 2).join("join-line.json")).unwrap();
     agents[2].restart();
+    await_problem(&agents[2], &["has lost its join line"]);
     operate(&lab, 2, "invite").fails(
         1,
         &["the keys of a cluster with", "delete gossip-keys.json"],
