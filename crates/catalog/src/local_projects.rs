@@ -9,6 +9,8 @@ pub struct LocalProjects {
     pub uncovered: BTreeMap<String, Uncovered>,
     /// Services for which a stand-in may still wait, by `PROJECT/SERVICE`, each with all known services of its project.
     pub awaited: BTreeMap<String, BTreeSet<String>>,
+    /// Those of them whose stand-in has never been healthy, so that Compose does not start their dependents.
+    pub blocking: BTreeSet<String>,
     /// Services with a running stand-in, by `PROJECT/SERVICE`.
     pub stand_ins: BTreeSet<String>,
     /// Services with a running caller, whose stand-in for such callers is stopped or missing.

@@ -161,6 +161,8 @@ pub struct OwnNetwork {
 pub struct Crash {
     /// Exit code of its first process; never 0.
     pub exit_code: i64,
+    /// Whether the engine has reported a lack of memory in that run.
+    pub is_out_of_memory: bool,
     /// Name of the container.
     pub container: String,
     /// Time of the end, by the engine's clock.
@@ -172,12 +174,24 @@ pub struct Crash {
 /// The cause, and the command that shows more.
 impl fmt::Display for Crash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (code, container) = (self.exit_code, &self.container);
+        let (exit, container) = (
+            describe_exit(self.exit_code, self.is_out_of_memory),
+            &self.container,
+        );
         match self.kept_until {
-            Some(_) => write!(f, "exited with code {code}, and --rm has removed its log"),
-            None => write!(f, "exited with code {code}: docker logs {container}"),
+            Some(_) => write!(f, "{exit}, and --rm has removed its log"),
+            None => write!(f, "{exit}: docker logs {container}"),
         }
     }
+}
+
+fn describe_exit(code: i64, is_out_of_memory: bool) -> String {
+    let reason = if is_out_of_memory {
+        " (out of memory)"
+    } else {
+        ""
+    };
+    format!("exited with code {code}{reason}")
 }
 
 /// A health check as written in labels or in the static file, not interpreted yet.

@@ -221,7 +221,12 @@ impl Projects {
             facts.absent_stand_ins.extend(project.absent_stand_ins());
             for container in containers {
                 facts.uncovered.extend(project.uncovered(container));
-                facts.awaited.extend(project.awaited(container));
+                if let Some((service, known)) = project.awaited(container) {
+                    if container.health().is_some() {
+                        facts.blocking.insert(service.clone());
+                    }
+                    facts.awaited.insert(service, known);
+                }
                 facts
                     .stand_ins
                     .extend(project::stood_in_for(container).map(str::to_owned));
@@ -332,7 +337,7 @@ impl SpreadProject<'_> {
 }
 
 /// Whether Compose has created it with an override file.
-fn has_override(container: &Container) -> bool {
+pub(super) fn has_override(container: &Container) -> bool {
     project::name(container).is_some() || container.label(project::STAND_IN).is_some()
 }
 

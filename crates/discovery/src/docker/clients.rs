@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::{
     bridges::BRIDGE,
+    choice::has_override,
     correction::{Correction, is_of_scheduler},
     run_line,
 };
@@ -38,6 +39,8 @@ pub struct ClientContainer {
     pub resolv_conf: PathBuf,
     /// Whether another program, such as Compose, has created it and would undo changes.
     pub is_of_scheduler: bool,
+    /// Whether it is a service or a stand-in of a project, which call each other without a gateway.
+    pub is_in_project: bool,
 }
 
 /// The newest containers with or without a gateway to `bind_ip`; none for the engine of another host.
@@ -86,6 +89,7 @@ async fn list(
             process: find_process("/proc", &container.id, inspected.process),
             resolv_conf: inspected.resolv_conf,
             is_of_scheduler: is_of_scheduler(container),
+            is_in_project: has_override(container),
         });
     }
     Ok(clients)

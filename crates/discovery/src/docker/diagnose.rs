@@ -62,12 +62,12 @@ pub(super) fn absence(container: &Container) -> Option<Problem> {
     Some(if compose::is_one_off(container) {
         let problem = problem.because("it is a one-off container of docker compose run");
         problem.fix(
-            "start the service with docker compose up; if its image is a commit of such a container, run it with \
+            "start the service with Compose's `up`; if its image is a commit of such a container, run it with \
              -l com.docker.compose.oneoff=False",
         )
     } else if let Some(service) = container.label(project::STAND_IN) {
         let problem = problem.because(format!("it is a stand-in for {service}"));
-        problem.fix("to start the service, name it in `sidecar compose` on one host, and run `docker compose up -d` there")
+        problem.fix("to start the service, add it to the services of one host, and deploy the project there")
     } else if labels::is_hidden(container) {
         let problem = problem.because("its label SidecarDiscover=false hides it");
         problem.fix("start it without the label")

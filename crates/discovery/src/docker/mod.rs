@@ -10,6 +10,7 @@
 //! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
 //! `observation` and `watcher::sockets` follow the ports at which the containers of projects listen.
 //! `jobs` follows the jobs of Compose projects, for their locks. `inventory` lists the traces of their data.
+//! `images` lists the images that their services run.
 //! `stand_in_callers` tells a stand-in when it may end.
 //! `watcher::callers` and `control_groups` identify the containers that call services.
 //!
@@ -23,6 +24,7 @@ mod compose;
 mod control_groups;
 mod correction;
 mod diagnose;
+pub mod images;
 pub mod inventory;
 pub mod jobs;
 mod labels;

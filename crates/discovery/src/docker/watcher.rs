@@ -338,16 +338,7 @@ impl DockerWatcher {
                 self.refresh_users(&id).await?;
                 self.rechecks.schedule(&id, now);
             }
-
-            EventAction::OutOfMemory(id) => {
-                let announced = self.announced.get(short_id(&id));
-                let service = announced.map_or("", |instance| &instance.service.name);
-                tracing::warn!(
-                    service,
-                    instance = short_id(&id),
-                    "a process of the container was killed: the container is out of memory"
-                );
-            }
+            EventAction::OutOfMemory(id) => self.note_out_of_memory(&id).await?,
             // A deploy waits for the effect of its choice.
             EventAction::Choice => self.resync_at = now,
             EventAction::Reloaded => self.client.read_settings().await?,

@@ -33,6 +33,9 @@ pub struct Container {
     /// Names with a leading slash.
     names: Option<Vec<String>>,
     image: Option<String>,
+    /// ID of its image.
+    #[serde(rename = "ImageID")]
+    pub image_id: Option<String>,
     command: Option<String>,
     /// Seconds since the epoch.
     pub created: Option<i64>,

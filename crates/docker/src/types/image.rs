@@ -11,6 +11,8 @@ pub struct Image {
     #[serde(default)]
     pub id: String,
     repo_tags: Option<Vec<String>>,
+    /// `REPOSITORY@DIGEST` for each registry that has it.
+    pub repo_digests: Option<Vec<String>>,
     config: Option<Config>,
 }
 

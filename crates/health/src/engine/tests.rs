@@ -571,6 +571,7 @@ async fn crash_is_reported_without_a_check_or_penalty() {
     let mut engine = Engine::new();
     engine.alive("a").await;
     let crash = Crash {
+        is_out_of_memory: false,
         exit_code: 1,
         container: "web".to_owned(),
         ended: catalog::Timestamp::EPOCH,

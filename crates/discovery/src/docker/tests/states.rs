@@ -324,7 +324,22 @@ async fn crash_before_the_agent_started_is_found() {
         session.listed,
         [
             "listed 000000000000 web [8080, 81] exited with code 1: docker logs web_1",
-            "listed 000000000001 web [8080, 81] exited with code 137: docker logs web_1",
+            "listed 000000000001 web [8080, 81] exited with code 137 (out of memory): docker logs web_1",
         ]
     );
+}
+
+#[tokio::test]
+async fn lack_of_memory_is_named_before_or_after_the_end_and_for_one_run() {
+    let mut session = Session::of_web().await;
+    let crashed = |reason| {
+        format!("apply aaaaaaaaaaaa web [32768] exited with code 137{reason}: docker logs web_1")
+    };
+    session.send(&[&event("oom", A), &failure(137, A)]).await;
+    session.expect(crashed(" (out of memory)")).await;
+    session.send(&[&event("start", A)]).await;
+    session.expect("apply aaaaaaaaaaaa web [32768]").await;
+    session.send(&[&failure(137, A), &event("oom", A)]).await;
+    session.expect(crashed("")).await;
+    session.expect(crashed(" (out of memory)")).await;
 }

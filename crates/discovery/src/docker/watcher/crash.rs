@@ -48,6 +48,7 @@ impl DockerWatcher {
         announced.filter(|instance| labels::is_named(instance))?;
         Some(Crash {
             exit_code,
+            is_out_of_memory: tracked.is_some_and(|tracked| tracked.is_out_of_memory),
             container: name.unwrap_or_else(|| short.to_owned()),
             ended: timestamp(at),
             kept_until: None,
@@ -55,7 +56,7 @@ impl DockerWatcher {
     }
 
     /// Whether a container that has just ended with this exit code was stopped by a signal that no event has reported.
-    pub(super) async fn is_unreported_stop(&self, id: &str, exit_code: i64) -> bool {
+    pub(super) async fn is_unreported_stop(&mut self, id: &str, exit_code: i64) -> bool {
         if self.client.reports_signals() || !SIGNAL_CODES.contains(&exit_code) {
             return false;
         }
@@ -64,7 +65,31 @@ impl DockerWatcher {
             return true;
         }
         let inspected = self.client.try_inspect(id).await;
-        !inspected.is_some_and(|container| container.is_out_of_memory)
+        let is_out_of_memory = inspected.is_some_and(|container| container.is_out_of_memory);
+        self.tracked.entry(id).is_out_of_memory |= is_out_of_memory;
+        !is_out_of_memory
+    }
+
+    /// Notes that a process of a container was killed for lack of memory. The event may follow that of the container's end.
+    pub(super) async fn note_out_of_memory(&mut self, id: &str) -> Result<(), SessionEnd> {
+        self.tracked.entry(id).is_out_of_memory = true;
+        let announced = self.announced.get_mut(short_id(id));
+        tracing::warn!(
+            service = announced
+                .as_ref()
+                .map_or("", |instance| &instance.service.name),
+            instance = short_id(id),
+            "a process of the container was killed: the container is out of memory"
+        );
+        if let Some(instance) = announced
+            && let Some(crash) = &mut instance.crash
+        {
+            crash.is_out_of_memory = true;
+            let instance = instance.clone();
+            self.publish_exits();
+            self.send(SourceEvent::Apply(instance)).await?;
+        }
+        Ok(())
     }
 
     /// The announced instance of a container that has crashed.
@@ -174,6 +199,7 @@ impl DockerWatcher {
         };
         let crash = Crash {
             exit_code,
+            is_out_of_memory: inspected.is_out_of_memory,
             container: container.display_name().to_owned(),
             ended: timestamp(inspected.ended_at),
             kept_until: None,

@@ -22,7 +22,7 @@ use super::{
     },
     DockerWatcher,
 };
-use crate::Remark;
+use crate::{Remark, describe_exit};
 
 /// Time for which a container has to run until its restart loop is over. Docker pauses this long at most.
 const LOOP_OVER_AFTER: Duration = Duration::from_secs(60);
@@ -156,9 +156,8 @@ impl DockerWatcher {
         let id = short_id(&container.id);
         let summary = format!("container {subject} of service {service:?} exits and is restarted");
         let problem = Problem::warning("check", summary).about(id);
-        let problem = problem
-            .because(format!("it exited with code {code}"))
-            .run(logs(container));
+        let exit = describe_exit(code, self.tracked.entry(id).is_out_of_memory);
+        let problem = problem.because(format!("it {exit}")).run(logs(container));
         self.tracked.entry(id).restart = Some((Instant::now() + LOOP_OVER_AFTER, problem));
         self.publish_exits();
     }

@@ -43,6 +43,8 @@ pub(super) struct Tracked {
     pub(super) is_stopped: bool,
     /// Exit code of the run that has just ended, from its event.
     pub(super) exit_code: i64,
+    /// Whether the engine has reported a lack of memory in its latest run.
+    pub(super) is_out_of_memory: bool,
     pub(super) health: KnownHealth,
     /// Its restart loop, with the time at which that is over.
     pub(super) restart: Option<(Instant, Problem)>,
@@ -174,6 +176,7 @@ impl Tracked {
         self.event_override = None;
         self.is_stopped = false;
         self.exit_code = 0;
+        self.is_out_of_memory = false;
         self.health = KnownHealth::Unknown;
         self.private = None;
         self.observation = None;

@@ -1,0 +1,89 @@
+//! The images that the services of projects run. Records have only the tag, which a new release may keep.
+
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id};
+use net::resolver::Resolver;
+use serde::{Deserialize, Serialize};
+
+use super::{compose, labels, project};
+
+/// Maximum number of services. The image of each needs an inspection.
+const SERVICES_MAX: usize = 128;
+/// Maximum number of digests of an image.
+const DIGESTS_MAX: usize = 4;
+
+/// The image of a service's newest container on one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceImage {
+    /// `PROJECT/SERVICE`.
+    pub service: String,
+    /// The name that the project has in Compose.
+    pub project: String,
+    /// Short ID of the image.
+    pub id: String,
+    /// `REPOSITORY@DIGEST`. Unlike the ID, these are the same for all architectures and image stores.
+    pub digests: Vec<String>,
+    /// Whether Compose has built it.
+    pub is_built: bool,
+}
+
+/// Returns the images of the services that run.
+///
+/// # Errors
+/// When the engine does not answer.
+pub async fn running(
+    endpoint: &EngineEndpoint,
+    resolver: &Resolver,
+) -> Result<Vec<ServiceImage>, EngineError> {
+    let client = DockerClient::new(endpoint.clone(), resolver.clone());
+    let containers = client.list_labelled(project::NAME).await?;
+    let mut images = Vec::new();
+    for container in newest(&containers) {
+        let id = container.image_id.as_deref().unwrap_or_default();
+        let image = match client.image(id).await {
+            // A new build may have replaced it.
+            Err(EngineError::NotFound { .. }) => None,
+            image => Some(image?),
+        };
+        let is_built = image
+            .as_ref()
+            .is_some_and(|image| image.label(compose::PROJECT).is_some());
+        let mut digests = image
+            .and_then(|image| image.repo_digests)
+            .unwrap_or_default();
+        digests.truncate(DIGESTS_MAX);
+        images.push(ServiceImage {
+            service: project::name(container).unwrap_or_default().to_owned(),
+            project: compose::name_in_compose(container)
+                .unwrap_or_default()
+                .to_owned(),
+            id: short_id(id.trim_start_matches("sha256:")).to_owned(),
+            digests,
+            is_built,
+        });
+    }
+    Ok(images)
+}
+
+/// Returns one container of each service, in the order of their names.
+fn newest(containers: &[Container]) -> Vec<&Container> {
+    let mut newest: Vec<&Container> = Vec::new();
+    for container in containers {
+        let is_instance = !container.is_stopped()
+            && !compose::is_one_off(container)
+            && !labels::is_hidden(container);
+        if !is_instance
+            || container.image_id.is_none()
+            || compose::name_in_compose(container).is_none()
+        {
+            continue;
+        }
+        match newest.binary_search_by_key(&project::name(container), |other| project::name(other)) {
+            Ok(index) if newest[index].created < container.created => newest[index] = container,
+            Ok(_) => {}
+            Err(index) => newest.insert(index, container),
+        }
+    }
+    newest.truncate(SERVICES_MAX);
+    newest
+}
