@@ -56,9 +56,9 @@ pub(super) struct LocalInstance {
     is_static: bool,
     /// Names of its container, including former ones: a deploy may rename the old container to free its name.
     container_names: Vec<String>,
-    /// Its crash, if it is announced only as the last instance of its service.
+    /// Its crash, which is announced while no other instance makes up for it.
     crash: Option<CrashedInstance>,
-    /// Whether it serves, or is shown after a crash, because its service has no other instance.
+    /// Whether it serves, or is shown after a crash, because no other instance makes up for it.
     is_last: bool,
     /// Creation time known to this agent or a previous one. A static file does not contain the age
     /// of a service, which can decide the owner of a port.
@@ -191,10 +191,23 @@ impl LocalInstance {
             Status::Tombstone => false,
             Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
             _ if self.crash.is_none() => false,
+            _ if self.is_wanted_beside(other) => false,
             // It may have crashed as well.
             Status::Unhealthy => !self.is_last || is_newer(other, own_age),
             _ => true,
         }
+    }
+
+    /// Whether it has crashed, and is missed although `other` runs. Compose removes the containers that a project no longer
+    /// wants, so only a successor on this host makes up for one. A copy of data is not wanted beside another.
+    fn is_wanted_beside(&self, other: &Service) -> bool {
+        let own = &self.service;
+        let is_successor = other.hostname == own.hostname
+            && self.crash.is_some_and(|crash| other.created >= crash.ended);
+        own.traits.is_in_project()
+            && !own.traits.has_data()
+            && other.name == own.name
+            && !is_successor
     }
 
     /// Whether it is announced as existing.

@@ -808,6 +808,23 @@ fn crashed_instance_is_shown_until_it_is_replaced() {
 }
 
 #[test]
+fn crashed_replica_of_a_project_is_shown_beside_those_of_other_hosts() {
+    let mut replica = settled();
+    replica.check("1", Alive, 101);
+    let mut own = service("me", "1", 0, Unhealthy);
+    own.traits.set_project("web");
+    replica.local(
+        LocalUpdate::Crashed {
+            service: own,
+            ended: now(102).wall,
+        },
+        now(102),
+    );
+    replica.remote_and_review(service("you", "2", 110, Alive), 110);
+    assert_eq!(status_of(&replica, "me", "1"), Some(Unhealthy));
+}
+
+#[test]
 fn one_of_two_instances_that_crash_together_is_shown() {
     let mut hosts = ["me", "you"].map(|name| {
         let mut replica = Observed::new(name, "c", [], now(100));
