@@ -47,10 +47,15 @@ fn out_of_order(projects: LocalProjects, planes: &Planes) -> BTreeSet<String> {
 }
 
 fn problem(services: &str) -> Problem {
-    Problem::failed("compose", "a stand-in has no proxy or does not run, so its callers fail")
-        .because(format!(
-            "that for {services} is not connected; if it runs, its log has the reason"
-        ))
-        .fix("if it was stopped or never started, or the agent's state directory has moved, run in the project's directory")
-        .run("sidecar compose && docker compose up -d")
+    Problem::failed(
+        "compose",
+        "a stand-in has no proxy or does not run, so its callers fail",
+    )
+    .because(format!(
+        "that for {services} is not connected; if it runs, its log has the reason"
+    ))
+    .fix(format!(
+        "if it was stopped or never started, or the agent's state directory has moved, {}",
+        routes::REDEPLOY
+    ))
 }

@@ -40,6 +40,8 @@ pub enum Code {
     UdpPortInUse,
     /// All instances of this host are drained.
     HostDrained,
+    /// Containers need the service that is the subject, and no host runs it.
+    MissingService,
     /// The agent has answered a command with the status 404.
     NotFound,
     /// The agent has answered with the status 503, as while it stops.

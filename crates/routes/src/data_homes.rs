@@ -1,6 +1,6 @@
 //! The homes of data in routes, and the problems of services whose data is on several hosts.
 
-use catalog::{Homes, LocalHost, Snapshot};
+use catalog::{Homes, LocalHost};
 use host::text::some_of;
 use problem::{Problem, shell_word};
 
@@ -65,36 +65,12 @@ pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec
     problems
 }
 
-/// Returns the problems of the services that this host calls, and whose homes have left or were forgotten. No record shows
-/// such a service for long, unlike one of a dead host.
-pub(super) fn departed_homes(
-    services: &NamedServices,
-    host: &LocalHost,
-    snapshot: &Snapshot,
-) -> Vec<Problem> {
-    let is_listed = |home: &str| {
-        let departed = snapshot.departed.get(home);
-        snapshot.members.contains_key(home) || departed.is_some_and(|host| host.is_dead())
-    };
-    let called = host.projects.stand_ins.iter();
-    let missing = called.filter(|name| !services.contains_key(*name));
-    let problems = missing.filter_map(|name| {
-        let home = host.homes.host_of(name).filter(|home| !is_listed(home))?;
-        let problem = Problem::failed("compose", format!("no host runs {name}"))
-            .about(name)
-            .because(format!("its home {home} is no member"))
-            .fix(restore_advice(name));
-        Some(problem.run(format!("sidecar explain {}", shell_word(name))))
-    });
-    problems.collect()
-}
-
 /// The remedy for a service whose home is no member.
 pub fn restore_advice(service: &str) -> String {
     let (_, name) = service.rsplit_once('/').unwrap_or_default();
     format!(
-        "start the agent there; or, if its data is lost, add the service to those of another host with \
-         `sidecar compose --force SERVICE… {}`, and load a backup",
+        "start the agent there; or, if its data is lost, add {} to the services of another host, deploy there with \
+         `--force`, and load a backup",
         shell_word(name)
     )
 }

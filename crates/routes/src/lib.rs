@@ -34,6 +34,7 @@ mod guest_targets;
 mod instance_address;
 mod locality;
 mod loopback_instances;
+mod missing_services;
 mod offered_ports;
 mod port_ownership;
 mod port_placement;
@@ -51,12 +52,13 @@ pub use cow_port_map::PortMap;
 pub use data_homes::{DATA_PART, restore_advice};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
+pub use missing_services::{is_counterpart, other_project};
 pub use offered_ports::addresses_of;
 pub use port_ownership::{
     CheckResult, Contender, LocalClaimState, LocalClaims, Program, RESERVED_FOR,
 };
 pub use port_placement::{Intake, Placement};
-pub use project_problems::{MODE_PART, is_counterpart, other_project};
+pub use project_problems::{MODE_PART, REDEPLOY};
 pub use project_routes::{Availability, NamedService, NamedServices};
 pub use router::Router;
 pub use scrape_targets::{ScrapeTarget, ScrapeTargets, scrape_port};

@@ -6,13 +6,15 @@ use catalog::{Coverage, LocalHost, Snapshot, Uncovered};
 use host::text::some_of;
 use problem::{Problem, Severity, shell_word};
 
-use super::{DATA_PART, NamedServices};
+use super::{DATA_PART, NamedServices, missing_services};
 
 /// Part of the problem of a service whose hosts differ in its mode.
 pub const MODE_PART: &str = "mode";
 /// Maximum number of hosts that a problem names.
 const HOSTS_MAX: usize = 4;
-const REPAIR: &str = "sidecar compose && docker compose up -d";
+/// The remedy for containers that differ from their project. It is no command: the agent does not know the user's `-f`, `-p`
+/// and profiles, and without them a command may replace production by the developers' file.
+pub const REDEPLOY: &str = "deploy the project again, with its usual files and options";
 
 pub(super) fn problems(
     host: &LocalHost,
@@ -34,26 +36,6 @@ pub(super) fn problems(
         .filter_map(|(name, container)| self::uncovered(name, container, &other_data_hosts(name)));
     let unshared = host.unshared_services.iter();
     let unshared = unshared.filter_map(|name| namesake(name, &other_data_hosts(name)));
-    let missing = local
-        .awaited
-        .iter()
-        .filter(|(name, _)| !named.contains_key(*name));
-    let misnamed = missing.filter_map(|(name, services)| {
-        // A service that was stopped has the right name.
-        if snapshot.listed().any(|record| record.name == *name) {
-            return None;
-        }
-        let mut records = snapshot.services().filter(|record| !record.is_tombstone());
-        let other = records.find(|record| {
-            is_counterpart(
-                name,
-                services,
-                &record.name,
-                record.traits.project_services(),
-            )
-        })?;
-        Some(other_project(name, &other.name, &other.hostname))
-    });
     let fallback = named
         .iter()
         .filter(|(_, service)| service.fallback_hosts.contains(&*snapshot.hostname));
@@ -65,7 +47,7 @@ pub(super) fn problems(
     uncovered
         .chain(mixed)
         .chain(unshared)
-        .chain(misnamed)
+        .chain(missing_services::problems(host, named, snapshot))
         .chain(fallback)
         .collect()
 }
@@ -79,10 +61,7 @@ fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
         .because(format!(
             "its instances on {hosts} lack the mode http, which others have"
         ))
-        .fix(format!("in the project's directory on {hosts}"))
-        .run(format!(
-            "sidecar compose --http {service} && docker compose up -d"
-        ))
+        .fix(format!("add `--http {service}` to your deploy on {hosts}"))
 }
 
 fn fallback(name: &str) -> Problem {
@@ -99,8 +78,7 @@ fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
         .because(format!(
             "Compose has started it without the file of `sidecar compose`, so its callers do not see the data on {hosts}"
         ))
-        .fix("give an unrelated project another name; otherwise, in the project's directory")
-        .run("sidecar compose");
+        .fix("give an unrelated project another name; otherwise deploy it with sidecar, as on the other hosts");
     Some(problem.about(name))
 }
 
@@ -116,7 +94,7 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
         Coverage::Chosen => (
             format!("{name} runs here, but the cluster does not know it"),
             format!("{started}, so other hosts do not reach it"),
-            "it keeps its volumes if you run, in the project's directory",
+            "it keeps its volumes if you ",
         ),
         _ if !data_hosts.is_empty() => (
             format!("a second {name} runs on this host"),
@@ -125,18 +103,18 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
                 some_of(data_hosts, HOSTS_MAX)
             ),
             "export the data that its callers have written here, which the other copy lacks; its volume stays when you \
-             then run, in the project's directory",
+             then ",
         ),
         Coverage::FormerChoice => return None,
         Coverage::LeftOut | Coverage::Unknown if container.has_data => (
             outside,
             format!("{started}, so each host may get data of its own"),
-            "its data stays here, so name it among this host's services or export the data first; in the project's directory",
+            "its data stays here, so name it among this host's services or export the data first; then ",
         ),
         Coverage::LeftOut | Coverage::Unknown => (
             outside,
             format!("{started}, so it may run on every host"),
-            "in the project's directory",
+            "",
         ),
     };
     let (part, severity) = match container.has_data || !data_hosts.is_empty() {
@@ -147,7 +125,12 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
         severity,
         ..Problem::failed(part, what)
     };
-    Some(problem.about(name).because(cause).fix(remedy).run(REPAIR))
+    Some(
+        problem
+            .about(name)
+            .because(cause)
+            .fix(format!("{remedy}{REDEPLOY}")),
+    )
 }
 
 /// A tool has its labels, so the cluster knows its data. It may also be a backup that ends by itself.
@@ -155,39 +138,5 @@ fn running_tool(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)
         .because("its profile is switched on, which `sidecar compose` did not know")
-        .fix("name it among this host's services, or else run with the same profiles, in the project's directory")
-        .run(REPAIR)
-}
-
-/// Whether the service `other` may be the service `name`, in the same Compose file under another project's name.
-///
-/// Both are `PROJECT/SERVICE`. `services` are those of this project, and `announced` those that the other one announces.
-pub fn is_counterpart<'a>(
-    name: &str,
-    services: &BTreeSet<String>,
-    other: &str,
-    announced: impl Iterator<Item = &'a str>,
-) -> bool {
-    let mut announced = announced.peekable();
-    other != name
-        && other.rsplit('/').next() == name.rsplit('/').next()
-        && announced.peek().is_some()
-        && announced.all(|service| services.contains(service))
-}
-
-/// The warning for a service that no host runs, while `host` runs its [counterpart](is_counterpart). The two may also be
-/// staging and production, which only the operator knows.
-pub fn other_project(name: &str, other: &str, host: &str) -> Problem {
-    let [project, other_project] =
-        [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));
-    Problem::warning("compose", format!("no host runs {name}, but {host} runs {other}"))
-        .about(name)
-        .because(format!(
-            "the projects {project} and {other_project} have the same services, and Compose names a project after its directory"
-        ))
-        .fix(format!(
-            "if they are meant to be one, use the name of the one with the data on all hosts. For {other_project}, run \
-             `docker compose down && sidecar compose --off` here, put COMPOSE_PROJECT_NAME={other_project} into .env, and name \
-             this host's services again"
-        ))
+        .fix("name it among this host's services, or else deploy the project again with the same profiles")
 }

@@ -11,9 +11,7 @@ use problem::Reporter;
 use tokio::sync::watch;
 
 use super::{
-    Exclusion, Router, Routes,
-    data_homes::{departed_homes, divided_callers},
-    only_backups, project_problems,
+    Exclusion, Router, Routes, data_homes::divided_callers, only_backups, project_problems,
 };
 
 /// State shared by all readers. Its version is that of the catalog.
@@ -107,7 +105,6 @@ impl RouteDeriver {
         let newest = self.router.follow(snapshot);
         let mut problems = divided_callers(&newest.named, host);
         problems.extend(project_problems::problems(host, &newest.named, snapshot));
-        problems.extend(departed_homes(&newest.named, host, snapshot));
         self.projects.set(problems);
         let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.

@@ -328,15 +328,14 @@ fn stand_in_without_a_proxy_is_reported_and_refuses_its_clients() {
     agent.set("SIDECAR_STATE_DIR", moved.to_str().unwrap());
     start_again(&mut agent);
     let client = waiting_client(&lab, address);
-    let remedy = "sidecar compose && docker compose up -d";
     await_doctor(&project, "a stand-in has no proxy");
-    await_doctor(&project, remedy);
+    await_doctor(&project, "deploy the project again");
     assert_ends(client);
     assert_eq!(
         lab.host(0).connect(address).unwrap_err().kind(),
         ErrorKind::ConnectionRefused
     );
-    project.types(remedy);
+    project.types("sidecar compose && docker compose up -d");
     // Compose may have restarted it with its stand-in.
     project.types("docker restart shop-db-1");
     listen(&project, "80");

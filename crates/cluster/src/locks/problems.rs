@@ -108,8 +108,7 @@ pub(super) fn may_overlap(
     let problem = if is_without_lock {
         problem
             .because("the override file of this host is of an older version, so the job waits for no lock")
-            .fix("in the project's directory")
-            .run("sidecar compose && docker compose up -d")
+            .fix(routes::REDEPLOY)
     } else {
         hosts.retain(|host| members.get(host) == Some(&false));
         problem
@@ -117,7 +116,7 @@ pub(super) fn may_overlap(
                 "the agents of these hosts of its project neither take nor grant locks: {}",
                 some_of(&hosts, HOSTS_MAX)
             ))
-            .fix("deploy one host after the other, or upgrade those agents and repeat `sidecar compose` there")
+            .fix("deploy one host after the other, or upgrade those agents and deploy there again")
     };
     (!hosts.is_empty()).then_some(problem)
 }

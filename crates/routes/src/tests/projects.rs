@@ -69,17 +69,21 @@ fn called_service_without_a_record_names_its_departed_home() {
         .decide("shop/db", Some("gone"), occasion)
         .unwrap();
     let found = |host: &LocalHost, services: &[Service]| {
-        data_homes::departed_homes(&routes(services).named, host, &snapshot(services))
+        missing_services::problems(host, &routes(services).named, &snapshot(services))
     };
     assert_eq!(found(&host, &[]), [], "nothing calls it here");
     host.projects.stand_ins.insert("shop/db".into());
-    assert_eq!(found(&host, &[])[0].cause, "its home gone is no member");
+    assert_eq!(
+        found(&host, &[])[0].cause,
+        "the agent of gone, which has its data, has stopped or left"
+    );
     assert_eq!(found(&host, &[database("shop/db", "db")]), []);
 }
 
 #[test]
 fn awaited_service_names_a_project_with_the_same_services() {
     let local = LocalProjects {
+        stand_ins: ["blog-main/db".into()].into(),
         awaited: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),
         ..LocalProjects::default()
     };
@@ -101,4 +105,14 @@ fn awaited_service_names_a_project_with_the_same_services() {
     ] {
         assert_eq!(problems(&local, &services), []);
     }
+}
+
+#[test]
+fn service_is_missing_only_while_containers_wait_for_it() {
+    let mut local = LocalProjects::default();
+    local.stand_ins.insert("shop/db".into());
+    assert_eq!(problems(&local, &[]), []);
+    local.blocking.insert("shop/db".into());
+    assert_eq!(problems(&local, &[])[0].what, "no host runs shop/db");
+    assert_eq!(problems(&local, &[database("shop/db", "db")]), []);
 }

@@ -1,0 +1,102 @@
+//! The one rule by which an agent says "no host runs" a service. Pure.
+//!
+//! It begins with this host's stand-ins, so it costs nothing while their services have instances. A service that nothing waits
+//! for, such as one that has done its work, is not missing.
+
+use std::collections::BTreeSet;
+
+use catalog::{LocalHost, Snapshot};
+use problem::{Code, Problem, shell_word};
+
+use super::{NamedServices, data_homes::restore_advice};
+
+pub(super) fn problems(
+    host: &LocalHost,
+    named: &NamedServices,
+    snapshot: &Snapshot,
+) -> Vec<Problem> {
+    let called = host.projects.stand_ins.iter();
+    let missing = called.filter(|name| !named.contains_key(*name));
+    let problems = missing.filter_map(|name| {
+        let problem = departed_home(name, host, snapshot)
+            .or_else(|| misnamed(name, host, snapshot))
+            .or_else(|| host.projects.blocking.contains(name).then(|| awaited(name)))?;
+        Some(problem.about(name).coded(Code::MissingService))
+    });
+    problems.collect()
+}
+
+fn missing(name: &str) -> Problem {
+    Problem::failed("compose", format!("no host runs {name}"))
+        .run(format!("sidecar explain {}", shell_word(name)))
+}
+
+/// No record shows a service for long whose home has left or was forgotten, unlike one of a dead host.
+fn departed_home(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
+    let is_listed = |home: &str| {
+        let departed = snapshot.departed.get(home);
+        snapshot.members.contains_key(home) || departed.is_some_and(|host| host.is_dead())
+    };
+    let home = host.homes.host_of(name).filter(|home| !is_listed(home))?;
+    let cause = format!("the agent of {home}, which has its data, has stopped or left");
+    Some(missing(name).because(cause).fix(restore_advice(name)))
+}
+
+fn misnamed(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
+    let services = host.projects.awaited.get(name)?;
+    // A service that was stopped has the right name.
+    if snapshot.listed().any(|record| record.name == name) {
+        return None;
+    }
+    let mut records = snapshot.services().filter(|record| !record.is_tombstone());
+    let other = records.find(|record| {
+        is_counterpart(
+            name,
+            services,
+            &record.name,
+            record.traits.project_services(),
+        )
+    })?;
+    Some(other_project(name, &other.name, &other.hostname))
+}
+
+/// Only a warning, since hosts are deployed in any order.
+fn awaited(name: &str) -> Problem {
+    missing(name)
+        .demoted()
+        .because("containers wait for it")
+        .fix("start it on its host, or add it to the services of one")
+}
+
+/// Whether the service `other` may be the service `name`, in the same Compose file under another project's name.
+///
+/// Both are `PROJECT/SERVICE`. `services` are those of this project, and `announced` those that the other one announces.
+pub fn is_counterpart<'a>(
+    name: &str,
+    services: &BTreeSet<String>,
+    other: &str,
+    announced: impl Iterator<Item = &'a str>,
+) -> bool {
+    let mut announced = announced.peekable();
+    other != name
+        && other.rsplit('/').next() == name.rsplit('/').next()
+        && announced.peek().is_some()
+        && announced.all(|service| services.contains(service))
+}
+
+/// The warning for a service that no host runs, while `host` runs its [counterpart](is_counterpart). The two may also be
+/// staging and production, which only the operator knows.
+pub fn other_project(name: &str, other: &str, host: &str) -> Problem {
+    let [project, other_project] =
+        [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));
+    Problem::warning("compose", format!("no host runs {name}, but {host} runs {other}"))
+        .about(name)
+        .because(format!(
+            "the projects {project} and {other_project} have the same services, and Compose names a project after its directory"
+        ))
+        .fix(format!(
+            "if they are meant to be one, use the name of the one with the data on all hosts. For {other_project}, end \
+             the project here (Compose's `down`, then sidecar's `compose --off`), put COMPOSE_PROJECT_NAME={other_project} into .env, and name \
+             this host's services again"
+        ))
+}
