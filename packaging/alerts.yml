@@ -41,7 +41,9 @@ groups:
           severity: critical
         annotations:
           summary: Service {{ $labels.service }} has no healthy instance
-          description: Run `sidecar explain {{ $labels.service }}`.
+          description: >-
+            {{ range printf "max by (cause) (sidecar_service_cause{job=%q,service=%q})" $labels.job $labels.service | query }}Cause:
+            {{ .Labels.cause }}. {{ end }}Run `sidecar explain {{ $labels.service }}`.
 
       # One error is no outage, however few the calls are. `for` is longer than the range, so neither is a short burst.
       - alert: SidecarServiceFailing

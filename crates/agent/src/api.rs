@@ -50,6 +50,7 @@ pub(super) struct ApiInputs {
     pub(super) history: ClusterHistory,
     pub(super) traffic: ClusterTraffic,
     pub(super) inventories: cluster::inventories::InventoryReader,
+    pub(super) problems: Arc<::api::cluster_problems::ProblemReader>,
     pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) state_directory: StateDirectory,
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
@@ -126,10 +127,6 @@ impl Agent {
         ));
         let event_log = Arc::new(EventLog::starting_now());
         self.spawn(event_log.clone().run(inputs.changes));
-        let has_engine = match &config.discovery {
-            config::Discovery::Automatic => true,
-            config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),
-        };
         let api = Api {
             views_rx: inputs.views_rx,
             local: status,
@@ -148,11 +145,7 @@ impl Agent {
             event_log,
             hosts,
             proxy: inputs.plane,
-            engine: has_engine.then(|| Engine {
-                endpoint: config.docker.clone(),
-                naming: config.docker_naming.clone(),
-                resolver: self.resolver.clone(),
-            }),
+            engine: self.engine(),
             page: Arc::new(http::Page::load(config.api.page.as_deref())),
             profiler: config.api.profiler.then(http::Profiler::default),
             settings: config::print::document(config).into(),
@@ -165,6 +158,7 @@ impl Agent {
                 departures: Some(inputs.writer.departures),
                 homes: Some(inputs.writer.homes),
                 inventories: Some(inputs.inventories),
+                problems: Some(inputs.problems),
                 drains_written_rx: inputs.writer.drains_written_rx,
                 keys: inputs.keys,
                 state_directory: inputs.state_directory,
@@ -173,6 +167,20 @@ impl Agent {
         };
         self.start_withdrawal(api.clone());
         self.start_http(api, api_logged);
+    }
+
+    /// Returns the container engine, if it is a source of services.
+    pub(super) fn engine(&self) -> Option<Engine> {
+        let config = &self.config;
+        let has_engine = match &config.discovery {
+            config::Discovery::Automatic => true,
+            config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),
+        };
+        has_engine.then(|| Engine {
+            endpoint: config.docker.clone(),
+            naming: config.docker_naming.clone(),
+            resolver: self.resolver.clone(),
+        })
     }
 
     /// Access rules of the API. They follow changes of the token file.

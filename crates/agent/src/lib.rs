@@ -7,6 +7,7 @@
 mod address;
 mod api;
 mod api_entrance;
+mod cluster_problems;
 mod data_plane;
 mod dns;
 mod gossip;
@@ -262,6 +263,9 @@ impl Agent {
             .start_locks(stored.directory.clone(), &gossip, &views_rx)
             .await;
         let inventories = self.start_inventories(&gossip, &views_rx);
+        let problems = self
+            .start_cluster_problems(stored.directory.clone(), &gossip, &views_rx)
+            .await;
         self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
         // Subscribe before the writer makes the first change.
         let cursor = Cursor::new(&changes);
@@ -303,6 +307,7 @@ impl Agent {
             history,
             traffic,
             inventories,
+            problems,
             keys: keys.clone(),
             state_directory: stored.directory.clone(),
             join_tx,

@@ -5,6 +5,7 @@
 
 pub mod api_tokens;
 mod audience;
+pub mod cluster_problems;
 pub mod durations;
 pub mod explain;
 pub mod http;

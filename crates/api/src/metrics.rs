@@ -174,7 +174,8 @@ impl Metrics {
         text.help("Published snapshots of the catalog.")
             .counter("sidecar_catalog_snapshots_total")
             .value(snapshot.version);
-        outages::render(&snapshot, text);
+        let view = self.views_rx.borrow().clone();
+        outages::render(&view, text);
     }
 
     fn steps(&self, text: &mut MetricsText) {

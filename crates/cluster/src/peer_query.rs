@@ -1,5 +1,5 @@
 //! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
-//! history, the traffic, departed hosts, homes, locks, inventories, or the gossip keys. All answers are JSON.
+//! history, the traffic, departed hosts, homes, locks, inventories, problems, or the gossip keys. All answers are JSON.
 //!
 //! Confirmations of routes are no such questions: their answer comes later, see [`crate::route_ack`].
 //!
@@ -49,6 +49,8 @@ pub enum Topic {
     Inventory,
     /// Whether the asking host is a copy of the other, see [`crate::data_homes::machine_copy`].
     Namesake,
+    /// The problems in the member's register, and its releases.
+    Problems,
     /// Gossip keys.
     Keys,
 }
@@ -74,6 +76,7 @@ impl Topic {
             Self::Locks => Transport::Query(&["lock", "unlock"]),
             Self::Inventory => Transport::Query(&["inventory"]),
             Self::Namesake => Transport::Query(&["namesake"]),
+            Self::Problems => Transport::Query(&["problems"]),
             Self::Keys => Transport::Secret,
         }
     }
@@ -95,6 +98,7 @@ impl Topic {
             Self::Homes => Feature::Homes,
             Self::Locks => Feature::Locks,
             Self::Inventory | Self::Namesake => Feature::Inventories,
+            Self::Problems => Feature::Problems,
             Self::Keys => Feature::GossipKeys,
         }
     }

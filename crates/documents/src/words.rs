@@ -82,6 +82,16 @@ macro_rules! words {
 }
 
 words! {
+    /// Kind of reason why instances of a service get no calls.
+    CauseCode {
+        DeadHost = "dead-host",
+        EmptyHome = "empty-home",
+        SecondCopy = "second-copy",
+        Unhealthy = "unhealthy",
+        Unchecked = "unchecked",
+        Drained = "drained",
+        Stopped = "stopped",
+    }
     /// Status of an instance, as in [`Status`].
     InstanceStatus {
         Alive = "Alive",

@@ -204,9 +204,14 @@ fn record(instance: &Instance, world: &World) -> Finding {
 fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
     let cause = match world.host(&instance.hostname).map(|host| &host.state) {
         Some(HostState::Alive) => {
-            let start = match instance.project {
-                Some(_) => project::UP.to_owned(),
-                None => format!("docker start {}", shell_word(&instance.id)),
+            let start = format!("docker start {}", shell_word(&instance.id));
+            let record = match instance.project {
+                Some(_) => record.fix(format!(
+                    "on {}, {}; or, if the container still exists",
+                    instance.hostname,
+                    routes::REDEPLOY
+                )),
+                None => record,
             };
             return record
                 .because("it was stopped or removed; it stays listed for 3 h")
@@ -282,9 +287,16 @@ fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
     // Other hosts report the exclusion.
     if world.is_own(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
-            .because("its port is not published, and without a gossip key there is no tunnel")
-            .fix("start all agents with the line of this command, or publish the port with -p");
-        steps.push(local.run("sidecar join-token").into());
+            .because("its port is not published, and without a gossip key there is no tunnel");
+        steps.push(Finding::from(if world.overview.is_single_host() {
+            local
+                .fix(keys::problems::INVITE_AND_JOIN)
+                .run(keys::problems::INVITE)
+        } else {
+            local
+                .fix("start all agents with the line of this command, or publish the port with -p")
+                .run("sidecar join-token")
+        }));
     }
     if steps.is_empty() {
         let real = Vec::from_iter(instance.ports.iter().map(|real| real.port.to_string()));

@@ -2,16 +2,13 @@
 
 use host::text::{counted, some_of, to_millis};
 use problem::{Finding, Mark, Problem};
-use routes::{DATA_PART, restore_advice};
+use routes::{DATA_PART, REDEPLOY, restore_advice};
 
 use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way};
 use crate::{
     durations::age,
     schema::{Endpoint, Instance, InstanceStatus, Mode, Port, RouteObstacle, Transport},
 };
-
-/// Starts a service of a project, whether its container still exists or not.
-pub(super) const UP: &str = "docker compose up -d";
 
 /// Reports the ports at which the other services of its project reach an instance.
 pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
@@ -54,11 +51,10 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
             (true, true) => Finding::ok("home", what),
             (true, false) => fault
                 .because("the service does not run there")
-                .fix(format!("in the project's directory on {}", home.host))
-                .run(UP)
+                .fix(format!("on {}, {REDEPLOY}", home.host))
                 .into(),
             (false, _) => fault
-                .because("that host is no member")
+                .because("the agent of that host has stopped or left")
                 .fix(restore_advice(service))
                 .into(),
         });
@@ -124,8 +120,7 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
         None => {
             let absent =
                 Problem::warning("stand-in", "none on this host is connected to the proxy")
-                    .fix("if containers here call the service, run in the project's directory")
-                    .run("sidecar compose && docker compose up -d");
+                    .fix(format!("if containers here call the service, {REDEPLOY}"));
             Finding::from(absent).passed()
         }
     });

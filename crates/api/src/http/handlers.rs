@@ -11,7 +11,7 @@ use catalog::Timestamp;
 use super::{
     commands,
     documents::{DocumentKind, ServiceDocument},
-    envoy_v1, forget, holds, homes, host_drain, key_commands, profile,
+    envoy_v1, forget, holds, homes, host_drain, key_commands, problems, profile,
     request_handler::RequestHandler,
     response::{
         self, JSON, Outcome, PLAIN, Rejection, allow_any_origin, body, empty, error, json,
@@ -117,6 +117,7 @@ impl RequestHandler {
             Command::EndTurn(name) => turns::end(member, name, head).await,
             Command::TakeHold(name) => holds::take(member, name, head).await,
             Command::EndHold(name) => holds::end(member, name, head).await,
+            Command::NoteDeploy(name) => problems::note_deploy(member, name, head).await,
             Command::DrainHost => host_drain::drain(api, member, head).await,
             Command::UndrainHost => host_drain::undrain(api, member, head).await,
             Command::ChangeKeys(order) => key_commands::handle(member, order, head).await,

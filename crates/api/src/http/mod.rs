@@ -35,6 +35,7 @@ mod inventories;
 mod key_commands;
 mod limits;
 mod open_connections;
+mod problems;
 mod profile;
 mod proxy_document;
 mod query;
@@ -174,6 +175,8 @@ pub struct MemberCommands {
     pub homes: Option<cluster::data_homes::HomeKeeper>,
     /// The engines of all hosts; `None` without gossip.
     pub inventories: Option<cluster::inventories::InventoryReader>,
+    /// The problems and releases of all hosts; `None` without gossip.
+    pub problems: Option<Arc<crate::cluster_problems::ProblemReader>>,
     /// Version of the drain state last written to disk.
     pub drains_written_rx: channel::Receiver<cluster::drains::drains_file::Written>,
     /// Gossip keys, if the agents of this cluster change them themselves.

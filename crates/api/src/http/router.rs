@@ -78,6 +78,8 @@ pub(super) enum Command {
     TakeHold(String),
     /// Ends that hold.
     EndHold(String),
+    /// Notes a deploy of a project on this host.
+    NoteDeploy(String),
     /// Drains the whole host.
     DrainHost,
     /// Undrains the whole host.
@@ -160,6 +162,9 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         ["api", "v2", "turns", name, "end"] => post(Command::EndTurn(decode(name)?)),
         ["api", "v2", "holds", name, "take"] => post(Command::TakeHold(decode(name)?)),
         ["api", "v2", "holds", name, "end"] => post(Command::EndHold(decode(name)?)),
+        ["api", "v2", "deploys", name] if !name.is_empty() => {
+            post(Command::NoteDeploy(decode(name)?))
+        }
         ["api", "v2", "host", "join"] => post(Command::Join),
         ["api", "v2", "invitations"] => post(Command::Invite),
         ["api", "v2", "guests"] => post(Command::InviteGuest),

@@ -1,18 +1,15 @@
 //! Documents of `/api/v2` about services and their instances. Pure functions of a snapshot and its routes.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-use catalog::{Homes, Protocol, Service, Snapshot};
+use catalog::{Homes, Service, Snapshot};
 
 use routes::Routes;
 use serde::{Serialize, Serializer};
 
 use crate::schema::{
     Condition, Counts, Expected, Instance, Instances, ServiceSummary, ServiceTraffic, Services,
-    encode, mode_of,
+    by_name, encode,
 };
 
 /// Number of instances and services in a snapshot.
@@ -40,14 +37,6 @@ fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
     record.is_tombstone() && !snapshot.is_down(record)
 }
 
-fn by_name(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
-    let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-    for service in snapshot.listed() {
-        by_name.entry(&service.name).or_default().push(service);
-    }
-    by_name
-}
-
 /// Marks the services of a traffic summary that are down. The catalog may have forgotten one that is still called.
 pub(super) fn mark_down(snapshot: &Snapshot, homes: &Homes, services: &mut [ServiceTraffic]) {
     let (by_name, expected) = (by_name(snapshot), Expected::of(snapshot, homes));
@@ -60,74 +49,9 @@ pub(super) fn mark_down(snapshot: &Snapshot, homes: &Homes, services: &mut [Serv
 /// `/api/v2/services`: one summary per service.
 pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> String {
     let expected = Expected::of(snapshot, homes);
-    let services = by_name(snapshot).into_iter().map(|(name, instances)| {
-        let existing = || instances.iter().filter(|record| !record.is_tombstone());
-        let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
-        let down = || instances.iter().filter(|record| snapshot.is_down(record));
-        let ports = existing()
-            .chain(down())
-            .flat_map(|record| record.port_list());
-        let counts = Counts::of(snapshot, instances.iter().copied());
-        let named_ports = ports.clone().filter(|port| port.is_named());
-        let service_ports = ports.map(|port| port.service_port);
-        let numbered = service_ports
-            .clone()
-            .filter_map(|port| routes.by_port.get(&port).map(Arc::as_ref));
-        let named = routes
-            .named
-            .get(name)
-            .into_iter()
-            .flat_map(|service| &service.ports);
-        let named = named
-            .filter_map(|((protocol, _), route)| (*protocol == Protocol::Tcp).then_some(route));
-        let route = named.chain(numbered).find(|route| route.service == name);
-        // Its mode is shown if there is no route.
-        let strongest = instances.iter().min_by_key(|record| {
-            let claims = record.port_list().iter();
-            let claims = claims.filter(|port| port.service_port > 0);
-            (
-                record.is_tombstone(),
-                claims
-                    .map(|port| port.claim_state)
-                    .min()
-                    .unwrap_or_default(),
-                record.created,
-                &record.hostname,
-                &record.id,
-            )
-        });
-        let copies = existing().chain(down());
-        let second_copies = copies.filter(|record| homes.excludes(record));
-        let empty_home = homes
-            .host_of(name)
-            .filter(|home| existing().all(|record| record.hostname != *home));
-        let tcp_hosts = routes.named.get(name).map(|service| &service.tcp_hosts);
-        ServiceSummary {
-            name: name.to_owned(),
-            state: counts.state(),
-            condition: Some(Condition::of(&instances, &expected, false)),
-            instances: counts,
-            hosts: hosts.len(),
-            dead_hosts: down().map(|record| record.hostname.clone()).collect(),
-            second_copies: second_copies
-                .map(|record| record.hostname.clone())
-                .collect(),
-            empty_home: empty_home.map(str::to_owned),
-            tcp_hosts: tcp_hosts.cloned().unwrap_or_default(),
-            service_ports: service_ports.filter(|port| *port > 0).collect(),
-            named_ports: named_ports.map(|port| port.port).collect(),
-            mode: match route {
-                Some(route) => route.mode.into(),
-                None => strongest
-                    .map(|service| mode_of(service))
-                    .unwrap_or_default(),
-            },
-            project: instances
-                .iter()
-                .find_map(|record| record.project())
-                .map(str::to_owned),
-        }
-    });
+    let services = by_name(snapshot)
+        .into_iter()
+        .map(|(name, instances)| ServiceSummary::of(name, &instances, routes, &expected));
     encode(&Services {
         version: snapshot.changes,
         services: services.collect(),
@@ -275,6 +199,32 @@ mod tests {
             let seen = encode(&service.expect(name).condition);
             assert_eq!(seen.trim_matches('"'), condition, "{name}");
         }
+    }
+
+    #[test]
+    fn each_fault_of_the_table_has_its_causes() {
+        let mut lines = String::new();
+        for service in services() {
+            let is_faulty = matches!(service.condition(), Condition::Down | Condition::Degraded);
+            assert!(!is_faulty || !service.causes.is_empty(), "{service:?}");
+            for cause in service.causes.iter().filter(|_| is_faulty) {
+                lines += &format!("{} {}: {}\n", service.name, cause.code, cause.text);
+            }
+        }
+        expect_test::expect![[r#"
+            drained drained: 1 drained
+            halved dead-host: host b is dead
+            limping unhealthy: 1 unhealthy
+            lost dead-host: host b is dead
+            nginx unhealthy: 1 unhealthy
+            queue dead-host: host b is dead
+            shop/db stopped: it was stopped or removed, and still has callers
+            shop/stranded dead-host: host b is dead
+            shop/stranded second-copy: a second copy on a gets no callers
+            sick unhealthy: 1 unhealthy
+            unchecked unchecked: 1 not checked yet
+        "#]]
+        .assert_eq(&lines);
     }
 
     #[test]

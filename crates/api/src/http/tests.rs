@@ -291,6 +291,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             departures: None,
             homes: None,
             inventories: None,
+            problems: None,
             drains_written_rx: channel::channel(written).1,
             keys: None,
             state_directory: Default::default(),

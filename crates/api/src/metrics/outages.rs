@@ -1,16 +1,21 @@
 //! Metrics of dead hosts and of the health of services, on which the packaged alerts rely.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use catalog::Snapshot;
+use catalog::{Service, Snapshot};
+use routes::View;
 
 use super::{MetricsText, label};
-use crate::schema::{Counts, ServiceState};
+use crate::schema::{Condition, Counts, Expected, ServiceState, ServiceSummary, by_name};
 
 /// Maximum number of services with series of their own.
 const SERVICES_MAX: usize = 2000;
 
-pub(super) fn render(snapshot: &Snapshot, text: &mut MetricsText) {
+type ByName<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
+
+pub(super) fn render(view: &View, text: &mut MetricsText) {
+    let snapshot = &*view.catalog;
+    let by_name = by_name(snapshot);
     text.help("Name of this host, as a label; the value is always 1.")
         .gauge("sidecar_host_info")
         .add(format_args!("host=\"{}\"", label(&snapshot.hostname)), 1);
@@ -20,7 +25,7 @@ pub(super) fn render(snapshot: &Snapshot, text: &mut MetricsText) {
     for host in snapshot.departed.values().filter(|host| host.is_dead()) {
         dead.add(format_args!("host=\"{}\"", label(&host.name)), 1);
     }
-    let mut services = services(snapshot);
+    let mut services = services(snapshot, &by_name);
     let omitted = services.len().saturating_sub(SERVICES_MAX);
     if omitted > 0 {
         // Alerts need the services that are down, and then those with failing checks.
@@ -36,17 +41,36 @@ pub(super) fn render(snapshot: &Snapshot, text: &mut MetricsText) {
     text.help("Services omitted from the instance gauges because there are too many. Healthy ones are omitted first.")
         .gauge("sidecar_services_omitted")
         .value(omitted);
+    render_causes(view, &by_name, text);
+}
+
+fn render_causes(view: &View, by_name: &ByName<'_>, text: &mut MetricsText) {
+    let mut series = text
+        .help("1 for each reason why a service is down or degraded, with its code in the API.")
+        .gauge("sidecar_service_cause");
+    let expected = Expected::of(&view.catalog, &view.host.homes);
+    let faulty = by_name.iter().filter(|(_, instances)| {
+        matches!(
+            Condition::of(instances, &expected, false),
+            Condition::Down | Condition::Degraded
+        )
+    });
+    for (name, instances) in faulty.take(SERVICES_MAX) {
+        for cause in ServiceSummary::of(name, instances, &view.routes, &expected).causes {
+            series.add(
+                format_args!("service=\"{}\",cause=\"{}\"", label(name), cause.code),
+                1,
+            );
+        }
+    }
 }
 
 /// Returns the labels and instances of the services that are not removed.
-fn services(snapshot: &Snapshot) -> Vec<(String, Counts)> {
-    let mut by_name = BTreeMap::<&str, Counts>::new();
-    for instance in snapshot.listed() {
-        let counts = by_name.entry(&instance.name).or_default();
-        counts.add(snapshot, instance);
-    }
-    by_name.retain(|_, counts| counts.state() != ServiceState::Removed);
-    let services = by_name.into_iter();
+fn services(snapshot: &Snapshot, by_name: &ByName<'_>) -> Vec<(String, Counts)> {
+    let services = by_name
+        .iter()
+        .map(|(name, instances)| (name, Counts::of(snapshot, instances.iter().copied())))
+        .filter(|(_, counts)| counts.state() != ServiceState::Removed);
     let labelled = services.map(|(name, counts)| (format!("service=\"{}\"", label(name)), counts));
     labelled.collect()
 }
@@ -97,12 +121,13 @@ pub(super) mod tests {
         services.push(("sick".to_owned(), Status::Unhealthy));
         services.push(("removed".to_owned(), Status::Tombstone));
         let mut text = MetricsText::default();
-        render(&cluster(&services), &mut text);
+        render(&View::of(cluster(&services)), &mut text);
         for line in [
             "sidecar_host_dead{host=\"b\"} 1\n",
             "sidecar_service_healthy_instances{service=\"a0\"} 1\n",
             "sidecar_service_healthy_instances{service=\"lost\"} 0\n",
             "sidecar_service_healthy_instances{service=\"sick\"} 0\n",
+            "sidecar_service_cause{service=\"lost\",cause=\"dead-host\"} 1\n",
             "sidecar_services_omitted 2\n",
         ] {
             assert!(text.0.contains(line), "{line}");

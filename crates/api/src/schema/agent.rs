@@ -44,6 +44,13 @@ pub struct Overview {
     pub guest: Option<GuestStatus>,
 }
 
+impl Overview {
+    /// Whether the agent knows no other host, apart from those that have left.
+    pub fn is_single_host(&self) -> bool {
+        self.hosts.alive + self.hosts.suspect + self.hosts.dead == 1
+    }
+}
+
 /// The data plane of a host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

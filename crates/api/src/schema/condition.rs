@@ -12,10 +12,10 @@ use super::{Condition, Counts, ServiceState, ServiceSummary};
 /// The facts about a cluster by which all its services are judged.
 #[derive(Debug)]
 pub(crate) struct Expected<'a> {
-    snapshot: &'a Snapshot,
-    homes: &'a Homes,
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) homes: &'a Homes,
     /// Services that a running container of their project may call, as project and service. No proxy counts the clients that
-    /// a stand-in refuses, so the Compose file has to tell that there are callers.
+    /// wait at a stand-in, so the Compose file has to tell that there are callers.
     called: BTreeSet<(&'a str, &'a str)>,
 }
 

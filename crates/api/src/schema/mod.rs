@@ -6,12 +6,15 @@
 
 mod admissions;
 mod agent;
+mod causes;
 mod condition;
 mod explanation;
 mod hosts;
 mod news;
+mod problems;
 mod routing;
 mod services;
+mod summary;
 
 pub use cluster::status::{
     ClosedPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus, UnreachableInstance,
@@ -28,10 +31,11 @@ pub use traffic::{
     VersionTraffic,
 };
 
-pub(crate) use self::condition::Expected;
 pub use self::{
-    admissions::*, agent::*, explanation::*, hosts::*, news::*, routing::*, services::*,
+    admissions::*, agent::*, explanation::*, hosts::*, news::*, problems::*, routing::*,
+    services::*,
 };
+pub(crate) use self::{condition::Expected, summary::by_name};
 
 /// Encodes a document that people read, too, as indented JSON.
 pub(crate) fn encode_indented(document: &impl serde::Serialize) -> String {

@@ -6,7 +6,7 @@ use catalog::{Service, Snapshot, Status};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Mode;
+use super::{CauseCode, Mode};
 
 /// Number of instances by status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -46,6 +46,16 @@ pub enum Condition {
     Down,
     /// No instance is healthy, and none is expected to be.
     Idle,
+}
+
+/// A reason why instances of a service get no calls.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Cause {
+    /// For `unhealthy`, the instance's document has the evidence.
+    #[schemars(extend("enum" = CauseCode::WORDS))]
+    pub code: CauseCode,
+    /// The reason for people.
+    pub text: String,
 }
 
 impl Counts {
@@ -124,6 +134,9 @@ pub struct ServiceSummary {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Condition")]
     pub condition: Option<Condition>,
+    /// Why instances get no calls; missing if all do, and before version 0.6.0.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub causes: Vec<Cause>,
     pub instances: Counts,
     /// Hosts with at least one instance that is not a tombstone.
     pub hosts: usize,

@@ -20,7 +20,7 @@ use serde_json::value::RawValue;
 /// number.
 const GENERATION: &str = "1";
 /// The level of this agent, see [`MemberMeta::supports`]. A field for each feature would take room from the cluster's name.
-const LEVEL: u64 = 7;
+const LEVEL: u64 = 8;
 
 /// Start of the field with the value of [`Tunnels`].
 const TUNNELS: &str = ",\"Tunnels\":";
@@ -71,6 +71,8 @@ pub enum Feature {
     Locks,
     /// Answers the questions of [`crate::inventories`] and [`crate::data_homes::machine_copy`].
     Inventories,
+    /// Answers questions for its problems and releases.
+    Problems,
 }
 
 /// The use of tunnels by a member that accepts them.
@@ -281,6 +283,7 @@ impl<'a> MemberMeta<'a> {
             Feature::DetachedHosts => self.level >= 5,
             Feature::Homes | Feature::Locks => self.level >= 6,
             Feature::Inventories => self.level >= 7,
+            Feature::Problems => self.level >= 8,
         };
         self.kind == Kind::Ours && is_announced
     }

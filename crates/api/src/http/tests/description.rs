@@ -47,6 +47,8 @@ paths! {
     ApiEndpoint::Command(Command::ChooseHome(_)) => "/api/v2/homes/{service}",
     ApiEndpoint::Command(Command::ForgetHome(_)) => "/api/v2/homes/{service}/forget",
     ApiEndpoint::V2(V2Endpoint::Inventories(_)) => "/api/v2/inventories/{name}",
+    ApiEndpoint::V2(V2Endpoint::Problems) => "/api/v2/problems",
+    ApiEndpoint::Command(Command::NoteDeploy(_)) => "/api/v2/deploys/{name}",
     ApiEndpoint::V2(V2Endpoint::Engine) => "/api/v2/engine",
     ApiEndpoint::V2(V2Endpoint::Homes) => "/api/v2/homes",
     ApiEndpoint::Command(Command::TakeTurn(_)) => "/api/v2/turns/{service}/take",

@@ -40,7 +40,7 @@ pub use self::{
 use super::{
     documents::{CachedDocuments, DocumentKind, ServiceDocument},
     embedded::{Embedded, embed},
-    homes, inventories, proxy_document,
+    homes, inventories, problems, proxy_document,
     query::{Query, invalid},
     request_handler::RequestHandler,
     response::{self, Outcome, json, reject},
@@ -82,6 +82,8 @@ pub(super) enum V2Endpoint {
     Routes,
     /// Status of each part of this agent.
     Local,
+    /// The problems of the other members.
+    Problems,
     /// The settings of this agent.
     Settings,
     /// Permissions of the client.
@@ -125,6 +127,7 @@ pub(super) fn resolve(
         ["admissions"] => V2Endpoint::Admissions,
         ["routes"] => V2Endpoint::Routes,
         ["local"] => V2Endpoint::Local,
+        ["problems"] => V2Endpoint::Problems,
         ["settings"] => V2Endpoint::Settings,
         ["access"] => V2Endpoint::Access,
         ["proxy"] => V2Endpoint::Proxy,
@@ -171,6 +174,7 @@ impl RequestHandler {
             }
             // Not open to pages of other origins: it contains paths and addresses.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
+            V2Endpoint::Problems => Ok(uncached_json(problems::document(&self.api).await)),
             V2Endpoint::Access => {
                 let commands = self.api.access.for_commands(head);
                 Ok(response::no_cache(json(encode(&Permissions { commands }))))

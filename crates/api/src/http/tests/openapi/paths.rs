@@ -95,6 +95,16 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("The containers and volumes with data of a Compose project, on all members")
             .text("path", "name", "The name that the project has in Compose.")
             .json(200, "The answers within 5 s", types.subschema_for::<Inventories>()),
+        Operation::new("GET /api/v2/problems", "problems", &["documents"])
+            .summary("The problems of the other members, and releases that differ between hosts")
+            .json(200, "The answers within 3 s", types.subschema_for::<ClusterProblems>()),
+        Operation::new("POST /api/v2/deploys/{name}", "noteDeploy", &["commands"])
+            .summary("Note that this host has just deployed the running images of a project; for `sidecar deploy`")
+            .secured()
+            .text("path", "name", "The name that the project has in Compose.")
+            .text("query", "commit", "Their Git commit, followed by `-dirty` if the checkout has changes.")
+            .json(200, "The deploy is noted", types.subschema_for::<DeployNoted>())
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/engine", "engine", &["documents"])
             .summary("The container engine that this agent watches")
             .json(200, "Its identity", types.subschema_for::<EngineIdentity>()),

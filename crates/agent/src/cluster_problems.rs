@@ -1,0 +1,32 @@
+//! Start-up of the answers to other agents about this host's problems and releases.
+
+use std::sync::Arc;
+
+use ::api::cluster_problems::{PeerQuestion, ProblemReader};
+use host::files::state_file::StateDirectory;
+use routes::View;
+use tokio::sync::watch;
+
+use super::{Agent, gossip::Gossip};
+
+impl Agent {
+    pub(super) async fn start_cluster_problems(
+        &self,
+        directory: StateDirectory,
+        gossip: &Gossip,
+        views_rx: &watch::Receiver<Arc<View>>,
+    ) -> Arc<ProblemReader> {
+        let reader = ProblemReader::load(
+            gossip.handle.clone(),
+            views_rx.clone(),
+            self.engine(),
+            directory,
+        );
+        let reader = Arc::new(reader.await);
+        let answering = reader.clone();
+        let answer = self
+            .answerer(async move |question: PeerQuestion| Some(answering.answer(&question).await));
+        gossip.responder.start(answer);
+        reader
+    }
+}

@@ -1,0 +1,143 @@
+//! The document of `/api/v2/problems`, from the answers of all hosts. Pure.
+
+use catalog::Timestamp;
+use host::text::some_of;
+use problem::{Problem, Severity};
+use serde::{Deserialize, Serialize};
+
+use super::releases::{self, Release};
+use crate::schema::{ClusterProblem, ClusterProblems};
+
+/// Maximum number of problems of one host, and of all hosts. Failures come first.
+pub(super) const OF_HOST_MAX: usize = 32;
+const OF_CLUSTER_MAX: usize = 256;
+/// Maximum number of hosts in a sentence.
+const NAMED_MAX: usize = 4;
+
+/// The answer of one agent.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostReport {
+    pub(super) problems: Vec<Problem>,
+    /// `None` if its engine has not answered.
+    pub(super) releases: Option<Vec<Release>>,
+}
+
+#[derive(Debug)]
+pub(super) enum Answer {
+    Report(HostReport),
+    Silent,
+    /// Its version lacks the question.
+    Unasked,
+}
+
+/// `answers` are by the name of their host, and include that of `own_host`.
+pub(super) fn document(
+    answers: &[(String, Answer)],
+    own_host: &str,
+    now: Timestamp,
+) -> ClusterProblems {
+    let hosts_with = |is_wanted: fn(&Answer) -> bool| {
+        let hosts = answers.iter().filter(|(_, answer)| is_wanted(answer));
+        Some(some_of(hosts.map(|(host, _)| host), NAMED_MAX)).filter(|hosts| !hosts.is_empty())
+    };
+    let (mut reports, mut running) = (Vec::new(), Vec::new());
+    for (host, answer) in answers {
+        if let Answer::Report(report) = answer {
+            reports.push((host.as_str(), report));
+            running.extend(
+                report
+                    .releases
+                    .iter()
+                    .flatten()
+                    .map(|release| (host.as_str(), release)),
+            );
+        }
+    }
+    let mut document = ClusterProblems {
+        problems: of_others(&reports, own_host),
+        notes: Vec::new(),
+    };
+    if let Some(hosts) = hosts_with(|answer| matches!(answer, Answer::Silent)) {
+        let problem = Problem::warning("hosts", format!("no answer from {hosts}"))
+            .because("problems there are unknown")
+            .run("sidecar members");
+        document.problems.insert(0, problem.into());
+    }
+    releases::judge(&running, now, &mut document);
+    if let Some(hosts) =
+        hosts_with(|answer| matches!(answer, Answer::Report(HostReport { releases: None, .. })))
+    {
+        document.notes.push(format!(
+            "the releases on {hosts} are unknown: the engine did not list them in time"
+        ));
+    }
+    if let Some(hosts) = hosts_with(|answer| matches!(answer, Answer::Unasked)) {
+        document.notes.push(format!(
+            "older agents do not share their problems; run `sidecar doctor` on {hosts}"
+        ));
+    }
+    document
+}
+
+/// Lists each problem once, unless this host has it too.
+fn of_others(reports: &[(&str, &HostReport)], own_host: &str) -> Vec<ClusterProblem> {
+    let own = reports.iter().find(|(host, _)| *host == own_host);
+    let is_own = |problem: &Problem| own.is_some_and(|(_, own)| own.problems.contains(problem));
+    let mut merged: Vec<ClusterProblem> = Vec::new();
+    for severity in [Severity::Failed, Severity::Warning] {
+        for &(host, report) in reports {
+            let problems = report.problems.iter().take(OF_HOST_MAX);
+            for problem in
+                problems.filter(|problem| problem.severity == severity && !is_own(problem))
+            {
+                if let Some(same) = merged.iter_mut().find(|other| other.problem == *problem) {
+                    same.hosts.push(host.to_owned());
+                } else if merged.len() < OF_CLUSTER_MAX {
+                    merged.push(ClusterProblem {
+                        hosts: vec![host.to_owned()],
+                        problem: problem.clone(),
+                    });
+                }
+            }
+        }
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_problem_is_listed_once_and_an_older_agent_is_not_silent() {
+        let report = |problems: &[&Problem]| {
+            Answer::Report(HostReport {
+                problems: problems.iter().copied().cloned().collect(),
+                releases: Some(Vec::new()),
+            })
+        };
+        let [everywhere, twice] =
+            ["everywhere", "twice"].map(|what| Problem::warning("route", what));
+        let answers = [
+            ("a", report(&[&everywhere])),
+            ("b", report(&[&everywhere, &twice])),
+            ("c", report(&[&Problem::failed("dns", "broken"), &twice])),
+            ("frozen", Answer::Silent),
+            ("old", Answer::Unasked),
+        ];
+        let answers = answers.map(|(host, answer)| (host.to_owned(), answer));
+        let document = document(&answers, "a", Timestamp::EPOCH);
+        let lines = document
+            .problems
+            .iter()
+            .map(|entry| format!("{:?} {}", entry.hosts, entry.problem.what));
+        let lines: Vec<_> = lines.chain(document.notes).collect();
+        expect_test::expect![[r#"
+            [] no answer from frozen
+            ["c"] broken
+            ["b", "c"] twice
+            older agents do not share their problems; run `sidecar doctor` on old"#]]
+        .assert_eq(&lines.join("\n"));
+    }
+}

@@ -1,0 +1,64 @@
+//! The one list of reasons why a service is down or degraded, for commands, page and metrics. Pure.
+
+use host::text::some_of;
+
+use super::{Cause, CauseCode, ServiceSummary};
+
+/// Maximum number of hosts that a cause names.
+const HOSTS_MAX: usize = 3;
+
+impl Cause {
+    /// The text for a service that is down without an instance.
+    pub const STOPPED: &str = "it was stopped or removed, and still has callers";
+    /// The same for one that only its calls show. It may never have run.
+    pub const UNLISTED: &str = "it has callers, but no instance";
+}
+
+impl ServiceSummary {
+    /// Returns the causes that the agent has sent, or else those that follow from the other keys.
+    pub fn causes(&self) -> Vec<Cause> {
+        if !self.causes.is_empty() {
+            return self.causes.clone();
+        }
+        let mut causes = Vec::new();
+        let mut add = |code, text| causes.push(Cause { code, text });
+        let dead: Vec<_> = self.dead_hosts.difference(&self.second_copies).collect();
+        match (&dead[..], &self.empty_home) {
+            ([], Some(home)) if self.is_down() => add(
+                CauseCode::EmptyHome,
+                format!("it does not run on its home {home}"),
+            ),
+            ([], _) => {}
+            ([host], _) => add(CauseCode::DeadHost, format!("host {host} is dead")),
+            _ => add(
+                CauseCode::DeadHost,
+                format!("hosts {} are dead", some_of(dead, HOSTS_MAX)),
+            ),
+        }
+        let copies: Vec<_> = self.second_copies.difference(&self.dead_hosts).collect();
+        if !copies.is_empty() {
+            let hosts = some_of(copies, HOSTS_MAX);
+            add(
+                CauseCode::SecondCopy,
+                format!("a second copy on {hosts} gets no callers"),
+            );
+        }
+        let counts = self.instances;
+        for (count, code, state) in [
+            (counts.unhealthy, CauseCode::Unhealthy, "unhealthy"),
+            (counts.unknown, CauseCode::Unchecked, "not checked yet"),
+            (counts.draining, CauseCode::Drained, "drained"),
+        ] {
+            if count > 0 {
+                add(code, format!("{count} {state}"));
+            }
+        }
+        if causes.is_empty() && self.is_down() {
+            causes.push(Cause {
+                code: CauseCode::Stopped,
+                text: Cause::STOPPED.to_owned(),
+            });
+        }
+        causes
+    }
+}

@@ -1,0 +1,101 @@
+//! The summary of a service, from its records and routes. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use catalog::{Protocol, Service, Snapshot};
+use routes::Routes;
+
+use super::{Condition, Counts, Expected, ServiceSummary, mode_of};
+
+impl ServiceSummary {
+    /// `instances` are all listed ones with this name.
+    pub(crate) fn of(
+        name: &str,
+        instances: &[&Arc<Service>],
+        routes: &Routes,
+        expected: &Expected<'_>,
+    ) -> Self {
+        let (snapshot, homes) = (expected.snapshot, expected.homes);
+        let existing = || instances.iter().filter(|record| !record.is_tombstone());
+        let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
+        let down = || instances.iter().filter(|record| snapshot.is_down(record));
+        let ports = existing()
+            .chain(down())
+            .flat_map(|record| record.port_list());
+        let counts = Counts::of(snapshot, instances.iter().copied());
+        let named_ports = ports.clone().filter(|port| port.is_named());
+        let service_ports = ports.map(|port| port.service_port);
+        let numbered = service_ports
+            .clone()
+            .filter_map(|port| routes.by_port.get(&port).map(Arc::as_ref));
+        let named = routes
+            .named
+            .get(name)
+            .into_iter()
+            .flat_map(|service| &service.ports);
+        let named = named
+            .filter_map(|((protocol, _), route)| (*protocol == Protocol::Tcp).then_some(route));
+        let route = named.chain(numbered).find(|route| route.service == name);
+        // Its mode is shown if there is no route.
+        let strongest = instances.iter().min_by_key(|record| {
+            let claims = record.port_list().iter();
+            let claims = claims.filter(|port| port.service_port > 0);
+            (
+                record.is_tombstone(),
+                claims
+                    .map(|port| port.claim_state)
+                    .min()
+                    .unwrap_or_default(),
+                record.created,
+                &record.hostname,
+                &record.id,
+            )
+        });
+        let copies = existing().chain(down());
+        let second_copies = copies.filter(|record| homes.excludes(record));
+        let empty_home = homes
+            .host_of(name)
+            .filter(|home| existing().all(|record| record.hostname != *home));
+        let tcp_hosts = routes.named.get(name).map(|service| &service.tcp_hosts);
+        let mut summary = Self {
+            name: name.to_owned(),
+            state: counts.state(),
+            condition: Some(Condition::of(instances, expected, false)),
+            causes: Vec::new(),
+            instances: counts,
+            hosts: hosts.len(),
+            dead_hosts: down().map(|record| record.hostname.clone()).collect(),
+            second_copies: second_copies
+                .map(|record| record.hostname.clone())
+                .collect(),
+            empty_home: empty_home.map(str::to_owned),
+            tcp_hosts: tcp_hosts.cloned().unwrap_or_default(),
+            service_ports: service_ports.filter(|port| *port > 0).collect(),
+            named_ports: named_ports.map(|port| port.port).collect(),
+            mode: match route {
+                Some(route) => route.mode.into(),
+                None => strongest
+                    .map(|service| mode_of(service))
+                    .unwrap_or_default(),
+            },
+            project: instances
+                .iter()
+                .find_map(|record| record.project())
+                .map(str::to_owned),
+        };
+        summary.causes = summary.causes();
+        summary
+    }
+}
+
+/// Returns the listed instances of each service.
+pub(crate) fn by_name(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
+    let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
+    for service in snapshot.listed() {
+        by_name.entry(&service.name).or_default().push(service);
+    }
+    by_name
+}
