@@ -7,7 +7,7 @@ use api::schema::{
     Joined, encode,
 };
 #[cfg(target_os = "linux")]
-use api::schema::{Hold, Turn};
+use api::schema::{DeployNoted, Hold, Turn};
 use catalog::HomeReason;
 use host::text::values::print_duration;
 use keys::store::command_proof::Proof;
@@ -26,6 +26,9 @@ const FORGET_PATIENCE: Duration = Duration::from_secs(30);
 /// Extra time for the agent to ask the hosts that grant a turn.
 #[cfg(target_os = "linux")]
 const TURN_PATIENCE: Duration = Duration::from_secs(30);
+/// Extra time for the agent to list the images of a project.
+#[cfg(target_os = "linux")]
+const NOTE_PATIENCE: Duration = Duration::from_secs(10);
 /// Time for a change of the keys to reach all hosts.
 const KEYS_PATIENCE: Duration = Duration::from_secs(60);
 
@@ -120,6 +123,20 @@ impl Agent {
     pub(crate) async fn end_hold(&self, service: &str) -> Result<(), Failure> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
         self.command::<Hold>(&path, Duration::ZERO).await.map(drop)
+    }
+
+    /// Notes that the agent's host has just deployed a project.
+    #[cfg(target_os = "linux")]
+    pub(crate) async fn note_deploy(
+        &self,
+        project: &str,
+        commit: Option<&str>,
+    ) -> Result<(), Failure> {
+        let path = format!("/api/v2/deploys/{}", percent_encoded(project));
+        let path = with_query(&path, &[("commit", commit)]);
+        self.command::<DeployNoted>(&path, NOTE_PATIENCE)
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn forget_host(&self, host: &str) -> Result<Document<ForgottenHost>, Failure> {

@@ -3,6 +3,7 @@
 //! This file has the flags and the preparation, which changes no container. `compose::deploy` decides the steps and carries
 //! them out, with the `local_agent`. `progress` and `report` have the output.
 
+pub(super) mod commit;
 mod local_agent;
 mod progress;
 mod report;
@@ -158,6 +159,7 @@ async fn deploy(
         project,
     } = &facts.source;
     require_locks(&facts)?;
+    let commit = files.of_user[0].parent().and_then(commit::of_directory);
     let mut plan = facts.plan(&options.project, options.remove_orphans)?;
     // The next `sidecar compose` must not conclude from the new containers that the user passes the file.
     plan.choice.was_listed = true;
@@ -224,7 +226,9 @@ async fn deploy(
         is_interrupted: &interruption.is_requested,
         is_unconfirmed: Cell::new(false),
     };
-    roll_out(&rollout, &steps, &facts, progress).await
+    let exit = roll_out(&rollout, &steps, &facts, progress).await?;
+    commit::note(&facts.agent, &project.name, commit.as_deref()).await;
+    Ok(exit)
 }
 
 /// Runs the steps, and reports their outcome.
