@@ -432,7 +432,8 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
         "✓ seeds    10.88.0.2:7946 ",
         "! keys     gossip is in plain text: every host that reaches the gossip port can join and take over services, \
          and there are no tunnels → sidecar join-token",
-        "\n0 failed, 4 warnings\n",
+        "→ sidecar status",
+        "\n0 failed, 5 warnings\n",
     ];
     // The agent's settings apply, not those of the command's environment.
     run(host, "SIDECAR_DISCOVERY=docker SIDECAR_BIND_PORT=0 doctor").prints(0, &findings);

@@ -40,12 +40,9 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
     shows("services shop", &["shop/api", "shop/web"]);
     wait("top has the calls and the option", || {
         front.attempts("docker exec shop-web-1 /bin/busybox wget -qO- http://api/")?;
-        contains(
-            front.attempts("sidecar top shop 2>&1")?,
-            "sidecar compose --http",
-        )
+        contains(front.attempts("sidecar top shop 2>&1")?, "add `--http")
     });
-    shows("explain api", &["shop/api", "sidecar compose --http api"]);
+    shows("explain api", &["shop/api", "add `--http api`"]);
     run(lab.host(0), "explain shop").prints(1, &["shop/api, shop/web"]);
     run(lab.host(0), "top shpo").fails(1, &["did you mean shop"]);
 
@@ -56,7 +53,7 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
             contains(run(lab.host(0), line).stdout, "instances on back lack")
         });
     }
-    shows("explain api", &["sidecar compose --http api &&"]);
+    shows("explain api", &["`--http api` to your deploy on back"]);
 
     back.types("docker compose stop api");
     wait("the mode is that of the route", || {
@@ -67,4 +64,58 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
     front.types("docker compose stop api");
     shows("status", &["shop/api is down", "still has callers"]);
     shows("services api --all", &["Tombstone"]);
+}
+
+#[test]
+fn status_shows_the_faults_of_another_host() {
+    let lab = Lab::new(&["front", "back"]);
+    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), &lab.host(host).name));
+    let _agents = agents(&lab, &engines);
+    let [front, back] =
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let shows = |host, line, parts: &[&str]| run_until(lab.host(host), line, 0, parts);
+    let server =
+        "busybox mkfifo /exit; busybox httpd -p 80 -h /www; read code <> /exit; exit $$code";
+    let file = format!(
+        "x-box: &box {{ image: {IMAGE}, stop_signal: SIGKILL, expose: ['80'], command: [/bin/sh, -c, '{server}'] }}
+services:
+  api: *box
+  db: *box
+  web: {{ <<: *box, depends_on: [db] }}
+"
+    );
+    for project in [&front, &back] {
+        project.write("compose.yaml", &file);
+    }
+    back.types("sidecar compose api web && docker compose up -d api db");
+    shows(0, "status", &["on back: no host runs shop/db"]);
+    wait("refused clients are errors", || {
+        back.attempts("docker exec shop-api-1 /bin/busybox wget -qO- http://db/")
+            .unwrap_err();
+        contains(run(lab.host(0), "doctor").stdout, "service shop/db is down")
+    });
+
+    // Each engine has made an image of its own.
+    front.types("sidecar deploy api db --watch 0s");
+    shows(
+        1,
+        "status",
+        &[
+            "the releases of shop/api differ: front has image",
+            "deployed",
+        ],
+    );
+
+    back.types("docker pause shop-api-1");
+    shows(
+        0,
+        "status",
+        &["on back: container shop-api-1", "it is paused"],
+    );
+    back.types("docker unpause shop-api-1; docker exec -d shop-api-1 /bin/sh -c 'echo 3 > /exit'");
+    shows(
+        0,
+        "status",
+        &["shop/api is degraded", "exited with code 3", "(on back)"],
+    );
 }

@@ -61,7 +61,7 @@ impl<'lab> System<'lab> {
         let findings = items(&document["findings"]);
         let problems = Vec::from_iter(findings.filter(|step| step["state"] != "ok").cloned());
         assert!(
-            !output.contains(r#""command":"sidecar join-token""#) || !self.has_line(),
+            !output.contains(r#""command":"sudo sidecar invite""#) || !self.has_line(),
             "{output}"
         );
         problems
@@ -130,7 +130,7 @@ fn join_line_is_ignored_or_not_applied_yet() {
     system.types("systemctl restart sidecar");
     assert_eq!(
         system.remedy("", "gossip is in plain text"),
-        "sidecar join-token"
+        "sudo sidecar invite"
     );
     system.write(format!("\n{line}\n"));
     let problems = system.problems(NOBODY);

@@ -6,9 +6,9 @@ use std::{
 };
 
 use api::schema::{
-    Admissions, Explanation, Failures, History, Homes, Hosts, Instance, InstanceDetail,
-    InstanceStatus, Instances, Local, Named, Overview, Proxy, Routes, Services, Settings,
-    TrafficSummary, Waited,
+    Admissions, ClusterProblems, Explanation, Failures, History, Homes, Hosts, Instance,
+    InstanceDetail, InstanceStatus, Instances, Local, Named, Overview, Proxy, Routes, Services,
+    Settings, TrafficSummary, Waited,
 };
 #[cfg(target_os = "linux")]
 use api::schema::{EngineIdentity, Inventories};
@@ -23,7 +23,7 @@ use crate::terminal::{Exit, Failure};
 const PROBE_PATIENCE: Duration = Duration::from_secs(3);
 /// Extra time for an explanation: the agent may wait for its turn, and ask its engine or other hosts.
 const EXPLAIN_PATIENCE: Duration = Duration::from_secs(5);
-/// Extra time for the traffic: the agent waits for hosts that do not answer.
+/// Extra time for the traffic and the problems: the agent waits for hosts that do not answer.
 const TRAFFIC_PATIENCE: Duration = Duration::from_secs(15);
 /// Extra time for the agent to reach all others about the data of services.
 pub(super) const HOMES_PATIENCE: Duration = Duration::from_secs(60);
@@ -71,6 +71,11 @@ impl Agent {
     #[cfg(target_os = "linux")]
     pub(crate) async fn engine(&self) -> Result<EngineIdentity, Failure> {
         self.get("/api/v2/engine").await?.read()
+    }
+
+    /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
+    pub(crate) async fn cluster_problems(&self) -> Result<Option<ClusterProblems>, Failure> {
+        read_if_known(self.get_later("/api/v2/problems", TRAFFIC_PATIENCE).await)
     }
 
     pub(crate) async fn proxy(&self) -> Result<Proxy, Failure> {
@@ -212,11 +217,6 @@ impl Agent {
     pub(crate) async fn recent_traffic(&self, service: &str) -> Result<TrafficSummary, Failure> {
         let path = with_query("/api/v2/traffic", &[("service", Some(service))]);
         self.get(&path).await?.read()
-    }
-
-    /// Fetches the homes that the agent knows, without extra time.
-    pub(crate) async fn known_homes(&self) -> Result<Homes, Failure> {
-        self.get("/api/v2/homes").await?.read()
     }
 
     /// Fetches the homes for a decision; `None` if the agent is of an earlier version. It `probes` whether they answer.

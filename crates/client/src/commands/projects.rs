@@ -78,10 +78,10 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
         let argument = shell_word(argument);
         Problem::warning(
             "mode",
-            format!("no HTTP errors or latency in mode tcp ({project}: {listed})"),
+            format!("HTTP errors of {listed} ({project}) are not measured"),
         )
         .fix(format!(
-            "for HTTP, run `sidecar compose --http {argument}` on {hosts}"
+            "to measure them, add `--http {argument}` to your deploy on {hosts}"
         ))
     });
     hints.collect()
@@ -135,8 +135,8 @@ mod tests {
     fn hint_leaves_out_databases_and_labelled_services() {
         let hints = http_hints(&services(), &|_| true);
         expect_test::expect![[r#"
-            no HTTP errors or latency in mode tcp (blog: web); for HTTP, run `sidecar compose --http web` on each of its hosts
-            no HTTP errors or latency in mode tcp (shop: api, web); for HTTP, run `sidecar compose --http SERVICE` on each of its hosts"#]]
+            HTTP errors of web (blog) are not measured; to measure them, add `--http web` to your deploy on each of its hosts
+            HTTP errors of api, web (shop) are not measured; to measure them, add `--http SERVICE` to your deploy on each of its hosts"#]]
         .assert_eq(&Vec::from_iter(hints.iter().map(Problem::to_string)).join("\n"));
     }
 
@@ -146,7 +146,7 @@ mod tests {
         services[5].tcp_hosts.insert("web-02".to_owned());
         let hint = http_hints(&services, &|_| true)[1].to_string();
         assert!(
-            hint.ends_with("`sidecar compose --http web` on web-02"),
+            hint.ends_with("`--http web` to your deploy on web-02"),
             "{hint}"
         );
     }

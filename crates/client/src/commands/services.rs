@@ -3,12 +3,12 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::schema::{
-    Counts, Failures, Home, Homes, Instance, InstanceStatus, Instances, Overview, Port,
+    Cause, CauseCode, Counts, Failures, Instance, InstanceStatus, Instances, Overview, Port,
     ServiceSummary, Services,
 };
 use clap::{Args, ValueEnum};
-use host::text::{some_of, suggest::similar};
-use problem::shell_word;
+use host::text::suggest::similar;
+use problem::{Code, shell_word};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -27,9 +27,6 @@ use crate::{
         text::age,
     },
 };
-
-/// Cause of a service that is down without an instance.
-pub(super) const STILL_CALLED: &str = "it was stopped or removed, and still has callers";
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -248,10 +245,10 @@ impl Listing<'_> {
             .table(&summary(&listed, &down, &checks?, &failing))?;
         for name in down.iter().filter(|_| names.is_none()) {
             if all.iter().all(|service| service.name != *name) {
-                tell(&format!("{name} is down: {STILL_CALLED}"));
+                tell(&format!("{name} is down: {}", Cause::UNLISTED));
             }
         }
-        tell_of_unlisted_homes(agent, &listed, all).await;
+        tell_of_missing(agent, &listed).await;
         failing.tell_gap();
         Ok(())
     }
@@ -280,32 +277,21 @@ impl Listing<'_> {
     }
 }
 
-/// Names the services of the listed projects that have no record any more, since their homes have gone.
-async fn tell_of_unlisted_homes(agent: &Agent, listed: &[&ServiceSummary], all: &[ServiceSummary]) {
-    let shown_projects = Vec::from_iter(
-        listed
-            .iter()
-            .filter_map(|service| service.project.as_deref()),
-    );
-    if shown_projects.is_empty() {
+/// Names the services of the listed projects that this host needs, and that have no row.
+async fn tell_of_missing(agent: &Agent, listed: &[&ServiceSummary]) {
+    if listed.iter().all(|service| service.project.is_none()) {
         return;
     }
     // The table is complete without this document.
-    let Homes { homes, .. } = agent.known_homes().await.unwrap_or_default();
-    for Home {
-        service: name,
-        host,
-        ..
-    } in homes.iter().filter(|home| !home.is_member)
-    {
-        let is_in_shown_project = name
-            .rsplit_once('/')
-            .is_some_and(|(project, _)| shown_projects.contains(&project));
-        if is_in_shown_project && all.iter().all(|service| service.name != *name) {
-            tell(&format!(
-                "no host runs {name}: its home {host} is no member; run `sidecar explain {}`",
-                shell_word(name)
-            ));
+    for problem in agent.local().await.unwrap_or_default().problems {
+        let project = problem.subject.rsplit_once('/').map(|(project, _)| project);
+        if problem.code == Some(Code::MissingService)
+            && listed
+                .iter()
+                .any(|service| service.project.as_deref() == project)
+            && listed.iter().all(|service| service.name != problem.subject)
+        {
+            tell(&problem.to_string());
         }
     }
 }
@@ -446,38 +432,18 @@ pub(super) fn causes(
     check: Option<&String>,
     failing: &Failing,
 ) -> String {
-    let (counts, calls) = (service.instances, failing.of_service(&service.name));
-    let mut causes = Vec::new();
-    let (dead_hosts, copies) = (&service.dead_hosts, &service.second_copies);
-    let empty_home = service.empty_home.as_ref().filter(|_| service.is_down());
-    causes.extend(
-        match Vec::from_iter(dead_hosts.difference(copies)).as_slice() {
-            [] => empty_home.map(|home| format!("it does not run on its home {home}")),
-            [host] => Some(format!("host {host} is dead")),
-            hosts => Some(format!("host {} are dead", some_of(hosts, 1))),
-        },
-    );
-    let running_copies = Vec::from_iter(copies.difference(dead_hosts));
-    if !running_copies.is_empty() {
-        causes.push(format!(
-            "a second copy on {} gets no callers",
-            some_of(running_copies, 1)
-        ));
-    }
+    let has_healthy = service.instances.alive > 0;
     let check = check.map_or("its check fails", String::as_str);
-    if counts.alive > 0 {
-        causes.extend(calls);
-        causes.extend(
-            (counts.unhealthy > 0).then(|| format!("{} unhealthy: {check}", counts.unhealthy)),
-        );
-    } else if counts.unhealthy > 0 {
-        causes.push(check.to_owned());
-    } else if counts.unknown > 0 {
-        causes.push("not checked yet".to_owned());
-    } else if counts.draining > 0 {
-        causes.push("drained".to_owned());
-    } else if causes.is_empty() && (service.is_down() || calls.is_some()) {
-        causes.push(STILL_CALLED.to_owned());
+    let with_evidence = |cause: Cause| match cause.code {
+        CauseCode::Unhealthy if has_healthy => format!("{}: {check}", cause.text),
+        CauseCode::Unhealthy => check.to_owned(),
+        _ => cause.text,
+    };
+    let mut causes: Vec<String> = service.causes().into_iter().map(with_evidence).collect();
+    match failing.of_service(&service.name) {
+        Some(calls) if has_healthy => causes.insert(0, calls),
+        Some(_) if causes.is_empty() => causes.push(Cause::STOPPED.to_owned()),
+        _ => {}
     }
     causes.join("; ")
 }
@@ -640,7 +606,7 @@ mod tests {
         text += &printed(script, &["web"]).await.unwrap();
         expect![[r#"
             SERVICE  ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
-            pay      0      0          0        0         3     0      -      -     down: host a and 1 more are dead
+            pay      0      0          0        0         3     0      -      -     down: hosts a, b are dead
             web      1      0          0        0         1     1      -      -     host a is dead
             SERVICE  HOST    ID            VERSION  STATUS     AGE     PORTS                                    REASON
             web      web-01  0123456789ab  1.2      Alive      60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -

@@ -16,6 +16,7 @@ use problem::{Finding, Problem, Severity};
 use super::{join_line::NEW_LINE, taken_ports};
 use crate::{
     api_client::{address::Place, agent::Agent, settings::Settings},
+    commands::status,
     terminal::Exit,
 };
 
@@ -63,6 +64,7 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
         );
     }
     problems.extend(refusals(agent).await);
+    problems.extend(status::referral(agent).await);
     if is_here {
         taken_ports::name_owners(agent, &mut problems).await;
         problems.extend((overview.status.encrypted == Some(false)).then(plain_text));

@@ -41,7 +41,8 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
     let (failing, quiet): (Vec<_>, Vec<_>) = clients.partition(|client| has_tried(client, bind_ip));
     let warnings = failing.iter().take(LISTED_MAX);
     let mut findings = Vec::from_iter(warnings.map(|client| warning(client, config).into()));
-    let mut networks = Vec::from_iter(quiet.iter().flat_map(|client| client.networks.clone()));
+    let quiet = quiet.into_iter().filter(|client| !client.is_in_project);
+    let mut networks: Vec<_> = quiet.flat_map(|client| client.networks).collect();
     networks.sort_unstable();
     networks.dedup();
     networks.truncate(LISTED_MAX);

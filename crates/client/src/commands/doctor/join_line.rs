@@ -1,9 +1,14 @@
 //! Remedies for an agent without a key. There, `sidecar join-token` makes the key of a new cluster, which is wrong
 //! wherever the key of an existing one is written down. The agent cannot know that.
 
+use api::schema::Overview;
 use config::Config;
-use keys::{key_file::GossipKeys, token::VARIABLE};
-use problem::{Finding, Problem};
+use keys::{
+    key_file::GossipKeys,
+    problems::{INVITE, INVITE_AND_JOIN},
+    token::VARIABLE,
+};
+use problem::{Finding, Mark, Problem};
 
 use crate::{
     api_client::settings::Settings,
@@ -46,6 +51,27 @@ pub(super) fn prefer_existing(
             let Finding { fix, command, .. } = advice.into();
             finding.fix = fix;
             finding.command = command;
+        }
+    }
+}
+
+/// Replaces the remaining proposals on a single host. Only a running cluster has to be converted with `join-token`.
+pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
+    if !overview.is_single_host() || overview.status.encrypted != Some(false) {
+        return;
+    }
+    let has_lost_line = findings
+        .iter()
+        .any(|finding| finding.step == "keys" && finding.state == Mark::Failed);
+    let remedy = if has_lost_line {
+        "give `sudo sidecar join` the line that this prints on a member"
+    } else {
+        INVITE_AND_JOIN
+    };
+    for finding in findings {
+        if finding.command.as_deref() == Some(NEW_LINE) {
+            finding.fix = Some(format!("{remedy}: {INVITE}"));
+            finding.command = Some(INVITE.to_owned());
         }
     }
 }

@@ -123,13 +123,14 @@ async fn look(
         Some(flags) => Packaged::find(flags, running.is_some()).await,
         None => None,
     };
-    if let Some(settings) = settings {
+    if let Some((running, settings)) = running.as_ref().zip(settings) {
         join_line::prefer_existing(
             &mut reported,
             settings,
             own.as_ref().ok(),
             packaged.as_ref(),
         );
+        join_line::prefer_invitation(&mut reported, &running.overview);
     }
     let (mut findings, config) = match &packaged {
         Some(service) if running.is_none() && service.replaces_shell() => {

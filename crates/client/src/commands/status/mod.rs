@@ -7,8 +7,11 @@ mod screen;
 #[cfg(test)]
 mod tests;
 
-use api::schema::{Hosts, Instances, Services, encode};
+use std::collections::HashMap;
+
+use api::schema::{ClusterProblems, Hosts, Instances, Services, encode};
 use clap::Args;
+use problem::Problem;
 
 use self::report::{Documents, Report};
 use super::{services::failed_checks, traffic::Failing};
@@ -29,25 +32,14 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let overview = agent.overview().await?;
-    let Services { services, .. } = agent.services().await?;
-    let Instances { instances, .. } = agent.instances().await?;
-    let Hosts { hosts, .. } = agent.hosts().await?;
-    let (local, checks, failing) = tokio::join!(
-        agent.probed(),
-        failed_checks(&agent, &overview, services.iter(), &instances),
-        Failing::glance(&agent),
-    );
-    let documents = Documents {
-        local: local?,
-        overview,
-        services,
-        instances,
-        hosts,
-        checks,
-        failing,
-        bound: net::api_beacon::published(),
-    };
+    let mut documents = Box::pin(read(&agent)).await?;
+    documents.checks = failed_checks(
+        &agent,
+        &documents.overview,
+        documents.services.iter(),
+        &documents.instances,
+    )
+    .await;
     let report = Report::of(&documents, &agent.place);
     if options.json {
         output.json(&staleness::marked(&encode(&report), &documents.overview))?;
@@ -56,4 +48,43 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.lines(&lines)?;
     }
     Ok(Exit::Ok)
+}
+
+/// Returns the one warning by which `doctor` refers to this command, if that has problems beyond those of the agent's host.
+pub(super) async fn referral(agent: &Agent) -> Option<Problem> {
+    report::referral(&Box::pin(read(agent)).await.ok()?)
+}
+
+/// Reads all but the evidence of checks.
+async fn read(agent: &Agent) -> Result<Documents, Failure> {
+    // These wait for silent hosts, during which the catalog may change.
+    let (local, cluster, failing) = tokio::join!(
+        agent.probed(),
+        agent.cluster_problems(),
+        Failing::examine(agent)
+    );
+    let local = local?;
+    let overview = agent.overview().await?;
+    let Services { services, .. } = agent.services().await?;
+    let Instances { instances, .. } = agent.instances().await?;
+    let Hosts { hosts, .. } = agent.hosts().await?;
+    let cluster = cluster.unwrap_or_else(|failure| {
+        let problem =
+            Problem::warning("cluster", "the problems of other hosts are unknown").because(failure);
+        Some(ClusterProblems {
+            problems: vec![problem.into()],
+            notes: Vec::new(),
+        })
+    });
+    Ok(Documents {
+        overview,
+        local,
+        cluster: cluster.unwrap_or_default(),
+        services,
+        instances,
+        hosts,
+        checks: HashMap::new(),
+        failing,
+        bound: net::api_beacon::published(),
+    })
 }

@@ -5,8 +5,12 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use api::schema::{Condition, Host, HostState, Instance, Local, Overview, ServiceSummary};
+use api::schema::{
+    Cause, ClusterProblem, ClusterProblems, Condition, Host, HostState, Instance, Local, Overview,
+    ServiceSummary,
+};
 use host::text::counted;
+use keys::problems::{INVITE, INVITE_AND_JOIN};
 use net::bind_address::reachable_ip;
 use problem::{Finding, Problem, Severity, shell_word};
 use serde::Serialize;
@@ -22,6 +26,7 @@ use crate::{
 pub(super) struct Documents {
     pub(super) overview: Overview,
     pub(super) local: Local,
+    pub(super) cluster: ClusterProblems,
     pub(super) services: Vec<ServiceSummary>,
     pub(super) instances: Vec<Instance>,
     pub(super) hosts: Vec<Host>,
@@ -47,6 +52,9 @@ pub(super) struct Report<'a> {
     pub(super) projects: BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<&'a str>>>,
     /// Failures first.
     pub(super) problems: Vec<Finding>,
+    /// Where to learn more about the first of them.
+    #[serde(skip)]
+    pub(super) next_step: Option<String>,
     /// Notes that are no problems.
     pub(super) hints: Vec<Finding>,
 }
@@ -63,14 +71,32 @@ impl<'a> Report<'a> {
                 .filter(|service| service.condition() == wanted)
                 .count()
         };
-        let mut problems = problems(documents);
-        problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+        let (mut problems, warnings): (Vec<_>, Vec<_>) = problems(documents)
+            .into_iter()
+            .partition(|entry| entry.problem.severity == Severity::Failed);
+        problems.extend(warnings);
+        let next_step = problems.first().map(next_step);
+        let problems: Vec<Problem> = problems.into_iter().map(with_hosts).collect();
         let needs_hint = |name: &str| {
             let names_host =
                 |problem: &Problem| problem.part == routes::MODE_PART && problem.subject == name;
             documents.failing.has_calls(name) && !problems.iter().any(names_host)
         };
-        let mut hints = projects::http_hints(services, &needs_hint);
+        let notes = documents.cluster.notes.iter();
+        let mut hints: Vec<_> = notes
+            .map(|note| Problem::warning("cluster", note))
+            .collect();
+        hints.extend(projects::http_hints(services, &needs_hint));
+        if problems.is_empty()
+            && overview.is_single_host()
+            && overview.status.encrypted == Some(false)
+        {
+            hints.push(
+                Problem::warning("keys", "this host has no key")
+                    .fix(INVITE_AND_JOIN)
+                    .run(INVITE),
+            );
+        }
         hints.extend(
             documents
                 .failing
@@ -86,9 +112,43 @@ impl<'a> Report<'a> {
             down: documents.failing.down(services).len(),
             projects: hosts_by_project(documents),
             problems: problems.into_iter().map(Finding::from).collect(),
+            next_step,
             hints: Vec::from_iter(hints.into_iter().map(|hint| Finding::from(hint).passed())),
         }
     }
+}
+
+/// Sums up the problems that are not in the register of this host.
+pub(super) fn referral(documents: &Documents) -> Option<Problem> {
+    let count =
+        of_hosts(documents).len() + of_services(documents).len() + of_members(documents).count();
+    let what = match &documents.failing.down(&documents.services)[..] {
+        [] if count == 0 => return None,
+        [] => format!("the cluster has {}", counted(count, "problem")),
+        [name] => format!("service {name} is down"),
+        names => format!("services are down: {}", some_of(names)),
+    };
+    Some(Problem::warning("cluster", what).run("sidecar status"))
+}
+
+/// For the problems of a host that is `doctor`, as their remedies need their whole text.
+fn next_step(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
+    let says_more = ["sidecar explain ", "sidecar members"]
+        .iter()
+        .any(|start| problem.command.starts_with(start));
+    match hosts.first() {
+        Some(host) => format!("`sidecar doctor` on {host}"),
+        None if says_more => format!("`{}`", problem.command),
+        None if problem.part == "release" => problem.remedy.clone(),
+        None => "`sidecar doctor`".to_owned(),
+    }
+}
+
+fn with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> Problem {
+    if !hosts.is_empty() {
+        problem.what = format!("on {}: {}", some_of(&hosts), problem.what);
+    }
+    problem
 }
 
 /// Returns the address of the page. The user's browser is seldom on the agent's host, so it is not a loopback address if the API
@@ -143,7 +203,7 @@ fn hosts_by_project(documents: &Documents) -> BTreeMap<&str, BTreeMap<&str, BTre
 }
 
 /// Returns the problems, each cause before its effects: this host, other hosts, services.
-fn problems(documents: &Documents) -> Vec<Problem> {
+fn problems(documents: &Documents) -> Vec<ClusterProblem> {
     let status = &documents.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
@@ -166,28 +226,48 @@ fn problems(documents: &Documents) -> Vec<Problem> {
     problems.extend(failures);
     problems.extend(of_hosts(documents));
     problems.extend(of_seeds);
-    problems.extend(of_services(documents));
-    problems.extend(warnings);
+    let mut problems: Vec<ClusterProblem> = problems.into_iter().map(Into::into).collect();
+    let of_members = |severity| {
+        of_members(documents)
+            .filter(move |entry| entry.problem.severity == severity)
+            .cloned()
+    };
+    problems.extend(of_members(Severity::Failed));
+    problems.extend(of_services(documents).into_iter().map(Into::into));
+    problems.extend(warnings.into_iter().map(Into::into));
+    problems.extend(of_members(Severity::Warning));
     problems
+}
+
+/// Returns the problems of other members, except those that only say that an instance is unhealthy. Its service has a line.
+fn of_members(documents: &Documents) -> impl Iterator<Item = &ClusterProblem> {
+    documents.cluster.problems.iter().filter(|entry| {
+        !entry.problem.cause.is_empty()
+            || service_with_unhealthy(&entry.problem, documents).is_none()
+    })
 }
 
 /// Whether a warning is about the only unhealthy instance of a service that is down. The line of that service has its cause.
 fn is_cause_of_outage(problem: &Problem, documents: &Documents) -> bool {
+    service_with_unhealthy(problem, documents)
+        .is_some_and(|service| service.is_down() && service.instances.unhealthy == 1)
+}
+
+/// Returns the service of the unhealthy instance that a warning is about.
+fn service_with_unhealthy<'a>(
+    problem: &Problem,
+    documents: &'a Documents,
+) -> Option<&'a ServiceSummary> {
     if problem.part != "check" || problem.severity == Severity::Failed {
-        return false;
+        return None;
     }
     let mut instances = documents.instances.iter();
-    let instance = instances.find(|instance| instance.id == problem.subject);
-    instance
-        .filter(|instance| instance.is_unhealthy())
-        .is_some_and(|instance| {
-            let mut services = documents.services.iter();
-            services.any(|service| {
-                service.name == instance.name
-                    && service.is_down()
-                    && service.instances.unhealthy == 1
-            })
-        })
+    let instance =
+        instances.find(|instance| instance.id == problem.subject && instance.is_unhealthy())?;
+    documents
+        .services
+        .iter()
+        .find(|service| service.name == instance.name)
 }
 
 fn of_hosts(documents: &Documents) -> Vec<Problem> {
@@ -218,7 +298,8 @@ fn of_hosts(documents: &Documents) -> Vec<Problem> {
         }
     }
     let suspects = with_state(HostState::Suspect);
-    if !suspects.is_empty() {
+    let mut reported = documents.cluster.problems.iter();
+    if !suspects.is_empty() && !reported.any(|entry| entry.problem.part == "hosts") {
         problems.push(Problem::warning(
             "hosts",
             format!("no answer from {}", names(&suspects)),
@@ -245,7 +326,7 @@ fn of_services(documents: &Documents) -> Vec<Problem> {
     let mut problems = Vec::new();
     for name in failing.down(services) {
         let service = services.iter().find(|service| service.name == name);
-        let cause = service.map_or_else(|| services::STILL_CALLED.to_owned(), causes);
+        let cause = service.map_or_else(|| Cause::UNLISTED.to_owned(), causes);
         problems.push(about(
             &name,
             Problem::failed("services", format!("{name} is down")).because(cause),

@@ -20,7 +20,7 @@ const COLUMNS: usize = 80;
 /// Rows for the projects, if the problems need the others.
 const PROJECT_ROWS_MIN: usize = 6;
 /// Rows of one problem. The output of a check may fill a screen.
-const PROBLEM_ROWS_MAX: usize = 2;
+const PROBLEM_ROWS_MAX: usize = 4;
 /// Width of the labels of the first rows.
 const LABEL_COLUMNS: usize = 8;
 
@@ -35,8 +35,8 @@ pub(super) fn lines(report: &Report<'_>, output: &Output) -> Vec<String> {
         .iter()
         .map(|problem| problem_line(problem, output, width));
     let mut problems = Vec::from_iter(problems);
-    let advice = match report.problems.first() {
-        Some(worst) => format!("→ {}", next_step(worst)),
+    let advice = match &report.next_step {
+        Some(step) => format!("→ {}", printable(step)),
         None => output.paint(Colour::Green, "no problems found"),
     };
     let mut projects = projects(report);
@@ -160,17 +160,6 @@ fn problem_line(problem: &Finding, output: &Output, width: usize) -> String {
         line = format!("{start} …");
     }
     line
-}
-
-/// Returns the command that says more about a problem. That of this host's own problems is `doctor`, as their remedies need their
-/// whole text.
-fn next_step(problem: &Finding) -> String {
-    let command = problem.command.as_deref().filter(|command| {
-        ["sidecar explain ", "sidecar members"]
-            .iter()
-            .any(|start| command.starts_with(start))
-    });
-    format!("`{}`", printable(command.unwrap_or("sidecar doctor")))
 }
 
 /// Number of rows that lines take. A terminal breaks a word that is wider than itself.

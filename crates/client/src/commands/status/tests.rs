@@ -77,16 +77,29 @@ async fn causes_come_before_their_effects() {
         shop0     api, web on web-01, web-02
 
         ✗ host db-01 is dead: last heard 10 min ago
-        ✗ forgotten is down: it was stopped or removed, and still has callers
+        ✗ forgotten is down: it has callers, but no instance
         ✗ shop0/cache is down: it was stopped or removed, and still has callers
         ✗ shop0/db is down: host db-01 is dead
         ! shop0/web is degraded: 1 unhealthy: status 503\u{1b}: busy busy busy busy busy
+          busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy
+          busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy …
         → `sidecar members`
-        no HTTP errors or latency in mode tcp (shop0: api); for HTTP, run
-          `sidecar compose --http api` on each of its hosts
+        HTTP errors of api (shop0) are not measured; to measure them, add `--http api`
+          to your deploy on each of its hosts
     "#]]
     .assert_eq(&printed(script(1), false).await);
+}
+
+#[tokio::test]
+async fn problem_of_another_member_names_its_host() {
+    let problem = Problem::warning("check", "api has crashed").because("exited with code 1");
+    let problems = json!({"problems": [{"hosts": ["web-02"], "problem": problem}]});
+    let script = script(0).v2("hosts", r#"{"hosts":[]}"#).v2("traffic", "");
+    let text = printed(script.v2("problems", &problems.to_string()), false).await;
+    let expected =
+        "! on web-02: api has crashed: exited with code 1\n→ `sidecar doctor` on web-02\n";
+    assert!(text.contains(expected), "{text}");
 }
 
 #[tokio::test]

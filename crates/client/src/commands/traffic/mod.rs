@@ -11,7 +11,7 @@ use self::coverage::is_complete;
 use crate::{
     api_client::agent::Agent,
     terminal::{
-        Exit,
+        Exit, Failure,
         output::tell,
         text::{figure, some_of},
     },
@@ -22,6 +22,8 @@ use crate::{
 const GLANCE: Duration = Duration::from_secs(1);
 /// Window in which failing calls are a present fault.
 pub(super) const RECENT: &str = "1m";
+/// Window in which an outage shows before it is 5 % of the minute's calls: clients that wait make few.
+const LATEST: &str = "10s";
 
 /// The calls of the last minute, of which commands show those that fail.
 #[derive(Debug, Default)]
@@ -34,13 +36,49 @@ pub(super) struct Failing {
 impl Failing {
     /// Asks the agent, but not for long.
     pub(super) async fn glance(agent: &Agent) -> Self {
-        let reason = match timeout(GLANCE, agent.traffic(RECENT, None)).await {
-            Ok(Ok(summary)) => return Self::of(summary),
+        match timeout(GLANCE, agent.traffic(RECENT, None)).await {
+            Ok(answer) => Self::of_answer(answer),
+            Err(_) => {
+                Self::unknown("not all hosts have answered in time; `sidecar top` waits longer")
+            }
+        }
+    }
+
+    /// Asks the agent for a verdict on the cluster, which a silent host must not hide.
+    pub(super) async fn examine(agent: &Agent) -> Self {
+        let (minute, latest) =
+            tokio::join!(agent.traffic(RECENT, None), agent.traffic(LATEST, None));
+        let mut failing = Self::of_answer(minute);
+        failing.add_latest(latest.map(|summary| summary.services).unwrap_or_default());
+        failing
+    }
+
+    /// Adds the services whose calls have only begun to fail, or whose few calls fail repeatedly.
+    fn add_latest(&mut self, latest: Vec<ServiceTraffic>) {
+        for figures in latest.into_iter().filter(|figures| figures.errors > 0) {
+            let mut services = self.services.iter_mut();
+            if let Some(minute) =
+                services.find(|minute| minute.name == figures.name && !minute.failing)
+                && (figures.failing || (minute.errors > 1 && figures.error_share >= Some(0.5)))
+            {
+                *minute = ServiceTraffic {
+                    failing: true,
+                    ..figures
+                };
+            }
+        }
+    }
+
+    fn of_answer(answer: Result<TrafficSummary, Failure>) -> Self {
+        match answer {
+            Ok(summary) => Self::of(summary),
             // The agent is an older one, which does not count calls.
-            Ok(Err(failure)) if failure.exit == Exit::No => return Self::default(),
-            Ok(Err(failure)) => failure.to_string(),
-            Err(_) => "not all hosts have answered in time; `sidecar top` waits longer".to_owned(),
-        };
+            Err(failure) if failure.exit == Exit::No => Self::default(),
+            Err(failure) => Self::unknown(&failure.to_string()),
+        }
+    }
+
+    fn unknown(reason: &str) -> Self {
         Self {
             services: Vec::new(),
             gap: Some(format!("traffic figures are missing: {reason}")),
@@ -142,6 +180,25 @@ pub(super) fn percent(share: Option<f64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn outage_after_a_busy_minute_is_failing_unlike_a_single_error() {
+        let figures = |errors, share| {
+            vec![ServiceTraffic {
+                errors,
+                error_share: Some(share),
+                ..ServiceTraffic::default()
+            }]
+        };
+        for (errors, latest_share, fails) in [(2, 1.0, true), (1, 1.0, false), (2, 0.01, false)] {
+            let mut failing = Failing {
+                services: figures(errors, 0.001),
+                gap: None,
+            };
+            failing.add_latest(figures(1, latest_share));
+            assert_eq!(failing.of_service("").is_some(), fails);
+        }
+    }
 
     #[test]
     fn failing_calls_to_removed_and_unknown_services_are_named() {
