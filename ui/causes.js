@@ -1,13 +1,10 @@
-// Reasons why instances of a service are not alive. Only its host knows why a check fails, so the page asks for that.
+// The agent's causes of a service, with the evidence of a failed check. Only its host knows that, so the page asks for it.
 
-import { whole } from "./dom.js";
 import { ask } from "./feed.js";
-import { DOWN } from "./store.js";
 
 // The evidence may change without a change of the status.
 const REFRESH_MS = 10_000;
 const KEPT_MAX = 200;
-const HOSTS_MAX = 3;
 
 export class Causes {
   // By the key of an unhealthy instance.
@@ -20,18 +17,9 @@ export class Causes {
 
   // A sentence for a service, or "". Each call may cost a question to another host, so it is for visible services alone.
   of(service) {
-    const { by, present } = service.summary();
-    const having = status => service.list().filter(it => it.status === status);
-    const { second_copies: copies = [], empty_home: home } = service.verdict;
-    const lost = having(DOWN).filter(it => !copies.includes(it.hostname));
-    const causes = [];
-    if (lost.length) causes.push(`${hostsOf(lost)} dead`);
-    else if (home && service.isDown()) causes.push(`it does not run on its home ${home}`);
-    if (by.Unhealthy) causes.push(`${whole(by.Unhealthy)} unhealthy${by.Unhealthy > 1 ? ", the first" : ""} ${this.failure(having("Unhealthy")[0])}`);
-    if (by.Unknown) causes.push(`${whole(by.Unknown)} not checked yet`);
-    if (by.Draining) causes.push(`${whole(by.Draining)} draining`);
-    if (!present && !causes.length) causes.push("all its instances were stopped or removed");
-    return causes.join("; ");
+    const unhealthy = service.list().filter(it => it.status === "Unhealthy");
+    const evidence = () => `${unhealthy.length > 1 ? ", the first" : ""} ${this.failure(unhealthy[0])}`;
+    return (service.verdict.causes ?? []).map(({ code, text }) => code === "unhealthy" && unhealthy.length ? text + evidence() : text).join("; ");
   }
 
   failure({ key, hostname, id, updated }) {
@@ -51,11 +39,4 @@ export class Causes {
     }
     return `on ${hostname}${known.text ? `: ${known.text}` : ""}`;
   }
-}
-
-// "host a is", "hosts a, b are".
-function hostsOf(instances) {
-  const names = [...new Set(instances.map(it => it.hostname))];
-  const more = names.length > HOSTS_MAX ? ` and ${whole(names.length - HOSTS_MAX)} more` : "";
-  return names.length === 1 ? `host ${names[0]} is` : `hosts ${names.slice(0, HOSTS_MAX).join(", ")}${more} are`;
 }

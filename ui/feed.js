@@ -124,6 +124,10 @@ export class Feed {
     // These two change without an event.
     this.homes = refetch("/api/v2/homes", it => store.setHomes(it));
     this.admissions = refetch("/api/v2/admissions", it => store.setAdmissions(it));
+    // It costs a question to each member, so only the overview asks for it.
+    this.problems = refetch("/api/v2/problems", it => store.setCluster(it), error => store.setCluster({
+      problems: [{ hosts: [], problem: { part: "cluster", what: "the problems of other hosts are unknown", cause: error.message } }], notes: [],
+    }));
     // Errors are ignored: an agent may have no proxy.
     this.proxy = refetch("/api/v2/proxy", it => store.setProxy(it), () => {});
   }

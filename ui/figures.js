@@ -63,7 +63,8 @@ export class Coverage {
     this.plain = make("p");
     this.summary = make("span");
     this.list = make("ul");
-    this.details = make("details", {}, make("summary", {}, icon("suspect", "suspect"), this.summary), this.list);
+    this.sign = make("span", {}, icon("suspect", "suspect"));
+    this.details = make("details", {}, make("summary", {}, this.sign, this.summary), this.list);
     this.element = make("div", { class: "coverage" }, this.plain, this.details);
   }
 
@@ -78,6 +79,8 @@ export class Coverage {
     const words = calls.report ? `Traffic of ${calls.period()} from ${hosts.filter(host => !host.missing).length} of ${plural(hosts.length, "host")}`
       : calls.trouble ? `No traffic figures: ${calls.trouble}` : "Waiting for traffic figures …";
     this.plain.hidden = gaps.length > 0;
+    // The other gaps are limits of a mode or a data plane, and no faults.
+    this.sign.hidden = !hosts.some(host => host.missing || host.trouble);
     this.details.hidden = !gaps.length;
     this.plain.classList.toggle("why", Boolean(calls.trouble));
     write(this.plain, words);
@@ -106,11 +109,11 @@ function gapsOf({ hosts, services, window_seconds }, store) {
   add("Latency unknown", present.filter(host => host.lacks_latency), () => "a data plane there does not report the times of requests");
   add("Callers unknown", present.filter(host => host.lacks_callers), () => "a data plane there does not report its clients");
   add("Some errors unseen", services.filter(service => service.unseen_errors?.length), service => service.unseen_errors.join("; "));
-  const unread = services.filter(service => service.unit === "connections" && store.httpCommand(service.name));
+  const unread = services.filter(service => service.unit === "connections" && store.httpOption(service.name));
   if (unread.length) {
     gaps.push({
-      summary: "for HTTP: sidecar compose --http SERVICE",
-      notes: unread.map(({ name }) => `If ${name} speaks HTTP, run on its hosts: ${store.httpCommand(name)}`),
+      summary: "HTTP errors are not measured without --http",
+      notes: unread.map(({ name }) => `If ${name} speaks HTTP, add to your deploy on its hosts: ${store.httpOption(name)}`),
     });
   }
   return gaps;

@@ -6,22 +6,25 @@ import { changeHeads, changeRow } from "./changes.js";
 import { Coverage, errorText, rate, writeErrors } from "./figures.js";
 import { hostState } from "./hosts.js";
 import { exactly, hostSearch, matches, parse, routeSearch } from "./filter.js";
+import { instanceKey } from "./store.js";
 
 const SOURCE_STATES = { listing: "loading", following: "up to date" };
 const KINDS = { up: "healthy", degraded: "degraded" };
 const LINES = 12;
+const PROBLEMS_MS = 5000;
 const CHANGES = 8;
 const PLOT_MS = 600_000;
 
 export class OverviewView {
   rows = new Keyed();
+  problemsDue = 0;
 
   constructor(root, app) {
     this.app = app;
     const card = (title, kind, ...children) => make("section", { class: `card padded ${kind}`, "aria-label": title }, make("h2", { text: title }), ...children);
     const line = kind => make("p", { class: kind });
     this.parts = {
-      cluster: make("dl"), services: line("big"), servicesBy: line("signs"), instances: line("big"), instancesBy: line("signs"),
+      verdict: line("verdict"), cluster: make("dl"), services: line("big"), servicesBy: line("signs"), instances: line("big"), instancesBy: line("signs"),
       hosts: line("big"), hostsBy: line("signs"), silent: line("faint"), traffic: line("big"), errors: make("span"),
       attention: make("ul", { class: "attention" }), sources: make("ul", { class: "attention" }), changes: make("ol", { class: "timeline" }),
       changesSum: line("faint"),
@@ -34,7 +37,7 @@ export class OverviewView {
     const { parts } = this;
     root.append(
       make("div", { class: "cards" },
-        card("Cluster", "of-cluster", parts.cluster),
+        card("Cluster", "of-cluster", parts.verdict, parts.cluster),
         card("Services", "", parts.services, parts.servicesBy),
         card("Instances", "", parts.instances, parts.instancesBar, parts.instancesBy),
         card("Hosts", "", parts.hosts, parts.hostsBy, parts.silent),
@@ -54,11 +57,36 @@ export class OverviewView {
     this.cluster();
     this.numbers();
     this.traffic();
-    const attention = this.attention(terms);
-    this.lines(this.parts.attention, attention, terms.length ? "No problems match the filter." : "All instances are alive, and all hosts respond.");
+    this.askMembers();
+    const { all, found: attention } = this.attention(terms);
+    this.verdict(all);
+    this.lines(this.parts.attention, attention, terms.length ? "No problems match the filter." : store.cluster ? "All instances are alive, and all hosts respond." : "Asking the other hosts …");
     this.lines(this.parts.sources, this.ownHost(), "No problems on this host.");
     this.changes(terms);
     app.tell(terms.length ? `${plural(attention.length, "problem")} found` : "");
+  }
+
+  askMembers() {
+    const { feed } = this.app;
+    if (feed.phase !== "live" || performance.now() < this.problemsDue) return;
+    this.problemsDue = performance.now() + PROBLEMS_MS;
+    feed.problems.soon();
+  }
+
+  // The state of the whole cluster, whatever the filter is.
+  verdict(attention) {
+    const { store, feed } = this.app;
+    const problems = [...attention.filter(it => !it.isNote), ...store.local.problems.map(problemLine)];
+    const down = problems.filter(it => it.isDown).length;
+    const isUrgent = problems.some(it => it.sign === "unhealthy" || it.sign === "down");
+    const [sign, words] = feed.phase !== "live" ? ["unknown", "State unknown"]
+      : down ? ["unhealthy", `${plural(down, "service")} down`]
+      : !store.overview.ready ? ["unknown", `Waiting for ${(store.overview.awaited || []).join(", ")}`]
+      : problems.length ? [isUrgent ? "unhealthy" : "suspect", plural(problems.length, "problem")]
+      : store.cluster ? ["alive", "No problems found"] : ["unknown", "Asking the other hosts …"];
+    if (this.verdictStamp === sign + words) return;
+    this.verdictStamp = sign + words;
+    place(this.parts.verdict, [make("span", { class: `status ${sign}` }, icon(sign), words)]);
   }
 
   cluster() {
@@ -66,15 +94,14 @@ export class OverviewView {
     const proxy = it.proxy || {};
     const kernel = this.app.store.local.kernel;
     const plane = { builtin: "built-in", kernel: "kernel (BPF)", haproxy: "HAProxy", envoy: "Envoy", none: "none" }[proxy.plane] || proxy.plane || "–";
-    const stamp = JSON.stringify([it.cluster_name, it.hostname, it.agent_version, it.started, it.encrypted, proxy, it.ready, it.awaited, kernel?.state]);
+    const keyCommand = this.app.store.hosts.size > 1 ? "sidecar join-token" : "sidecar invite or sidecar join";
+    const stamp = JSON.stringify([it.cluster_name, it.hostname, it.agent_version, it.started, it.encrypted, proxy, keyCommand, kernel?.state]);
     if (this.clusterStamp === stamp) return;
     this.clusterStamp = stamp;
     const pairs = [
       ["Name", it.cluster_name], ["This host", it.hostname], ["Agent", `sidecar ${it.agent_version}`],
-      ["Running for", moment(it.started)], ["Gossip", it.encrypted ? "encrypted" : "not encrypted; sidecar join-token changes that"],
+      ["Running for", moment(it.started)], ["Gossip", it.encrypted ? "encrypted" : `not encrypted; ${keyCommand} changes that`],
       ["Proxy", proxy.plane === "none" ? "none" : `${plane}${proxy.bind_ip ? ` on ${proxy.bind_ip}` : ""}`],
-      ["State", it.ready ? make("span", { class: "status alive" }, icon("alive"), "Ready")
-        : make("span", { class: "status unknown" }, icon("unknown"), `Waiting for ${(it.awaited || []).join(", ")}`)],
     ];
     place(this.parts.cluster, pairs.flatMap(([name, value]) => [make("dt", { text: name }), make("dd", {}, value)]));
   }
@@ -121,12 +148,25 @@ export class OverviewView {
     this.spark.draw(all.curve, all.curve.length);
   }
 
+  // All lines that need attention, and those that the filter finds.
   attention(terms) {
     const { store, calls, causes } = this.app;
-    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${calls.revision}|${causes.revision}|${this.app.state.q}`;
+    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${calls.revision}|${store.revision.cluster}|${causes.revision}|${this.app.state.q}`;
     if (this.attentionStamp === stamp) return this.attentionLines;
     this.attentionStamp = stamp;
-    const lines = [];
+    const all = this.faults([]);
+    const found = terms.length ? this.faults(terms) : all;
+    // A cause may cost a request, so only the visible lines get theirs.
+    for (const line of found.slice(0, LINES).filter(line => !line.words)) {
+      const state = line.state && [line.state, causes.of(store.services.get(line.text))].filter(Boolean).join(": ");
+      line.words = [state, line.isFailing && failedCalls(calls.services.get(line.text), calls.period())].filter(Boolean).join("; ");
+    }
+    return this.attentionLines = { all, found };
+  }
+
+  faults(terms) {
+    const { store, calls } = this.app;
+    const lines = terms.length ? [] : this.ofMembers();
     for (const host of store.hosts.values()) {
       if (host.state !== "suspect" && host.state !== "dead") continue;
       if (terms.length && !matches(hostSearch(host), terms)) continue;
@@ -142,7 +182,11 @@ export class OverviewView {
       const href = this.app.link({ tab: "services", q: exactly("name", service.name), gone: !facts.present, open: new Set([service.name]) });
       const state = isDown ? "service is down" : lacksInstances ? `${facts.alive} of ${facts.present} alive` : "";
       const isUrgent = isFailing || isDown;
-      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : "suspect", text: service.name, href, state, isFailing, weight: isUrgent ? 2 : 3 });
+      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : "suspect", text: service.name, href, state, isFailing, isDown, isNote: !isUrgent && service.condition !== "degraded", weight: isUrgent ? 2 : 3 });
+    }
+    for (const figures of calls.services.values()) {
+      if (terms.length || !figures.down || store.services.has(figures.name)) continue;
+      lines.push({ sign: "unhealthy", text: figures.name, isDown: true, words: `service is down; ${failedCalls(figures, calls.period())}`, weight: 2 });
     }
     // Dead hosts have their lines already.
     const uncounted = calls.report?.hosts.filter(host => (host.missing || host.trouble) && store.hosts.get(host.name)?.state === "alive") || [];
@@ -157,24 +201,26 @@ export class OverviewView {
     for (const [key, it] of left) {
       lines.push({ key: `left ${key}`, sign: "suspect", text: it.service_port ? `${it.service} :${it.service_port}` : it.service, href: this.app.link({ tab: "routes", q: exactly("name", it.service), open: new Set([String(it.service_port), `${it.service_port} ${it.service}`]) }), words: `${plural(it.number, "instance")} not routed: ${it.explanation}`, weight: 4 });
     }
-    lines.sort((a, b) => a.weight - b.weight || (a.text < b.text ? -1 : 1));
-    // A cause may cost a request, so only the visible lines get theirs.
-    for (const line of lines.slice(0, LINES).filter(line => !line.words)) {
-      const state = line.state && [line.state, causes.of(store.services.get(line.text))].filter(Boolean).join(": ");
-      line.words = [state, line.isFailing && failedCalls(calls.services.get(line.text), calls.period())].filter(Boolean).join("; ");
-    }
-    return this.attentionLines = lines;
+    return lines.sort((a, b) => a.weight - b.weight || (a.text < b.text ? -1 : 1));
+  }
+
+  // Problems of the other members. That an instance is unhealthy is in the line of its service.
+  ofMembers() {
+    const { cluster, instances } = this.app.store;
+    if (!cluster) return [];
+    const isListed = ({ hosts, problem }) => !problem.cause && instances.get(instanceKey(hosts[0], problem.subject))?.status === "Unhealthy";
+    const lines = cluster.problems.filter(it => !isListed(it)).map(({ hosts, problem }) => ({
+      ...problemLine(problem),
+      text: hosts.length > 3 ? `${hosts[0]} and ${whole(hosts.length - 1)} more` : hosts.join(", ") || problem.part,
+      weight: problem.severity === "failed" ? 2.5 : 4.5,
+    }));
+    return [...lines, ...cluster.notes.map(words => ({ sign: "unknown", text: "note", words, isNote: true, weight: 6 }))];
   }
 
   // Problems of this host, and its sources and listeners that have none.
   ownHost() {
     const { sources, listeners, problems } = this.app.store.local;
-    const lines = problems.map(problem => ({
-      sign: problem.severity === "failed" ? "unhealthy" : "suspect",
-      text: problem.part,
-      words: [problem.what, problem.cause].filter(Boolean).join(": ") + (problem.remedy ? ` → ${problem.remedy}` : ""),
-      command: problem.command,
-    }));
+    const lines = problems.map(problemLine);
     const add = (sign, text, words) => lines.push({ sign, text, words });
     for (const [name, source] of Object.entries(sources)) {
       const instances = plural(source.instances, "instance");
@@ -189,7 +235,7 @@ export class OverviewView {
   }
 
   lines(root, lines, otherwise) {
-    const stamp = JSON.stringify(lines);
+    const stamp = JSON.stringify([lines, otherwise]);
     if (root.stamp === stamp) return;
     root.stamp = stamp;
     const shown = lines.slice(0, LINES).map(it => make("li", {}, icon(it.sign, it.sign),
@@ -210,6 +256,15 @@ export class OverviewView {
     this.parts.changesHeads.hidden = !found.length;
     this.rows.draw(this.parts.changes, found.slice(-CHANGES).reverse(), it => it.id, it => changeRow(it, this.app), () => {});
   }
+}
+
+function problemLine(problem) {
+  return {
+    sign: problem.severity === "failed" ? "unhealthy" : "suspect",
+    text: problem.part,
+    words: [problem.what, problem.cause].filter(Boolean).join(": ") + (problem.remedy ? ` → ${problem.remedy}` : ""),
+    command: problem.command,
+  };
 }
 
 // The sum of the figures of all services. The share of errors is that of the services whose errors are seen.

@@ -13,6 +13,8 @@ import { InstanceTable } from "./instances.js";
 
 // A filter that finds at most this many instances opens their services.
 const OPENED_UP_TO = 12;
+// Several hosts are named if that takes at most this many characters.
+const HOSTS_CHARS = 14;
 // Name in the URL and class, heading, whether the first click sorts in descending order, and the value to sort by.
 const COLUMNS = [
   ["name", "Service", false, ({ name }) => name],
@@ -187,7 +189,9 @@ export class ServicesView {
     attribute(parts.versions, "title", [...facts.versions].slice(0, 20).map(([it, number]) => `${it || "no version"}: ${number}`).join("\n"));
     write(parts.ports, facts.ports.length ? `:${facts.ports.slice(0, 4).join(" :")}${facts.ports.length > 4 ? " …" : ""}` : "no port");
     write(parts.mode, store.modeOf(service) || "–");
-    write(parts["hosts-of"], plural(facts.hosts.size, "host"));
+    const hosts = [...facts.hosts].sort(TEXTS.compare);
+    write(parts["hosts-of"], hosts.length > 1 && hosts.join(", ").length > HOSTS_CHARS ? plural(hosts.length, "host") : hosts.join(", ") || "–");
+    attribute(parts["hosts-of"], "title", hosts.slice(0, 20).join("\n"));
     setMoment(parts.time, facts.newest);
   }
 
@@ -231,7 +235,7 @@ export class ServicesView {
   inside(fold, { service, list }) {
     fold.inner.cause ||= make("p", { class: "why cause" });
     fold.inner.notes ||= make("div", { class: "notes" });
-    drawNotes(fold.inner.notes, this.app.store.homes.get(service.name), this.app.store.httpCommand(service.name));
+    drawNotes(fold.inner.notes, this.app.store.homes.get(service.name), this.app.store.httpOption(service.name));
     fold.inner.callers ||= callers(this.app);
     fold.inner.breakdown ||= new Breakdown(this.app);
     fold.inner.table ||= new InstanceTable(this.app);
@@ -249,15 +253,15 @@ export class ServicesView {
   }
 }
 
-// The home of a service with data, and the command that gives a service in mode tcp errors and latency.
-function drawNotes(root, home, command) {
-  const stamp = JSON.stringify([home, command]);
-  // Unchanged nodes stay: the user may be about to copy the command.
+// The home of a service with data, and the option that gives a service in mode tcp errors and latency.
+function drawNotes(root, home, option) {
+  const stamp = JSON.stringify([home, option]);
+  // Unchanged nodes stay: the user may be about to copy the option.
   if (root.stamp === stamp) return;
   root.stamp = stamp;
   place(root, [
     home && make("p", { text: `Its home is ${home.host}, since ${when(home.since)}. That host has its data, and gets all callers.` }),
-    command && make("p", {}, "Mode tcp shows no failed requests and no latency. If it speaks HTTP, run on its hosts: ", ...copyable(command)),
+    option && make("p", {}, "Its HTTP errors and latency are not measured. If it speaks HTTP, add to your deploy on its hosts: ", ...copyable(option)),
   ].filter(Boolean));
 }
 

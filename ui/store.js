@@ -113,6 +113,8 @@ export function compare(a, b) {
 export class Store {
   overview = null;
   local = { problems: [], sources: {}, remarks: [], checks: {}, listeners: {} };
+  // The problems of the other members; null until they have answered.
+  cluster = null;
   // All hosts that the agent lists, and by name those that were not expelled.
   listedHosts = [];
   hosts = new Map();
@@ -137,7 +139,7 @@ export class Store {
   latest = new Map();
   changesComplete = true;
   // One number for each part; views compare it to redraw only changed parts.
-  revision = { overview: 0, local: 0, hosts: 0, instances: 0, routes: 0, changes: 0, admissions: 0 };
+  revision = { overview: 0, local: 0, cluster: 0, hosts: 0, instances: 0, routes: 0, changes: 0, admissions: 0 };
   names = null;
 
   setOverview(document) {
@@ -148,6 +150,11 @@ export class Store {
   setLocal(document) {
     this.local = { problems: [], sources: {}, remarks: [], checks: {}, listeners: {}, ...document };
     this.revision.local++;
+  }
+
+  setCluster(document) {
+    this.cluster = document;
+    this.revision.cluster++;
   }
 
   setAdmissions(document) {
@@ -196,7 +203,7 @@ export class Store {
   }
 
   setConditions(document) {
-    this.verdicts = new Map(document.services.map(({ name, condition, second_copies, empty_home }) => [name, { condition, second_copies, empty_home }]));
+    this.verdicts = new Map(document.services.map(({ name, condition, second_copies, causes }) => [name, { condition, second_copies, causes }]));
     for (const service of this.services.values()) {
       const verdict = this.verdicts.get(service.name) ?? {};
       if (JSON.stringify(service.verdict) === JSON.stringify(verdict)) continue;
@@ -313,10 +320,10 @@ export class Store {
     return this.modes.get(service.name) ?? service.summary().modes.join(", ");
   }
 
-  // The command with which a service of a project gets figures of requests, or "" if it needs none.
-  httpCommand(name) {
+  // The option of a deploy with which a service of a project gets figures of requests, or "" if it needs none.
+  httpOption(name) {
     const project = this.services.get(name)?.summary().project;
-    return project && this.modes.get(name) === "tcp" ? `sidecar compose --http ${shortName(name, project)}` : "";
+    return project && this.modes.get(name) === "tcp" ? `--http ${shortName(name, project)}` : "";
   }
 
   ownHost() {

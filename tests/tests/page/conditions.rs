@@ -14,7 +14,7 @@ const SCRIPTED: &str = r#"
     const down_instances = instances.filter(it => it.hostname === 'lost').map(it => it.id);
     const documents = {
         instances: { instances }, hosts: { hosts: [{ name: 'lost', state: 'dead', down_instances }] },
-        services: { services: rows.map(([name, , , condition]) => ({ name, condition })) },
+        services: { services: rows.map(([name, , , condition]) => ({ name, condition, causes: [{ code: 'later', text: 'a cause' }] })) },
     };
     const hello = new TextEncoder().encode('event: hello\ndata: {"epoch":"table"}\n\n');
     window.fetch = async (path, options) => {
@@ -44,7 +44,7 @@ pub(super) fn services_are_down_as_the_table_says(site: &Site) {
         format!("{up} healthy,{degraded} degraded,{down} down"),
     );
     site.until_eq(
-        "all('.attention li').filter(line => /service is down: \\w/.test(line.textContent)).map(line => line.children[1].textContent)",
+        "all('.attention li').filter(line => /service is down: a cause/.test(line.textContent)).map(line => line.children[1].textContent)",
         having("down"),
     );
     site.eval("location.hash = '#services'");

@@ -128,6 +128,7 @@ fn every_view_shows_each_of_six_outages_of_a_project() {
 
     // No proxy counts the clients that wait for these services.
     let site = &desk.site;
+    site.until_eq("text('.verdict')", "4 services down");
     site.open("#map?window=10s");
     site.until("text('.call[data-to=\"service:shop/payments\"] text') === 'earlier'");
     site.until_eq(
@@ -163,10 +164,11 @@ fn page_shows_the_project(site: &Site) {
     site.open("#services?open=shop/payments&open=shop/orders");
     let payments = |part: &str| format!("text('#services [data-key=\"shop/payments\"] {part}')");
     site.until_eq(&payments(".home"), "home: h-dark");
+    site.until_eq(&payments(".hosts-of"), "h-dark");
     site.until_eq(&payments(".errors"), "none seen");
     site.until_eq(
         "all('#services .notes code').map(command => command.textContent)",
-        ["sidecar compose --http payments"],
+        ["--http payments"],
     );
     assert_readable(site, || {});
 
