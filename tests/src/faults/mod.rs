@@ -3,7 +3,7 @@
 //! Five hosts have a Docker engine each, and begin with different data planes. Five services answer with their names, in
 //! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
 //! One has sticky sessions, and one has backups and `OnUnhealthy=close`. A sixth service, the store, has data and takes numbered
-//! writes. Rounds of planned changes, of a single short outage and of faults take turns.
+//! writes. Rounds of planned changes, of a single short outage, of faults and of a lost service take turns.
 //!
 //! | invariant | checked by |
 //! |---|---|
@@ -12,6 +12,7 @@
 //! | without a fault or in a short outage, sessions stay, no backup serves beside its primary, and their clients get no error | `judge` |
 //! | no write to an outdated copy from a host that knows of a newer one | `writes` |
 //! | after each round, right routes and a clean `doctor` on all hosts, and an answer for each client | `cluster`, `run` |
+//! | `status` on each host names a service whose calls have failed for 15 s, and nothing at the start and the end | `status`, `run` |
 //! | at the end, no leaked process, descriptor, memory, table or BPF program | `leaks` |
 
 mod client;
@@ -28,6 +29,7 @@ mod release;
 mod run;
 mod schedule;
 mod server;
+mod status;
 mod store;
 mod writes;
 

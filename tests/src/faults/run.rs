@@ -15,13 +15,14 @@ use rustix::process::Signal;
 
 use super::{
     Faults, PATIENCE,
-    cluster::{Cluster, lock},
+    cluster::{Cluster, command, lock},
     docker::State,
     judge::{Condition, Flow, Request},
-    layout::{HOSTS, Plane, STEADY_HOST},
+    layout::{HOSTS, Plane, SERVICES, STEADY_HOST},
     leaks::Usage,
     now,
-    schedule::{Event, Round, Schedule, Theme},
+    schedule::{Event, Random, Round, Schedule, Theme},
+    status::{Failures, Status},
 };
 use crate::{Lab, eventually};
 
@@ -116,8 +117,12 @@ impl<'run, 'lab> Run<'run, 'lab> {
         self.bring_container_clients(State::Running);
         self.hear_all_flows();
         let beginning = Usage::of(self.cluster.lab.host(STEADY_HOST));
+        self.await_quiet_status();
         self.progress("start");
+        let mut random = Random(self.settings.seed);
         loop {
+            // First, so that the errors of no other round name the service.
+            self.lose_service(&mut random);
             for round in schedule.next_rounds() {
                 self.play(&round);
                 if lock(&self.cluster.journal).has_violations() {
@@ -174,6 +179,66 @@ impl<'run, 'lab> Run<'run, 'lab> {
         self.progress(&format!("{theme:?}, settled in {settling:.0?}"));
     }
 
+    /// Stops or pauses all instances of a service until `status` is judged. No other fault lasts 15 s, and meanwhile none
+    /// occurs, so all hosts are connected and the calls still fail when the command returns.
+    fn lose_service(&mut self, random: &mut Random) {
+        let cluster = self.cluster;
+        let service = random.below(SERVICES.len());
+        let (name, state) = (
+            SERVICES[service].name,
+            [State::Stopped, State::Paused][random.below(2)],
+        );
+        cluster.step(format!("round without {name}"));
+        cluster.begin(Condition::Faults);
+        for container in lock(&cluster.services[service]).iter() {
+            cluster.bring(container, state);
+        }
+        let mut failures = Failures::default();
+        eventually("its calls have failed for 15 s", PATIENCE, || {
+            while let Some(request) = self.next_request() {
+                lock(&cluster.journal).request(&request);
+                if request.flow.service == service {
+                    failures.add(&request);
+                }
+            }
+            failures
+                .must_be_named()
+                .then_some(())
+                .ok_or_else(|| format!("{failures:?}"))
+        });
+        for (host, host_name) in HOSTS.iter().enumerate() {
+            let what = format!("`status` on {host_name} names {name}");
+            eventually(&what, PATIENCE, || {
+                let status = self.status(host)?;
+                if status.names_outage_of(name) {
+                    return Ok(());
+                }
+                assert!(status.admits_gap(), "not true: {what}: {status:?}");
+                Err(format!("{status:?}"))
+            });
+        }
+        cluster.settle();
+        cluster.end(&Condition::Faults);
+        self.hear_all_flows();
+        self.progress(&format!("{name} was {state:?}"));
+    }
+
+    /// Failed calls and restarts are problems for a minute or more after their end.
+    fn await_quiet_status(&self) {
+        for (host, name) in HOSTS.iter().enumerate() {
+            eventually(
+                &format!("`status` on {name} names nothing"),
+                PATIENCE,
+                || self.status(host)?.judge_quiet(),
+            );
+        }
+    }
+
+    fn status(&self, host: usize) -> Result<Status, String> {
+        let output = command(self.cluster.lab, host, "status --json")?;
+        serde_json::from_str(&output).map_err(|error| format!("{error}: {output}"))
+    }
+
     fn bring_container_clients(&self, state: State) {
         for host in 0..HOSTS.len() {
             self.cluster.container_client(host).bring(state);
@@ -228,6 +293,7 @@ impl<'run, 'lab> Run<'run, 'lab> {
         };
         (0..HOSTS.len()).for_each(|host| await_usage(host, &Usage::judge_idle));
         await_usage(STEADY_HOST, &|usage, _| usage.judge_growth(beginning));
+        self.await_quiet_status();
         cluster
             .nodes
             .iter()

@@ -61,7 +61,7 @@ impl<'lab> System<'lab> {
         let findings = items(&document["findings"]);
         let problems = Vec::from_iter(findings.filter(|step| step["state"] != "ok").cloned());
         assert!(
-            !output.contains(r#""command":"sudo sidecar invite""#) || !self.has_line(),
+            !output.contains("begin a cluster here") || !self.has_line(),
             "{output}"
         );
         problems

@@ -126,11 +126,11 @@ fn every_view_shows_each_of_six_outages_of_a_project() {
         desk.stage_in_project(outage, service.trim_start_matches("shop/"));
     });
 
-    // No proxy counts the clients that wait for these services.
     let site = &desk.site;
     site.until_eq("text('.verdict')", "4 services down");
     site.open("#map?window=10s");
-    site.until("text('.call[data-to=\"service:shop/payments\"] text') === 'earlier'");
+    // Refused clients are counted without their names, so the line of `web` stays an earlier one.
+    site.until("all('.call[data-to=\"service:shop/payments\"] text').some(label => label.textContent === 'earlier')");
     site.until_eq(
         "all('.node.failing').map(node => node.querySelector('.name').textContent + ' ' + node.querySelector('.facts').textContent).join()",
         "basket calls fail,mailer down,orders calls fail,payments down,search down,stock down",

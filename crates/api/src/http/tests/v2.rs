@@ -70,6 +70,7 @@ async fn services_are_summarized_and_one_lists_its_instances() {
     let counts =
         json!({"alive": 2, "unhealthy": 1, "unknown": 0, "draining": 0, "tombstone": 2, "down": 1});
     let web = json!({"name": "web", "state": "up", "condition": "degraded", "instances": counts, "hosts": 3, "dead_hosts": ["web-03"],
+        "causes": [{"code": "dead-host", "text": "host web-03 is dead"}, {"code": "unhealthy", "text": "1 unhealthy"}],
         "service_ports": [8080], "mode": "http"});
     assert_eq!(services["services"], json!([web]));
     let one = handler.document("/api/v2/services/web").await;
