@@ -33,6 +33,10 @@ fn missing(name: &str) -> Problem {
 
 /// No record shows a service for long whose home has left or was forgotten, unlike one of a dead host.
 fn departed_home(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
+    // Without a key, it is this host that is outside of the cluster. Advice to restore the data would split it.
+    if host.tunnel_keys.is_empty() {
+        return None;
+    }
     let is_listed = |home: &str| {
         let departed = snapshot.departed.get(home);
         snapshot.members.contains_key(home) || departed.is_some_and(|host| host.is_dead())

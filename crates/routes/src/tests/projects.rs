@@ -73,6 +73,8 @@ fn called_service_without_a_record_names_its_departed_home() {
     };
     assert_eq!(found(&host, &[]), [], "nothing calls it here");
     host.projects.stand_ins.insert("shop/db".into());
+    assert_eq!(found(&host, &[]), [], "it has lost its key");
+    host.tunnel_keys.push(catalog::TunnelKey([1; 32]));
     assert_eq!(
         found(&host, &[])[0].cause,
         "the agent of gone, which has its data, has stopped or left"
