@@ -70,7 +70,7 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
 fn status_shows_the_faults_of_another_host() {
     let lab = Lab::new(&["front", "back"]);
     let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), &lab.host(host).name));
-    let _agents = agents(&lab, &engines);
+    let mut agents = agents(&lab, &engines);
     let [front, back] =
         [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
     let shows = |host, line, parts: &[&str]| run_until(lab.host(host), line, 0, parts);
@@ -117,5 +117,15 @@ services:
         0,
         "status",
         &["shop/api is degraded", "exited with code 3", "(on back)"],
+    );
+
+    agents[0].signal(Signal::TERM);
+    shows(
+        1,
+        "status",
+        &[
+            "the agent of front has stopped or left",
+            "the last instances of shop/db",
+        ],
     );
 }

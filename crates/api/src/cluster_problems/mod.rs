@@ -1,10 +1,12 @@
 //! The problems of the whole cluster, by one question to each member. Without a reader, no host does anything for it.
 //!
 //! - `merge`: the document, from the answers
+//! - `left_hosts`: hosts that can no longer be asked, and are missed
 //! - `releases`: the rule by which hosts run the same release
 //! - `deploys`: this host's last deploy of each project
 
 mod deploys;
+mod left_hosts;
 mod merge;
 mod releases;
 
@@ -122,7 +124,11 @@ impl ProblemReader {
         if let Some((document, _)) = latest.as_ref().filter(|(_, end)| Instant::now() < *end) {
             return document.clone();
         }
-        let (problems, hosts) = self.collect().await;
+        let (mut problems, hosts) = self.collect().await;
+        let catalog = self.views_rx.borrow().catalog.clone();
+        problems
+            .problems
+            .extend(left_hosts::problems(&catalog).into_iter().map(Into::into));
         let document = encode(&problems);
         *latest = Some((
             document.clone(),

@@ -12,7 +12,7 @@ use api::schema::{
 use host::text::counted;
 use keys::problems::{INVITE, INVITE_AND_JOIN};
 use net::bind_address::reachable_ip;
-use problem::{Finding, Problem, Severity, shell_word};
+use problem::{Code, Finding, Problem, Severity, shell_word};
 use serde::Serialize;
 
 use crate::{
@@ -216,16 +216,17 @@ fn problems(documents: &Documents) -> Vec<ClusterProblem> {
     });
     let mut problems = Vec::from_iter(stale.or(unready));
     let own = documents.local.problems.iter();
-    let own = own.filter(|own| !is_cause_of_outage(own, documents));
+    let own = own.filter(|own| !is_in_line_of_service(own, documents));
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
-    // A host is alone because the others are dead.
-    let (of_seeds, failures): (Vec<_>, Vec<_>) =
-        failures.into_iter().partition(|own| own.part == "seeds");
+    // A host is alone because the others are dead, and it misses services for any of these reasons.
+    let (effects, failures): (Vec<_>, Vec<_>) = failures
+        .into_iter()
+        .partition(|own| own.part == "seeds" || own.code == Some(Code::MissingService));
     problems.extend(failures);
     problems.extend(of_hosts(documents));
-    problems.extend(of_seeds);
+    problems.extend(effects);
     let mut problems: Vec<ClusterProblem> = problems.into_iter().map(Into::into).collect();
     let of_members = |severity| {
         of_members(documents)
@@ -239,35 +240,31 @@ fn problems(documents: &Documents) -> Vec<ClusterProblem> {
     problems
 }
 
-/// Returns the problems of other members, except those that only say that an instance is unhealthy. Its service has a line.
 fn of_members(documents: &Documents) -> impl Iterator<Item = &ClusterProblem> {
-    documents.cluster.problems.iter().filter(|entry| {
-        !entry.problem.cause.is_empty()
-            || service_with_unhealthy(&entry.problem, documents).is_none()
-    })
+    let reported = documents.cluster.problems.iter();
+    reported.filter(|entry| !is_in_line_of_service(&entry.problem, documents))
 }
 
-/// Whether a warning is about the only unhealthy instance of a service that is down. The line of that service has its cause.
-fn is_cause_of_outage(problem: &Problem, documents: &Documents) -> bool {
-    service_with_unhealthy(problem, documents)
-        .is_some_and(|service| service.is_down() && service.instances.unhealthy == 1)
-}
-
-/// Returns the service of the unhealthy instance that a warning is about.
-fn service_with_unhealthy<'a>(
-    problem: &Problem,
-    documents: &'a Documents,
-) -> Option<&'a ServiceSummary> {
+/// Whether a warning is about an unhealthy instance, and adds nothing to the line of its service.
+fn is_in_line_of_service(problem: &Problem, documents: &Documents) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
-        return None;
+        return false;
     }
     let mut instances = documents.instances.iter();
     let instance =
-        instances.find(|instance| instance.id == problem.subject && instance.is_unhealthy())?;
-    documents
-        .services
-        .iter()
-        .find(|service| service.name == instance.name)
+        instances.find(|instance| instance.id == problem.subject && instance.is_unhealthy());
+    let service = instance.and_then(|instance| {
+        documents
+            .services
+            .iter()
+            .find(|service| service.name == instance.name)
+    });
+    service.is_some_and(|service| {
+        let evidence = documents.checks.get(&service.name);
+        let has_its_cause =
+            service.is_down() || evidence.is_some_and(|evidence| evidence.contains(&problem.cause));
+        problem.cause.is_empty() || (service.instances.unhealthy == 1 && has_its_cause)
+    })
 }
 
 fn of_hosts(documents: &Documents) -> Vec<Problem> {

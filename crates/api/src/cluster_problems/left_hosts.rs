@@ -1,0 +1,58 @@
+//! Hosts that have left with the last instances of services. Their records look like those of a planned stop. Pure.
+
+use std::time::Duration;
+
+use catalog::{Service, Snapshot};
+use host::text::some_of;
+use problem::Problem;
+
+/// Time before a leave in which the end of an instance counts as a part of it.
+const FAREWELL: Duration = Duration::from_secs(10);
+/// Maximum number of hosts with a problem, and of services in one.
+const HOSTS_MAX: usize = 16;
+const SERVICES_MAX: usize = 4;
+
+/// A problem ends when the host returns, its services run elsewhere, or the catalog forgets them.
+pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
+    let mut by_name = None;
+    let left = catalog.departed.values().filter(|host| !host.is_dead());
+    let problems = left.filter_map(|host| {
+        let mut lost = Vec::new();
+        for record in catalog.hosts.get(&*host.name)?.services() {
+            if record.updated < host.since.minus(FAREWELL)
+                || !is_service(record)
+                || lost.contains(&&record.name)
+            {
+                continue;
+            }
+            let instances = by_name
+                .get_or_insert_with(|| catalog.by_name())
+                .get(&*record.name);
+            if instances
+                .into_iter()
+                .flatten()
+                .all(|other| other.is_tombstone())
+            {
+                lost.push(&record.name);
+            }
+        }
+        (!lost.is_empty()).then(|| {
+            Problem::failed(
+                "members",
+                format!("the agent of {} has stopped or left", host.name),
+            )
+            .about(&host.name)
+            .because(format!(
+                "it had the last instances of {}",
+                some_of(lost, SERVICES_MAX)
+            ))
+            .fix("run `sidecar doctor` there, or start these services on another host")
+            .run("sidecar members")
+        })
+    });
+    problems.take(HOSTS_MAX).collect()
+}
+
+fn is_service(record: &Service) -> bool {
+    record.traits.is_in_project() || record.port_list().iter().any(|port| port.service_port > 0)
+}
