@@ -207,7 +207,7 @@ fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
             let start = format!("docker start {}", shell_word(&instance.id));
             let record = match instance.project {
                 Some(_) => record.fix(format!(
-                    "on {}, {}; or, if the container still exists",
+                    "on {}, {}, and with this service among those of the host; or, if the container still exists",
                     instance.hostname,
                     routes::REDEPLOY
                 )),

@@ -60,6 +60,11 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
         similar if is_container || (is_explained && similar.is_empty()) => {
             record.because("no service has exactly this name")
         }
+        similar if is_in_known_project(subject, world) => {
+            let similar =
+                (!similar.is_empty()).then(|| format!("similar names: {}", similar.join(", ")));
+            record.because(similar.unwrap_or_default()).fix("if its project has this service, add it to the services of one host, and deploy there")
+        }
         [] if world.local.sources.is_empty() => record
             .because("no service has a similar name, and this host has no discovery source")
             .run(DOCTOR),
@@ -90,6 +95,16 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
         steps.extend(project::data(service, None, world));
     }
     part(format!("{subject:?}"), steps)
+}
+
+fn is_in_known_project(subject: &str, world: &World) -> bool {
+    let mut projects = world
+        .instances
+        .iter()
+        .flat_map(|instance| &instance.project);
+    subject
+        .rsplit_once('/')
+        .is_some_and(|(name, _)| projects.any(|project| project.name == name))
 }
 
 /// Lists the services that a word may mean, if it names a service of several projects, or a project.
