@@ -229,6 +229,11 @@ impl Container {
         self.state == Some(ContainerState::Restarting)
     }
 
+    /// Whether it was created, and has never run.
+    pub fn is_unstarted(&self) -> bool {
+        self.state == Some(ContainerState::Created)
+    }
+
     /// Whether it is paused: it has its ports and answers no requests.
     pub fn is_paused(&self) -> bool {
         self.state == Some(ContainerState::Paused)

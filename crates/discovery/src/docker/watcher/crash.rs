@@ -13,7 +13,11 @@ use catalog::{Port, Timestamp};
 use docker::{Container, EngineError, short_id};
 use tokio::time::Instant;
 
-use super::{super::labels, DockerWatcher, SessionEnd, tracked::EventOverride};
+use super::{
+    super::{labels, project},
+    DockerWatcher, SessionEnd,
+    tracked::EventOverride,
+};
 use crate::{Crash, Instance, SourceEvent};
 
 /// Exit code of a program that SIGKILL has ended, as the kernel does for lack of memory.
@@ -168,6 +172,20 @@ impl DockerWatcher {
         (is_named || container.has_port_labels()) && !labels::is_hidden(container)
     }
 
+    /// The engine gives a container that it cannot start, as at a port in use, an exit code that no event or listing has. One
+    /// with data is left out: its record would make this host the home of data that it never had.
+    async fn code_of_failed_start(&self, container: &Container) -> Option<i64> {
+        if !container.is_unstarted() {
+            return None;
+        }
+        let traits = project::traits(container, &[]);
+        if !traits.is_in_project() || traits.has_data() {
+            return None;
+        }
+        let described = Box::pin(self.client.describe(&container.id)).await.ok()?;
+        Some(described.state.exit_code)
+    }
+
     /// The instance to announce for a listed container that does not run; `None` if it has not crashed.
     pub(super) async fn find_crash(&mut self, container: &Container) -> Option<Instance> {
         let id = short_id(&container.id);
@@ -182,8 +200,11 @@ impl DockerWatcher {
             }
             return Some(instance);
         }
-        let exit_code = container.exit_code().filter(|code| *code != 0)?;
-        if !self.is_service(container) {
+        let exit_code = match container.exit_code() {
+            Some(code) => code,
+            None => self.code_of_failed_start(container).await?,
+        };
+        if exit_code == 0 || !self.is_service(container) {
             return None;
         }
         let inspected = self.client.try_inspect(&container.id).await?;
