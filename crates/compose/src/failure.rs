@@ -7,6 +7,12 @@ use problem::Problem;
 
 /// What `docker` and Compose say, in lower case, to a user who may not open the engine's socket.
 const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
+/// After these words, Compose quotes a line of an env file, which may have a secret.
+const QUOTATIONS: [&str; 3] = [
+    " in variable name",
+    "unterminated quoted value",
+    "Invalid template",
+];
 
 /// Reason for which the command cannot go on.
 #[derive(Debug)]
@@ -88,7 +94,10 @@ pub(crate) fn failure(what: &str, cause: &str) -> Failure {
         let problem = problem.because("this user has no permission to use Docker's socket");
         return Failure::of(problem.fix("repeat the command with sudo"));
     }
-    Failure::of(problem.because(cause))
+    let quotation = QUOTATIONS
+        .iter()
+        .find_map(|words| Some(cause.find(words)? + words.len()));
+    Failure::of(problem.because(&cause[..quotation.unwrap_or(cause.len())]))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //!
 //! `programs` asks Compose and `engine` asks Docker for the facts, whose types are in `project`. The decisions are pure: `plan`
 //! gives each service its role, `data` refuses what would lose data, and `override_file` has the result. `deploy` applies such a
-//! file without an outage. Flags and output are in `client/commands/compose/`.
+//! file without an outage, and `up` adds what `sidecar up` needs. Flags and output are in `client/commands/compose/`.
 
 #![cfg(target_os = "linux")]
 
@@ -18,5 +18,6 @@ pub mod project;
 pub mod stand_in;
 #[cfg(test)]
 mod tests;
+pub mod up;
 
 pub use self::failure::{Failure, FailureKind};

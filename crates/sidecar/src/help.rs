@@ -10,13 +10,13 @@ const GROUPS: [(&str, &str); 4] = [
     ("Diagnose", "explain doctor"),
     (
         "Run services",
-        "compose deploy home wait drain undrain connect",
+        "up ps logs exec compose deploy wait drain undrain connect",
     ),
     ("Add and remove hosts", "invite join join-token expel"),
 ];
 /// Commands of which only the names are listed.
 const OTHERS: &str =
-    "services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
+    "home services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
 const OTHERS_PER_LINE: usize = 5;
 const NAME_COLUMNS: usize = 10;
 

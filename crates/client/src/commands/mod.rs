@@ -3,6 +3,7 @@
 //! One file per command. Each fetches documents (`api_client`), formats them in a pure function and writes the
 //! text once (`terminal`).
 
+mod commit;
 mod completions;
 #[cfg(target_os = "linux")]
 mod compose;
@@ -19,11 +20,15 @@ mod members;
 mod open_api;
 mod preview;
 mod projects;
+mod release_options;
 mod services;
 mod services_file;
+#[cfg(target_os = "linux")]
+mod session;
 mod status;
 mod top;
 mod traffic;
+mod up;
 mod wait;
 mod watch;
 
@@ -52,9 +57,25 @@ pub enum ClientCommand {
     Top(top::Options),
     /// Show every change of an instance as it happens.
     Watch(watch::Options),
+    /// Release a Compose project on all hosts of sidecar.yaml, by ssh.
+    Up(Box<up::Options>),
+    /// Show the containers on all hosts of sidecar.yaml.
+    Ps(up::look::PsOptions),
+    /// Show the logs of services on all hosts of sidecar.yaml.
+    Logs(up::look::LogsOptions),
+    /// Run a command in a service, on a host of sidecar.yaml.
+    Exec(up::look::ExecOptions),
+    /// Answer `sidecar up`, which runs this on each host.
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    Session(session::Options),
+    /// Run a part of a deploy for such a session.
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    DeployPart(deploy::PartOptions),
     /// Spread a Compose project: run these services on this host.
     #[cfg(target_os = "linux")]
-    Compose(compose::Options),
+    Compose(Box<compose::Options>),
     /// Release a Compose project on this host without an outage.
     #[cfg(target_os = "linux")]
     Deploy(Box<deploy::Options>),
@@ -134,6 +155,14 @@ async fn dispatch(
         ClientCommand::Compose(options) => compose::run(options, output).await,
         #[cfg(target_os = "linux")]
         ClientCommand::Deploy(options) => deploy::run(options, output).await,
+        ClientCommand::Up(options) => up::run(options, output),
+        ClientCommand::Ps(options) => up::look::ps(options, output),
+        ClientCommand::Logs(options) => up::look::logs(options),
+        ClientCommand::Exec(options) => up::look::exec(options),
+        #[cfg(target_os = "linux")]
+        ClientCommand::Session(options) => session::run(options).await,
+        #[cfg(target_os = "linux")]
+        ClientCommand::DeployPart(options) => deploy::run_part(options).await,
         ClientCommand::Home(options) => home::run(options, output).await,
         ClientCommand::Connect(options) => connect::run(options, output).await,
         ClientCommand::Drain(options) => drain::drain(options, output).await,

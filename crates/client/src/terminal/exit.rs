@@ -1,5 +1,6 @@
 //! Outcome of a command: exit codes for scripts, and one error line for users.
 
+use fleet::messages::Fault;
 use problem::{Code, Problem};
 
 use super::text::printable_message;
@@ -67,6 +68,33 @@ impl Failure {
     /// Whether the agent does not know the path or its subject.
     pub(crate) fn is_not_found(&self) -> bool {
         self.problem.code == Some(Code::NotFound)
+    }
+}
+
+impl From<Failure> for Fault {
+    fn from(Failure { exit, problem }: Failure) -> Self {
+        Self {
+            exit: exit as u8,
+            problem,
+        }
+    }
+}
+
+impl From<Fault> for Failure {
+    fn from(Fault { exit, problem }: Fault) -> Self {
+        let known = [
+            Exit::Usage,
+            Exit::Unreachable,
+            Exit::Refused,
+            Exit::Unconfirmed,
+            Exit::Unhealthy,
+            Exit::Unrouted,
+        ];
+        let exit = known
+            .into_iter()
+            .find(|known| *known as u8 == exit)
+            .unwrap_or(Exit::No);
+        Self { exit, problem }
     }
 }
 

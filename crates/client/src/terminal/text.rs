@@ -22,6 +22,22 @@ pub(crate) fn printable_message(text: &str) -> String {
     escaped(text, MESSAGE_CHARS_MAX)
 }
 
+/// Like [`printable`], for a whole line of a program's log. It keeps its tabs, and loses its colours.
+pub(crate) fn printable_log(line: &str) -> String {
+    let mut parts = line.split("\u{1b}[");
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let after_numbers =
+            part.trim_start_matches(|char: char| char.is_ascii_digit() || char == ';');
+        plain += after_numbers.strip_prefix('m').unwrap_or(part);
+    }
+    let columns: Vec<_> = plain
+        .split('\t')
+        .map(|column| escaped(column, usize::MAX))
+        .collect();
+    columns.join("\t")
+}
+
 fn escaped(text: &str, chars_max: usize) -> String {
     let mut escaped = String::with_capacity(text.len());
     for (index, char) in text.chars().enumerate() {

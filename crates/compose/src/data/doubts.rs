@@ -18,13 +18,14 @@ impl Plan<'_> {
             .keys()
             .filter(|name| self.may_have_data(name) && !self.cluster.is_guest);
         let doubts = names.filter_map(|name| {
-            if !self.local.contains(name.as_str()) {
+            let doubt = if !self.local.contains(name.as_str()) {
                 self.unexplained_files(name)
             } else if self.previous.services.contains(name) {
                 self.second_replica(name)
             } else {
                 self.unseen_data(name).or_else(|| self.unproven_copy(name))
-            }
+            };
+            Some(doubt?.about(name))
         });
         doubts.collect()
     }

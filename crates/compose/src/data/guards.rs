@@ -41,8 +41,7 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<Objection> {
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PART, "the agent has no gossip key")
             .because("services on different hosts need it for their tunnels")
-            .fix("start all agents with the line of this command");
-        let problem = problem.run("sidecar join-token");
+            .fix("run `sudo sidecar invite` on one host, and `sudo sidecar join` on the others");
         return Some(Objection::new(Code::NoGossipKey, NO_SUBJECTS, problem));
     }
     (!status.ready).then(|| {

@@ -38,7 +38,7 @@ impl Project {
 
 impl Plan<'_> {
     /// The places in which a service has its data now, under this name or an earlier one.
-    pub(super) fn present_usages(&self, name: &str) -> Vec<Usage> {
+    pub(crate) fn present_usages(&self, name: &str) -> Vec<Usage> {
         let present = self.usages.iter().filter(|usage| !usage.is_former);
         let own = present.filter(|usage| usage.service == name || self.succeeds(name, usage));
         own.cloned().chain(self.spare_volume(name)).collect()

@@ -44,6 +44,7 @@ pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Obje
         Hazard::SecondWriter { container, usage } => second_writer(name, container, usage),
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
     };
+    objection.problem.subject = name.to_owned();
     // The remedy may end with a command.
     objection.problem.cause +=
         &format!(" (if that is no data to keep, give {name} the label SidecarData=false)");
@@ -237,7 +238,7 @@ fn second_writer(name: &str, container: &str, Usage { place, path, .. }: &Usage)
     .because(format!(
         "that one is no service of this project, keeps running, and may write to it at {path}"
     ))
-    .fix("remove that container, which keeps the data")
+    .fix("if it is the same service under an earlier name, release with --remove-orphans; or remove that container, which keeps the data")
     .run(format!("docker stop {word} && docker rm {word}"));
     Objection::new(Code::SecondWriter, [name, container], problem)
 }

@@ -236,7 +236,11 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
 }
 
 /// Returns the title of the place whose data the callers would no longer see.
-fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<String> {
+pub(crate) fn departure(
+    plan: &Plan<'_>,
+    name: &str,
+    container: Option<&LocalContainer>,
+) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     // Compose loses track of such a volume, wherever the callers go.
     if let Some(id) = container.and_then(|container| container.anonymous_volume.as_ref()) {

@@ -6,6 +6,8 @@ use std::{
     num::NonZeroUsize,
 };
 
+use fleet::messages::Order;
+
 use super::{record::Record, snapshots::Snapshot};
 
 /// The difference between the containers and the release, and the room for making it up.
@@ -16,6 +18,8 @@ pub struct Changes {
     /// Whether the containers of services that the project no longer has are removed.
     pub removes_orphans: bool,
     pub skips_jobs: bool,
+    /// `None` for the whole release.
+    pub part: Option<Order>,
     /// Number of services to replace at a time; `None` leaves it to the memory.
     pub parallel: Option<NonZeroUsize>,
     pub(crate) creates_network: bool,

@@ -9,6 +9,7 @@ use std::{
 };
 
 use documents::{Commanded, Instance, Turn, Waited};
+use fleet::files::directory::Event;
 
 use super::{record::Record, snapshots::Snapshot};
 use crate::{
@@ -48,6 +49,8 @@ pub trait Engine {
     ) -> Result<String, Failure>;
     async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure>;
     async fn store(&self, record: &Record) -> Result<(), Failure>;
+    /// Changes the files that `sidecar up` has sent for these services.
+    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Failure>;
 }
 
 /// What `up` does with the containers that exist.

@@ -5,7 +5,9 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
+use discovery::docker::compose::SERVICE;
 use docker::DockerClient;
+use fleet::files::directory::{Directory, Event};
 use net::container_sockets::ContainerProcess;
 
 use super::{
@@ -18,10 +20,7 @@ use crate::{
     engine::{self, store::Store},
     failure::{engine_failure, failure},
     programs::{Compose, process::run_to_end},
-    project::{
-        ComposeService,
-        container::{LocalContainer, SERVICE},
-    },
+    project::{ComposeService, container::LocalContainer},
 };
 
 /// Number of lines of a failed container's log that are shown.
@@ -33,6 +32,8 @@ pub struct DockerEngine {
     pub(super) project: String,
     pub(super) docker: DockerClient,
     words: Vec<String>,
+    /// The directory to which `sidecar up` has sent the project.
+    pub sent_to: Option<PathBuf>,
     pub(super) hashes_dependencies: bool,
 }
 
@@ -42,6 +43,7 @@ impl DockerEngine {
             project: project.to_owned(),
             docker: docker.clone(),
             words: compose.with(files),
+            sent_to: None,
             hashes_dependencies: compose.hashes_dependencies,
         }
     }
@@ -185,6 +187,15 @@ impl Engine for DockerEngine {
                 &error,
             )
         })
+    }
+
+    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Failure> {
+        let Some(root) = &self.sent_to else {
+            return Ok(());
+        };
+        let changed =
+            Directory::open(root).and_then(|mut directory| directory.follow(event, Some(services)));
+        changed.map_err(|error| failure("cannot change the mounted files", &error.to_string()))
     }
 
     async fn store(&self, record: &Record) -> Result<(), Failure> {

@@ -147,7 +147,6 @@ fn changed_network(network: &str) -> Failure {
         format!("the network {network} has new settings, so nothing was changed"),
     )
     .because("Compose would stop all its containers at once")
-    .fix("give the changed network a new name in the Compose file, or accept the outage")
-    .run("sidecar compose && docker compose up -d");
+    .fix("give the changed network a new name in the Compose file, or accept the outage: run `sidecar compose` with the same files, and then the line that it prints");
     Failure::of(problem)
 }

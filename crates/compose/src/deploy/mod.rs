@@ -15,6 +15,7 @@ pub mod images;
 mod memory;
 mod neighbours;
 mod order;
+mod part;
 pub(crate) mod ports;
 pub mod record;
 pub mod release;

@@ -120,15 +120,6 @@ impl<'a> Release<'a> {
             .is_some_and(|service| !service.is_hidden())
     }
 
-    /// Whether a service may end with success, as one that fills a bucket does.
-    pub fn may_end(&self, name: &str) -> bool {
-        let project = self.plan.project;
-        project
-            .services
-            .get(name)
-            .is_some_and(|own| !own.runs_forever() && project.ports(name).is_empty())
-    }
-
     /// Whether a new version may have changed data that an earlier one would then read.
     pub(super) fn has_data(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {

@@ -6,14 +6,16 @@
 use std::collections::BTreeMap;
 
 use catalog::{HomeReason, Timestamp};
+use docker::ContainerState;
 use documents::Instance;
+use fleet::messages::Stage;
 
 use super::{
     changes::Changes,
     order,
     release::{Release, Replacement, Step, Way},
 };
-use crate::project::{container::LocalContainer, sections::Order};
+use crate::project::{FILES_LABEL, container::LocalContainer, sections::Order};
 
 impl<'a> Release<'a> {
     /// Decides the steps. Adds the containers to `changes` that have to restart with a dependency.
@@ -42,12 +44,24 @@ impl<'a> Release<'a> {
             self.services()
                 .filter(|name| self.is_job(name) && self.replicas(name) > 0),
         );
-        if !changes.skips_jobs && (has_changes || jobs.iter().any(|job| self.is_due(job, changes)))
-        {
+        // `sidecar up` decides on the jobs of a part.
+        let are_due = has_changes
+            || changes.part.is_some()
+            || jobs.iter().any(|job| self.is_due(job, changes));
+        if are_due && !changes.skips_jobs {
             actions.extend(jobs.into_iter().map(|job| (job, vec![Step::Job(job)])));
         }
-        let (first, last) = self.orphan_removals(changes);
-        [first, order::arrange(self, changes, actions), last].concat()
+        let (mut first, mut last) = self.orphan_removals(changes);
+        let Some(part) = &changes.part else {
+            return [first, order::arrange(self, changes, actions), last].concat();
+        };
+        for (name, steps) in &mut actions {
+            self.restrict(part, name, steps);
+        }
+        let mut steps = order::arrange(self, changes, actions);
+        steps.retain(|step| part.stage != Stage::Start || !matches!(step, Step::Check(_)));
+        self.restrict_orphans(part, &steps, &mut first, &mut last);
+        [first, steps, last].concat()
     }
 
     /// Compose restarts a service with a dependency that has `restart: true`. Companions change together.
@@ -86,7 +100,8 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Whether a job has to run although no other service changes. The files that it mounts may have changed unseen.
+    /// Whether a job has to run although no other service changes. The files that it mounts may have changed unseen, unless
+    /// a label has their checksum.
     fn is_due(&self, job: &'a str, changes: &Changes) -> bool {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
@@ -94,6 +109,7 @@ impl<'a> Release<'a> {
                 && container.last_run >= self.last_change_of_home()
         };
         let mounts_files = self.is_local(job)
+            && self.service(job).label(FILES_LABEL).is_none()
             && self
                 .service(job)
                 .volumes
@@ -156,6 +172,7 @@ impl<'a> Release<'a> {
             |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
         let is_instance = self.is_announced(name) && container.has_labels;
         container.health.is_good()
+            && container.status != ContainerState::Paused
             && !changes.record.unfinished.contains_key(name)
             && (!is_instance || self.instance(container).is_some_and(is_in_order))
     }

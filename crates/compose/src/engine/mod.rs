@@ -6,7 +6,8 @@ pub mod volumes;
 
 use std::path::Path;
 
-use docker::{Description, DockerClient, Filter};
+use discovery::docker::compose::{PROJECT, SERVICE};
+use docker::{Container, Description, DockerClient, Filter};
 use documents::StandInDirectory;
 use problem::Problem;
 
@@ -14,14 +15,12 @@ use crate::{
     Failure,
     failure::engine_failure,
     programs::process::TIMEOUT,
-    project::{
-        Project,
-        container::{LocalContainer, SERVICE},
-    },
+    project::{Project, container::LocalContainer},
 };
 
 /// Leaves out the containers of `docker compose run`.
-const NO_ONE_OFF: Filter<'_> = Filter::Label("com.docker.compose.oneoff=False");
+const NO_ONE_OFF: Filter<'_> = Filter::Label(OF_UP);
+const OF_UP: &str = "com.docker.compose.oneoff=False";
 
 /// Returns the client for all requests of one command.
 pub fn docker() -> DockerClient {
@@ -30,7 +29,13 @@ pub fn docker() -> DockerClient {
 
 /// The label that Compose gives to all things of a project, with its value.
 pub(crate) fn project_label(project: &str) -> String {
-    format!("com.docker.compose.project={project}")
+    format!("{PROJECT}={project}")
+}
+
+/// Lists the containers of all projects, with one request.
+pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Failure> {
+    let listed = docker.list_labelled(OF_UP).await;
+    listed.map_err(|error| engine_failure("cannot list the containers of this host", &error))
 }
 
 pub async fn containers(

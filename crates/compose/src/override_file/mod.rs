@@ -99,6 +99,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
         None => plan.choice.announced.iter().cloned().collect(),
     };
     let mut settings = Entry {
+        labels: service.added_labels.clone(),
         external_links: plan.links(name),
         expose: guesses.ports.clone(),
         build: Some(builds::additions(plan, name)),

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fleet::project::references::OVERRIDE_HEAD;
+use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use crate::{plan::objection::ObjectionId, project::storage::Usage};
@@ -14,6 +16,12 @@ const MARK: &str = "# sidecar-compose-1: ";
 #[serde(default)]
 pub struct Choice {
     pub project: String,
+    /// The directory of the first file, which `sidecar up` has to find after a `down` too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
+    /// The names of the Compose files and env files.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<String>,
     /// Services that the user has named.
     pub services: BTreeSet<String>,
     /// Services by which other hosts recognise the project.
@@ -102,9 +110,24 @@ impl Choice {
             || sentence.is_some_and(|sentence| self.insisted.contains(&sentence))
     }
 
+    /// Warns of a call that forgets `-f`, and so would replace production by the developers' settings.
+    pub fn change_of_files(&self, files: &[String]) -> Option<Problem> {
+        (!self.files.is_empty() && self.files != files).then(|| {
+            Problem::warning(
+                "compose",
+                format!(
+                    "this call reads {}, but the last one read {}",
+                    files.join(" and "),
+                    self.files.join(" and ")
+                ),
+            )
+            .fix("unless you mean that, repeat it with the same -f and --env-file")
+        })
+    }
+
     pub fn head(&self) -> String {
         format!(
-            "# Written by `sidecar compose` for this host. Do not edit or commit it.\n\
+            "{OVERRIDE_HEAD} for this host. Do not edit or commit it.\n\
              # Run the command again after each change of the project.\n{MARK}{}\n",
             host::json::encode_text(self)
         )

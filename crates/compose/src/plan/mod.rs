@@ -43,7 +43,7 @@ pub struct ClusterFacts {
     pub instances: Vec<Instance>,
     /// `None` if the agent is of an earlier version.
     pub homes: Option<Homes>,
-    /// Empty unless a service comes to this host.
+    /// Empty unless a service comes to this host, or may have finished on another.
     pub inventories: Inventories,
 }
 
@@ -251,8 +251,23 @@ impl<'a> Plan<'a> {
                 && service.replicas() > 0
                 && !self.is_here(name)
                 && self.elsewhere(name).next().is_none()
+                && !self.may_have_finished(name)
         };
         names.map(String::as_str).filter(is_unplaced).collect()
+    }
+
+    /// Whether another host has chosen a service that leaves no instance when it is done.
+    fn may_have_finished(&self, name: &str) -> bool {
+        let others = self
+            .cluster
+            .inventories
+            .hosts
+            .iter()
+            .filter(|other| other.host != self.cluster.hostname);
+        self.project.may_end(name)
+            && others
+                .flat_map(|other| &other.chosen)
+                .any(|chosen| chosen == name)
     }
 
     /// Instances of a service on other hosts, including dead hosts and removed instances.

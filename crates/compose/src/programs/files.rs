@@ -3,9 +3,10 @@
 use std::{
     env, fs, io,
     os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
+use fleet::project::references::{MAIN_NAMES, OVERRIDE_NAMES};
 use host::files::{
     draft::{DEFAULT_MODE, Draft},
     user_file,
@@ -14,19 +15,6 @@ use problem::Problem;
 
 use crate::{Failure, plan::choice::Choice, programs::variables::Variables};
 
-/// Files that Compose reads by default: the first that exists of each list.
-const MAIN_NAMES: [&str; 4] = [
-    "compose.yaml",
-    "compose.yml",
-    "docker-compose.yml",
-    "docker-compose.yaml",
-];
-const OVERRIDE_NAMES: [&str; 4] = [
-    "compose.override.yml",
-    OWN_NAME,
-    "docker-compose.override.yml",
-    "docker-compose.override.yaml",
-];
 const OWN_NAME: &str = "compose.override.yaml";
 /// Beginning of the name of an override file that Compose does not read by default.
 const OTHER_NAME: &str = "compose.sidecar";
@@ -39,7 +27,9 @@ pub struct Files {
     pub selection: Selection,
     pub(crate) directory: PathBuf,
     /// The file with the project's variables, if it exists.
-    variables: Option<PathBuf>,
+    pub variables: Option<PathBuf>,
+    /// As given with `--env-file`.
+    env_files: Vec<PathBuf>,
 }
 
 /// Way in which the user tells Compose the files.
@@ -75,14 +65,15 @@ impl Files {
                 "no compose.yaml in this directory or above it; name the file with --file",
             ));
         };
-        let variables = variables
-            .env_files
+        let env_files = variables.env_files.clone();
+        let variables = env_files
             .last()
             .cloned()
             .unwrap_or_else(|| directory.join(".env"));
         Ok(Self {
             directory: directory.to_owned(),
             variables: variables.exists().then_some(variables),
+            env_files,
             of_user,
             selection,
         })
@@ -120,6 +111,45 @@ impl Files {
                 paths[2].display()
             ))),
         }
+    }
+
+    /// The directory of the first file, as Compose spells it: from `PWD`, with its symbolic links.
+    pub fn absolute_directory(&self) -> PathBuf {
+        let current = env::current_dir().unwrap_or_default();
+        let of_shell = env::var_os("PWD").map(PathBuf::from).filter(|path| {
+            path.is_absolute() && path.canonicalize().is_ok_and(|real| real == current)
+        });
+        let mut absolute = of_shell.unwrap_or(current);
+        for part in self.directory.components() {
+            match part {
+                Component::CurDir => {}
+                Component::ParentDir => drop(absolute.pop()),
+                _ => absolute.push(part),
+            }
+        }
+        absolute
+    }
+
+    /// The files that a command has to name with `-f`.
+    pub fn flagged(&self) -> &[PathBuf] {
+        if self.selection == Selection::Flags {
+            &self.of_user
+        } else {
+            &[]
+        }
+    }
+
+    /// The names of the Compose files and env files, which are the same in each release directory.
+    pub fn names(&self) -> Vec<String> {
+        let env_files = self.env_files.iter().filter(|path| !path.ends_with(".env"));
+        let names = self
+            .of_user
+            .iter()
+            .chain(env_files)
+            .filter_map(|path| path.file_name());
+        names
+            .map(|name| name.to_string_lossy().into_owned())
+            .collect()
     }
 
     /// The files of the user, and this one after them.

@@ -10,8 +10,8 @@ use std::{
 };
 
 use discovery::docker::project::STAND_IN;
-use host::collect::CollectMap as _;
-use problem::{Problem, shell_word};
+use host::{collect::CollectMap as _, programs::shell_words};
+use problem::Problem;
 
 use self::{files::Files, process::run, variables::Variables};
 use crate::{Failure, failure::failure, project::Project};
@@ -26,17 +26,11 @@ const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
 pub struct Compose {
     words: Vec<String>,
     env_files: Vec<PathBuf>,
+    /// The `--profile` flags of the commands that the user is advised to run.
+    pub profiles: BTreeSet<String>,
     /// Whether `--no-deps` gives a container another hash than a plain `up` expects. Such a version also recreates all
     /// dependents of a recreated service.
     pub hashes_dependencies: bool,
-}
-
-/// A project with its override file.
-#[derive(Debug)]
-pub struct Validated {
-    pub project: Project,
-    /// The output of `config`.
-    document: String,
 }
 
 impl Compose {
@@ -90,6 +84,7 @@ impl Compose {
         Self {
             words,
             env_files,
+            profiles: BTreeSet::new(),
             hashes_dependencies: false,
         }
     }
@@ -97,7 +92,7 @@ impl Compose {
     /// Reads the project, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
         let project = self.config(files).await;
-        let Validated { mut project, .. } =
+        let mut project =
             project.map_err(|cause| failure("Compose cannot read the project", &cause))?;
         if let Some(directory) = files.first().and_then(|first| first.parent()) {
             project.find_sources(directory);
@@ -107,7 +102,7 @@ impl Compose {
 
     /// Asks for the variables that Compose has for a project in this directory. It is given an empty project, since
     /// `COMPOSE_FILE` may name an override file that does not exist yet.
-    async fn variables(&self, directory: &Path) -> Variables {
+    pub async fn variables(&self, directory: &Path) -> Variables {
         let mut words = self.with(&["-".into()]);
         words.push(format!(
             "--project-directory={}",
@@ -159,7 +154,7 @@ impl Compose {
     }
 
     /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
-    pub async fn validate(&self, files: &[PathBuf]) -> Result<Validated, Failure> {
+    pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Failure> {
         let fail = |cause: &str| {
             failure(
                 "Compose rejects the override file, so nothing was changed",
@@ -168,7 +163,6 @@ impl Compose {
         };
         let validated = self.config(files).await.map_err(|cause| fail(&cause))?;
         let mut stand_ins = validated
-            .project
             .services
             .values()
             .filter(|service| service.label(STAND_IN).is_some());
@@ -183,7 +177,7 @@ impl Compose {
     }
 
     /// Returns the hash of each service's settings. Compose gets its own output, since version 2.40 would leave out `env_file`.
-    pub async fn hashes(&self, validated: &Validated) -> Result<BTreeMap<String, String>, Failure> {
+    pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Failure> {
         let mut words = self.with(&["-".into()]);
         words.extend(["--profile=*", "config", "--no-consistency", "--hash=*"].map(str::to_owned));
         let listed = run(&words, validated.document.as_bytes()).await;
@@ -195,7 +189,7 @@ impl Compose {
             .collect_map())
     }
 
-    async fn config(&self, files: &[PathBuf]) -> Result<Validated, String> {
+    async fn config(&self, files: &[PathBuf]) -> Result<Project, String> {
         let mut words = self.with(files);
         words.extend(["--profile=*", "config", "--format=json"].map(str::to_owned));
         let document = match run(&words, &[]).await {
@@ -209,16 +203,29 @@ impl Compose {
                 run(&words, &[]).await?
             }
         };
-        let project = Project::parse(&document)?;
-        Ok(Validated { project, document })
+        Project::parse(&document)
     }
 
     /// Returns the beginning of a command for the user.
     pub fn command_line(&self, files: &[PathBuf]) -> String {
-        Vec::from_iter(self.with(files).iter().map(|word| shell_word(word))).join(" ")
+        let mut words = self.with(files);
+        words.extend(
+            self.profiles
+                .iter()
+                .map(|profile| format!("--profile={profile}")),
+        );
+        shell_words::join(&words)
     }
 
-    pub(crate) fn with(&self, files: &[PathBuf]) -> Vec<String> {
+    /// The same for a command of this program, which takes the same flags.
+    pub fn own_command_line(&self, command: &str, files: &[PathBuf]) -> String {
+        let line = self.command_line(files);
+        let flags = line.find(" -").map_or("", |start| &line[start..]);
+        format!("sidecar {command}{flags}")
+    }
+
+    /// The program and its flags.
+    pub fn with(&self, files: &[PathBuf]) -> Vec<String> {
         self.words
             .iter()
             .cloned()

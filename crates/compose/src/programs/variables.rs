@@ -2,6 +2,7 @@
 
 use std::{env, path::PathBuf};
 
+use fleet::project::variables::value_in;
 use host::files::user_file;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -19,10 +20,7 @@ impl Variables {
     /// Returns `None` for an empty one, too.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         let value = match &self.of_compose {
-            Some(listed) => listed
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
-                .map(str::to_owned),
+            Some(listed) => listed_value(listed, name),
             None => env::var(name).ok().or_else(|| self.in_files(name)),
         };
         value.filter(|value| !value.is_empty())
@@ -39,15 +37,13 @@ impl Variables {
     }
 }
 
-/// Returns the last value of a variable in the text of an `.env` file.
-fn value_in(text: &str, name: &str) -> Option<String> {
-    text.lines().rev().find_map(|line| {
-        let line = line.trim_start().trim_start_matches("export ");
-        let value = line
-            .strip_prefix(name)?
-            .trim_start()
-            .strip_prefix(['=', ':'])?;
-        let value = value.split(" #").next()?.trim();
-        Some(value.trim_matches(['"', '\'']).to_owned())
-    })
+/// A value, such as a certificate, goes on until a line looks like the next variable.
+fn listed_value(listed: &str, name: &str) -> Option<String> {
+    let mut lines = listed.lines();
+    let first = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
+    let all: Vec<_> = [first]
+        .into_iter()
+        .chain(lines.take_while(|line| !line.contains('=')))
+        .collect();
+    Some(all.join("\n"))
 }

@@ -10,6 +10,7 @@ use std::{
 use catalog::Timestamp;
 use discovery::docker::{
     choice::FILES,
+    compose::SERVICE,
     project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
 };
 use docker::{ContainerMount, ContainerState, Description, HealthState};
@@ -21,9 +22,6 @@ use crate::project::{
     storage::{Place, Usage},
     targets,
 };
-
-/// Compose's label with the name of a container's service.
-pub(crate) const SERVICE: &str = "com.docker.compose.service";
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]

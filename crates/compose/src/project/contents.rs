@@ -11,23 +11,11 @@ use std::{
 
 use catalog::Timestamp;
 use discovery::docker::project::is_system_path;
+use fleet::files::tree::{is_incidental, is_placeholder};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::project::storage::{Contents, Files};
 
-/// Files by which version control keeps an empty directory.
-const PLACEHOLDERS: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
-/// Entries that a file system, a tool or this command writes beside the files of a service.
-const BY_PRODUCTS: [&str; 8] = [
-    ".env",
-    ".git",
-    "__pycache__",
-    "compose.override.yaml",
-    "compose.sidecar.yaml",
-    "docker-compose.override.yml",
-    "lost+found",
-    "node_modules",
-];
 /// Maximum number of entries that are read. A larger volume counts as filled.
 const ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
@@ -99,8 +87,7 @@ fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Resu
             for entry in path.read_dir()?.take(room) {
                 let entry = entry?.path();
                 room -= 1;
-                if !is_placeholder(&entry) && !BY_PRODUCTS.iter().any(|name| entry.ends_with(name))
-                {
+                if !is_incidental(&entry) {
                     open.push(entry);
                 }
             }
@@ -149,10 +136,6 @@ fn start_of(path: &Path) -> Vec<u8> {
     let mut start = Vec::new();
     let _ = File::open(path).and_then(|file| file.take(512).read_to_end(&mut start));
     start
-}
-
-fn is_placeholder(path: &Path) -> bool {
-    PLACEHOLDERS.iter().any(|name| path.ends_with(name))
 }
 
 #[cfg(test)]

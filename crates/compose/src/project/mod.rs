@@ -32,6 +32,9 @@ use self::{
     storage::{Contents, Place, Survey},
 };
 
+/// A checksum of a service's secrets, configs and mounted files, as `sidecar up` has sent them.
+pub(crate) const FILES_LABEL: &str = "SidecarFiles";
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Project {
@@ -39,6 +42,11 @@ pub struct Project {
     pub services: BTreeMap<String, ComposeService>,
     pub(crate) networks: BTreeMap<String, Network>,
     volumes: Volumes,
+    secrets: Value,
+    configs: Value,
+    /// The text from which it was parsed.
+    #[serde(skip)]
+    pub(crate) document: String,
     /// What this host has in the places of its services.
     #[serde(skip)]
     pub(crate) survey: Survey,
@@ -55,7 +63,12 @@ pub struct ComposeService {
     pub container_name: Option<String>,
     pub hostname: Option<String>,
     pub labels: Map<String, Value>,
+    /// The labels of `sidecar up`, which only the override file has.
+    #[serde(skip)]
+    pub(crate) added_labels: Map<String, Value>,
     pub environment: Map<String, Value>,
+    secrets: Vec<Value>,
+    configs: Vec<Value>,
     pub networks: BTreeMap<String, Copied<Attachment>>,
     pub depends_on: BTreeMap<String, Copied<Dependency>>,
     pub profiles: Vec<String>,
@@ -93,6 +106,7 @@ impl Project {
         {
             mount.locate(&project.volumes);
         }
+        project.document = document.to_owned();
         Ok(project)
     }
 
@@ -288,6 +302,35 @@ impl Project {
 
     pub(crate) fn contents(&self, mount: &Mount) -> Contents {
         self.survey.of(mount.place.as_ref())
+    }
+
+    /// The secrets and configs of a service, as the project declares them.
+    pub(crate) fn grants<'a>(
+        &'a self,
+        service: &'a ComposeService,
+    ) -> impl Iterator<Item = &'a Value> {
+        let kinds = [
+            (&service.secrets, &self.secrets),
+            (&service.configs, &self.configs),
+        ];
+        kinds.into_iter().flat_map(|(grants, declared)| {
+            grants
+                .iter()
+                .filter_map(|grant| declared.get(grant["source"].as_str()?))
+        })
+    }
+
+    pub(crate) fn has_driver(&self, mount: &Mount) -> bool {
+        self.volumes
+            .get(&mount.source)
+            .is_some_and(Volume::has_driver)
+    }
+
+    /// Whether a service may end with success, as one that fills a bucket does.
+    pub fn may_end(&self, name: &str) -> bool {
+        self.services
+            .get(name)
+            .is_some_and(|service| !service.runs_forever() && self.ports(name).is_empty())
     }
 
     /// Whether any service mounts a place.

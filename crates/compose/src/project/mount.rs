@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::project::{
     contents::{may_hold_data, resolved},
-    sections::Volumes,
+    sections::{Volumes, unescaped},
     storage::{Place, Usage},
 };
 
@@ -35,7 +35,7 @@ pub struct Mount {
 impl Mount {
     /// Finds its place. `volumes` are those of the project.
     pub(crate) fn locate(&mut self, volumes: &Volumes) {
-        let path = PathBuf::from(self.source.replace("$$", "$"));
+        let path = PathBuf::from(unescaped(&self.source));
         (self.place, self.holds_data) = match &*self.kind {
             "volume" if self.is_anonymous() => (None, !is_scratch_path(&self.target)),
             "volume" => {

@@ -11,6 +11,11 @@ use serde::{
 };
 use serde_json::{Map, Value};
 
+/// Compose prints a dollar sign as `$$`.
+pub(crate) fn unescaped(text: &str) -> String {
+    text.replace("$$", "$")
+}
+
 /// Settings of which some are read, while the override file repeats all, also those of a later Compose.
 #[derive(Debug, Default)]
 pub struct Copied<T> {
@@ -182,7 +187,6 @@ pub(crate) struct Hook {
 
 impl Hook {
     pub(crate) fn exec(&self) -> Exec {
-        let unescaped = |text: &str| text.replace("$$", "$");
         let words = self.command.iter().flatten();
         let variables = self
             .environment
@@ -257,6 +261,11 @@ struct DriverOptions {
 pub(crate) type Volumes = HashMap<String, Volume>;
 
 impl Volume {
+    /// Whether its files may be anywhere but in the engine's directory.
+    pub(crate) fn has_driver(&self) -> bool {
+        self.is_remote() || !self.driver_opts.file_system.is_empty()
+    }
+
     /// Whether all hosts see the same files in it.
     pub(crate) fn is_remote(&self) -> bool {
         !matches!(self.driver.as_deref(), None | Some("local"))

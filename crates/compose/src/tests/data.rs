@@ -78,6 +78,7 @@ fn move_needs_the_data_of_every_mount() {
         ..DataService::default()
     };
     cluster.inventories.hosts.push(Inventory {
+        chosen: Vec::new(),
         host: "there".into(),
         services: vec![stopped],
         volumes: Vec::new(),

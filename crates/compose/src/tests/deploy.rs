@@ -412,3 +412,23 @@ fn mode_http_is_a_label_that_yields_to_the_users_own() {
     assert_eq!(has_label, [true, false, false]);
     assert_eq!(Choice::of_file(&file).unwrap().http, plan.choice.http);
 }
+
+#[test]
+fn part_has_only_the_steps_of_its_services_and_its_stage() {
+    use fleet::messages::{Order, Stage};
+    let steps = |stage, subject: &str| {
+        let mut host = Host::new(shop(), "admin-1 api-1 db-1");
+        host.changes.part = Some(Order {
+            stage,
+            subjects: vec![subject.into()],
+            ..Order::default()
+        });
+        host.steps("api-1")
+    };
+    assert_eq!(steps(Stage::Release, "api"), "swap api");
+    assert_eq!(steps(Stage::Release, "migrate"), "run migrate");
+    assert_eq!(steps(Stage::Release, "admin"), "");
+    assert_eq!(steps(Stage::Release, "cache"), "start cache, check cache");
+    assert_eq!(steps(Stage::Start, "cache"), "start cache");
+    assert_eq!(steps(Stage::Check, "cache"), "check cache");
+}

@@ -10,9 +10,12 @@ use problem::Problem;
 
 /// Our label that replaces the name of the project.
 pub(super) const OWN_PROJECT: &str = "SidecarProject";
-pub(super) const PROJECT: &str = "com.docker.compose.project";
+/// Name of the project.
+pub const PROJECT: &str = "com.docker.compose.project";
 /// Name of the service in the Compose file.
-pub(super) const SERVICE: &str = "com.docker.compose.service";
+pub const SERVICE: &str = "com.docker.compose.service";
+/// The directory of the first Compose file.
+pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
 /// Entries such as `migrate:service_completed_successfully:false`, with commas between them.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 /// Only containers have this label. They also inherit the project from an image that Compose has built.

@@ -26,6 +26,9 @@ pub struct Inventory {
     pub services: Vec<DataService>,
     /// On a host without a choice, the names of the volumes that Compose has created.
     pub volumes: Vec<String>,
+    /// The services that the host's choice runs, including those that have ended.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub chosen: Vec<String>,
 }
 
 /// Returns the inventory of a project, without the name of the host.
@@ -54,9 +57,9 @@ pub async fn take(
     }
     let choices = client.volumes(&[Filter::Label(choice::LABEL)]).await?;
     if let Some(stored) = StoredChoice::latest(&choices).remove(project) {
-        inventory
-            .services
-            .extend(stored.body.unwrap_or_default().data);
+        let body = stored.body.unwrap_or_default();
+        inventory.services.extend(body.data);
+        inventory.chosen = body.local.into_iter().take(ENTRIES_MAX).collect();
     } else {
         let volumes = client.volumes(&[Filter::Label(&label)]).await?;
         let names = volumes.into_iter().map(|volume| volume.name);

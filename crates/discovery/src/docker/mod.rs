@@ -20,7 +20,7 @@
 mod bridges;
 pub mod choice;
 mod clients;
-mod compose;
+pub mod compose;
 mod control_groups;
 mod correction;
 mod diagnose;

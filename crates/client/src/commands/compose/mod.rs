@@ -15,6 +15,7 @@ use compose::{
     override_file::coverage,
     programs::files::Selection,
 };
+use fleet::{files::directory::Event, messages::Fault};
 use host::text::some_of;
 use problem::Problem;
 
@@ -59,25 +60,37 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         files,
         project,
         target,
+        ..
     } = &facts.source;
     let mut plan = facts.plan(&options.project, false)?;
     let provide_image = async { Ok(image::provide(docker).await?) };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let decisions = facts.commit(&plan, draft).await?;
+    // The labels in the file stand for the new files, and plain Compose would not put them in place.
+    if let Some(mut sent) = facts.source.sent.clone() {
+        sent.follow(Event::Start, None).map_err(Fault::from)?;
+    }
     let is_passed = coverage::is_passed(target, files, &plan.previous, plan.containers);
     // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
-    let seen = compose.read(&options.project.file).await.ok();
+    let seen = compose
+        .read(if options.project.file.is_empty() {
+            files.flagged()
+        } else {
+            &options.project.file
+        })
+        .await
+        .ok();
     let seen = seen.as_ref().unwrap_or(project);
     let displacement = files.displacement(target);
-    let is_read = displacement.is_none() && coverage::is_read(seen, &meant.project);
+    let is_read = displacement.is_none() && coverage::is_read(seen, &meant);
     warn(displacement.clone());
     warn(coverage::unnamed_in_profiles(&plan));
     if compose.hashes_dependencies {
-        plan.foresee_dependents(&meant.project);
+        plan.foresee_dependents(&meant);
     }
 
     output.table(&report::table(&plan))?;
-    output.lines(&report::notes(&plan))?;
+    output.lines(&report::notes(&plan, &facts.source.command_line()))?;
     output.lines(&decisions)?;
     output.lines(&report::next_steps(&plan, target, files, compose, is_read))?;
     let mut services = project.services.keys();
@@ -113,6 +126,7 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Failure>
         files,
         project,
         target,
+        ..
     } = source;
     let store = Store::open(docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());

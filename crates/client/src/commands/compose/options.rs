@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 
 use clap::Args;
 use compose::{plan::choice::Choice, project::Project};
+use fleet::messages::Order;
 use host::text::suggest::similar;
 
 use crate::{
@@ -28,7 +29,7 @@ pub(in crate::commands) struct ProjectOptions {
     pub(super) force: bool,
     /// Replace outdated stand-ins, as after an upgrade; this ends their open connections.
     #[arg(long)]
-    pub(super) renew_stand_ins: bool,
+    pub(in crate::commands) renew_stand_ins: bool,
     /// Compose file, as for docker compose.
     #[arg(short, long, value_name = "FILE")]
     pub(super) file: Vec<PathBuf>,
@@ -43,12 +44,15 @@ pub(in crate::commands) struct ProjectOptions {
     profile: Vec<String>,
     #[command(flatten)]
     pub(super) connection: Connection,
+    /// Takes the place of the services if `sidecar up` runs the command.
+    #[arg(skip)]
+    pub(in crate::commands) order: Option<Order>,
 }
 
 impl ProjectOptions {
     /// Whether the call repeats the last choice.
     pub(in crate::commands) fn is_repetition(&self) -> bool {
-        self.services.is_empty() && !self.none
+        self.services.is_empty() && !self.none && self.order.is_none()
     }
 
     /// Returns the services that the user wants on this host.
@@ -57,6 +61,15 @@ impl ProjectOptions {
         project: &Project,
         previous: Option<&Choice>,
     ) -> Result<BTreeSet<String>, Failure> {
+        if let Some(order) = &self.order {
+            // The planner reports unknown names, with their lines.
+            return Ok(order
+                .services
+                .iter()
+                .filter(|name| project.services.contains_key(*name))
+                .cloned()
+                .collect());
+        }
         if !self.is_repetition() {
             return self
                 .services

@@ -1,25 +1,37 @@
 //! The steps from the user's files to the override file, in their order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
 
 use api::schema::{EngineIdentity, Inventories, StandInDirectory};
 use compose::{
     data::guards,
+    deploy::engine::DockerEngine,
     engine::{
         self,
         store::{self, Store},
         volumes,
     },
     override_file::{self, addresses::Addresses, coverage},
-    plan::{ClusterFacts, Plan, choice::Choice, objection::Objection},
+    plan::{
+        ClusterFacts, Plan,
+        choice::Choice,
+        objection::{Code, Objection},
+    },
     programs::{
-        Compose, Validated,
+        Compose,
         files::{Files, OverrideFile},
     },
     project::{Project, container::LocalContainer},
 };
 use discovery::SourceName;
 use docker::{DockerClient, EngineKind};
+use fleet::{
+    files::{directory::Directory, manifest::Manifest},
+    messages::Fault,
+};
 use host::files::draft::Draft;
 use problem::{Finding, Problem};
 
@@ -37,6 +49,14 @@ pub(in crate::commands) struct Source {
     pub(in crate::commands) files: Files,
     pub(in crate::commands) project: Project,
     pub(in crate::commands) target: OverrideFile,
+    /// The directory, if `sidecar up` has sent the project.
+    pub(in crate::commands) sent: Option<Directory>,
+}
+
+/// What speaks against a plan.
+pub(in crate::commands) struct Review {
+    pub(in crate::commands) objections: Vec<Objection>,
+    pub(in crate::commands) warnings: Vec<Problem>,
 }
 
 /// All that a plan is made of.
@@ -57,18 +77,86 @@ pub(in crate::commands) struct Facts {
 
 impl Source {
     pub(in crate::commands) async fn find(options: &ProjectOptions) -> Result<Self, Failure> {
+        // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
+        let mut of_up = Directory::open(Path::new("."))
+            .map_err(Fault::from)?
+            .record
+            .manifest;
+        if !options.file.is_empty()
+            || options
+                .project_name
+                .as_ref()
+                .is_some_and(|name| *name != of_up.project)
+        {
+            of_up = Manifest::default();
+        }
+        let or_of_up = |flagged: &[PathBuf], recorded: &[String]| {
+            if flagged.is_empty() {
+                recorded.iter().map(PathBuf::from).collect()
+            } else {
+                flagged.to_vec()
+            }
+        };
+        let name = options
+            .project_name
+            .as_deref()
+            .or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
         let (compose, variables) =
-            Compose::find(options.project_name.as_deref(), &options.env_file).await?;
-        let files = Files::find(&options.file, &variables)?;
-        let project = compose.read(&files.of_user).await?;
+            Compose::find(name, &or_of_up(&options.env_file, &of_up.env_files)).await?;
+        let files = Files::find(&or_of_up(&options.file, &of_up.files), &variables)?;
+        let mut project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
+        let sent = Directory::around(&files.absolute_directory()).map_err(Fault::from)?;
+        let sent = sent.filter(|sent| sent.record.manifest.project == project.name);
+        if let Some(sent) = &sent {
+            let directory = files.absolute_directory();
+            // Compose also reads the `.env` beside the first file.
+            let variables = if directory == sent.root {
+                variables
+            } else {
+                compose.variables(&directory).await
+            };
+            project.add_labels(sent, &variables);
+        }
         Ok(Self {
             docker: engine::docker(),
             compose,
             files,
             project,
             target,
+            sent,
         })
+    }
+
+    /// The engine, and Compose with this override file.
+    pub(in crate::commands) fn engine(&self, file: &Path) -> DockerEngine {
+        let mut engine = DockerEngine::new(
+            &self.docker,
+            &self.compose,
+            &self.project.name,
+            &self.files.with(file),
+        );
+        engine.sent_to = self.sent.as_ref().map(|sent| sent.root.clone());
+        engine
+    }
+
+    /// The beginning of a command of Compose that reads the override file.
+    pub(in crate::commands) fn command_line(&self) -> String {
+        let flagged = if self.files.needs_flag(&self.target) {
+            self.files.with(&self.target.path)
+        } else {
+            Vec::new()
+        };
+        self.compose.command_line(&flagged)
+    }
+
+    /// The services of which a move has left an unfinished copy here.
+    pub(in crate::commands) fn copied(&self) -> Vec<&str> {
+        self.sent
+            .iter()
+            .flat_map(|sent| &sent.record.copies)
+            .map(|[service, _]| service.as_str())
+            .collect()
     }
 }
 
@@ -84,6 +172,7 @@ impl Facts {
             files,
             project,
             target,
+            ..
         } = &mut source;
         require_own_engine(docker, options).await?;
         // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
@@ -108,13 +197,27 @@ impl Facts {
         let (containers, store) = engine?;
         // A filter in front of the socket may refuse this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
-        if last.is_none_or(|last| !services.is_subset(&last.services)) {
+        let has_instance = |name: &str| {
+            cluster
+                .instances
+                .iter()
+                .any(|instance| instance.name == project.qualified(name) && !instance.is_removed())
+        };
+        let may_have_finished = project.services.iter().any(|(name, service)| {
+            service.profiles.is_empty()
+                && !services.contains(name)
+                && !project.is_job(name)
+                && project.may_end(name)
+                && !has_instance(name)
+        });
+        if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
             cluster.inventories = agent.inventories(&project.name).await?.unwrap_or_default();
         }
         engine::describe_networks(docker, project).await;
         let directory = engine::host_path(docker, &directory).await?;
         warn(volumes::find_data(docker, project, &services, last, &containers).await?);
         let profiles = options.profiles(last);
+        compose.profiles.clone_from(&profiles);
         let active = compose.active(project, files, &profiles).await;
         let kept_tools = coverage::switch_on(project, &active, &services, last, &containers);
         Ok(Self {
@@ -138,6 +241,41 @@ impl Facts {
         options: &ProjectOptions,
         removes_orphans: bool,
     ) -> Result<Plan<'_>, Failure> {
+        let (
+            mut plan,
+            Review {
+                mut objections,
+                warnings,
+            },
+        ) = self.review(options, removes_orphans)?;
+        if let Some(order) = &options.order {
+            // `sidecar up` has judged the end of the run, and has printed the warnings. These belong to the time between.
+            let is_passing = |objection: &Objection| {
+                objection.id.code == Code::Separation
+                    && !options.force
+                    && !plan.previous.has_overruled(&objection.id)
+            };
+            objections.retain(|objection| {
+                !is_passing(objection) && !order.moving.contains(&objection.problem.subject)
+            });
+            weigh_objections(&mut plan, objections, options)?;
+        } else {
+            warn(plan.previous.change_of_files(&plan.choice.files));
+            warn(warnings);
+            weigh_objections(&mut plan, objections, options)?;
+            warn(plan.doubts());
+        }
+        plan.remember_usages();
+        plan.renew_stand_ins(options.renew_stand_ins);
+        Ok(plan)
+    }
+
+    /// Gives each service its role, and prints nothing.
+    pub(in crate::commands) fn review(
+        &self,
+        options: &ProjectOptions,
+        removes_orphans: bool,
+    ) -> Result<(Plan<'_>, Review), Failure> {
         let Source {
             files,
             project,
@@ -154,6 +292,8 @@ impl Facts {
         );
         plan.check_links()?;
         plan.check_ingresses()?;
+        plan.choice.directory = files.absolute_directory().to_str().map(str::to_owned);
+        plan.choice.files = files.names();
         plan.choice.http.clone_from(&self.http);
         if !options.clears_http() {
             plan.inherit_modes();
@@ -173,23 +313,32 @@ impl Facts {
         }
         let mut planned = containers.clone();
         let strays = planned.extract_if(.., |container| coverage::is_stray(&plan, container));
-        warn(strays.map(|stray| coverage::stray_warning(&plan, &stray)));
+        let mut warnings: Vec<_> = strays
+            .map(|stray| coverage::stray_warning(&plan, &stray))
+            .collect();
         planned.retain(|container| {
             !removes_orphans || project.services.contains_key(&container.service)
         });
-        warn(coverage::other_projects(&plan));
-        weigh_objections(&mut plan, &planned, options.force)?;
-        warn(plan.doubts());
-        plan.remember_usages();
-        plan.renew_stand_ins(options.renew_stand_ins);
-        Ok(plan)
+        warnings.extend(coverage::other_projects(&plan));
+        let (mut objections, copied) = (guards::objections(&plan, &planned), self.source.copied());
+        objections.retain(|objection| {
+            objection.id.code != Code::AbandonedData
+                || !copied.contains(&&*objection.problem.subject)
+        });
+        Ok((
+            plan,
+            Review {
+                objections,
+                warnings,
+            },
+        ))
     }
 
     /// Decides which containers keep their settings, and writes the file under a temporary name.
     pub(in crate::commands) async fn draft(
         &self,
         plan: &mut Plan<'_>,
-    ) -> Result<(Draft, Validated), Failure> {
+    ) -> Result<(Draft, Project), Failure> {
         let kept = override_file::render(plan, &self.directory);
         let checked = self.checked_draft(&kept).await?;
         if !self.containers.is_empty() {
@@ -208,7 +357,7 @@ impl Facts {
     }
 
     /// Writes the text under a temporary name, and has Compose read the project with it.
-    async fn checked_draft(&self, text: &str) -> Result<(Draft, Validated), compose::Failure> {
+    async fn checked_draft(&self, text: &str) -> Result<(Draft, Project), compose::Failure> {
         let Source {
             compose,
             files,
@@ -263,13 +412,14 @@ pub(in crate::commands) fn warn_if_failed(outcome: Result<(), compose::Failure>)
 /// Prints the new objections. They end the command, unless the user insists.
 fn weigh_objections(
     plan: &mut Plan<'_>,
-    containers: &[LocalContainer],
-    is_forced: bool,
+    objections: Vec<Objection>,
+    options: &ProjectOptions,
 ) -> Result<(), Failure> {
-    let objections = guards::objections(plan, containers);
+    let is_forced = options.force;
     let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
     let new = Vec::from_iter(objections.iter().filter(is_new));
-    for objection in &new {
+    // `sidecar up` has printed those that it overrules.
+    for objection in new.iter().filter(|_| !is_forced || options.order.is_none()) {
         let problem = objection.problem.clone();
         let finding = if is_forced {
             // The user has decided, and a remedy would read like a refusal.

@@ -46,11 +46,11 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
     table
 }
 
-/// Names the effects that a user would not expect.
-pub(in crate::commands) fn notes(plan: &Plan<'_>) -> Vec<String> {
+/// Names the effects that a user would not expect. `compose` is the beginning of a command of Compose.
+pub(in crate::commands) fn notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let mut notes = vec![String::new()];
     for name in plan.local.iter().filter(|name| plan.is_active(name)) {
-        notes.extend(notes_on_local(plan, name));
+        notes.extend(notes_on_local(plan, name, compose));
     }
     for name in plan
         .project
@@ -90,10 +90,8 @@ pub(in crate::commands) fn notes(plan: &Plan<'_>) -> Vec<String> {
     for (name, stand_in) in &plan.choice.stand_ins {
         let service = &plan.project.services[name];
         let is_missing = plan.elsewhere(name).next().is_none();
-        if service.is_hidden() {
-            notes.push(format!(
-                "{name} has the label SidecarDiscover=false, so no other host reaches it."
-            ));
+        if let Some(note) = note_on_hidden(plan, name) {
+            notes.push(note);
         } else if !stand_in.is_active {
             notes.push(format!("{name} is in a profile. Name it to run it here, or repeat this command once another host runs it."));
         } else if is_missing && stand_in.has_check {
@@ -133,6 +131,52 @@ pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
         .chain(notes_on_homes(plan))
         .chain(notes_on_recreation(plan));
     notes.map(|note| printable_message(&note)).collect()
+}
+
+/// Those that still hold when `sidecar up` has released all hosts.
+pub(in crate::commands) fn notes_for_up(plan: &Plan<'_>) -> Vec<String> {
+    let new_ingresses = plan.local.iter().filter(|name| gets_ingress(plan, name));
+    let mut notes: Vec<_> = new_ingresses
+        .filter_map(|name| plan.note_on_ingress(name))
+        .collect();
+    notes.extend(note_on_outdated_stand_ins(plan));
+    notes.extend(notes_on_recreation(plan));
+    notes.extend(
+        plan.local
+            .iter()
+            .filter_map(|name| note_on_empty_home(plan, name)),
+    );
+    if plan.choice.services != plan.previous.services {
+        notes.extend(notes_on_sources(plan));
+        notes.extend(differences::notes(plan));
+        notes.extend(
+            plan.choice
+                .stand_ins
+                .keys()
+                .filter_map(|name| note_on_hidden(plan, name)),
+        );
+    }
+    notes
+}
+
+fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
+    plan.project.services[name].is_hidden().then(|| {
+        format!("{name} has the label SidecarDiscover=false, so no other host reaches it.")
+    })
+}
+
+fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<String> {
+    plan.home(name)
+        .filter(|home| home.host == plan.cluster.hostname)?;
+    let mount = plan.empty_mount(name)?.title();
+    let effect = if plan.has_files(name) {
+        ""
+    } else {
+        " It starts empty."
+    };
+    Some(format!(
+        "Warning: this host is the home of {name}, but {mount} has no data.{effect}"
+    ))
 }
 
 fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
@@ -267,17 +311,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
             continue;
         }
         if plan.local.contains(name.as_str()) {
-            notes.extend(plan.empty_mount(name).map(|mount| {
-                let effect = if plan.has_files(name) {
-                    ""
-                } else {
-                    " It starts empty."
-                };
-                format!(
-                    "Warning: this host is the home of {name}, but {} has no data.{effect}",
-                    mount.title()
-                )
-            }));
+            notes.extend(note_on_empty_home(plan, name));
         } else {
             notes.push(format!(
                 "The home of {name} is still this host, so its callers reach no instance. Add it to `sidecar compose` on its new host."
@@ -301,12 +335,12 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
     notes
 }
 
-fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
+fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     let service = &plan.project.services[name];
     let mut notes = Vec::new();
     if plan.takes_lock(name) {
         notes.push(format!(
-            "{name} is a job: it runs on each host that needs it, on one at a time. If it waits or does not start, see `docker compose logs {}`.",
+            "{name} is a job: it runs on each host that needs it, on one at a time. If it waits or does not start, see `{compose} logs {}`.",
             plan.lock_of(name)
         ));
     } else if plan.project.is_job(name) {
@@ -391,15 +425,10 @@ pub(super) fn after_removal(
     if files.is_listed(target) {
         lines.push("Remove it from COMPOSE_FILE too.".to_owned());
     }
-    let flagged = if files.selection == Selection::Flags {
-        &files.of_user[..]
-    } else {
-        &[]
-    };
     lines.push("To run ALL services here, without the data of other hosts:".to_owned());
     lines.push(format!(
         "  {} up -d --remove-orphans",
-        compose.command_line(flagged)
+        compose.command_line(files.flagged())
     ));
     lines
 }

@@ -34,23 +34,6 @@ pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
         );
         warnings.push(Problem::warning("compose", what).fix("add --remove-orphans"));
     }
-    let unplaced = release.plan.unplaced();
-    if !unplaced.is_empty() {
-        let what = format!("no host runs {}", some_of(&unplaced, NAMED_MAX));
-        let all = release
-            .plan
-            .choice
-            .services
-            .iter()
-            .map(String::as_str)
-            .chain(unplaced);
-        let command = format!("sidecar deploy {}", Vec::from_iter(all).join(" "));
-        warnings.push(
-            Problem::warning("compose", what)
-                .fix("unless another host is about to, add it here")
-                .run(command),
-        );
-    }
     let mut uncovered = release.plan.containers.to_vec();
     uncovered.retain(|container| {
         container.is_up() && container.is_uncovered() && changes.outdated.contains(&container.id)
@@ -66,6 +49,28 @@ pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
         );
     }
     warnings
+}
+
+/// `command` is this one with its flags.
+pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> {
+    let unplaced = Some(release.plan.unplaced()).filter(|names| !names.is_empty())?;
+    let problem = Problem::warning(
+        "compose",
+        format!("no host runs {}", some_of(&unplaced, NAMED_MAX)),
+    );
+    let all: Vec<_> = release
+        .plan
+        .choice
+        .services
+        .iter()
+        .map(String::as_str)
+        .chain(unplaced)
+        .collect();
+    Some(
+        problem
+            .fix("unless another host is about to, add it here")
+            .run(format!("{command} {}", all.join(" "))),
+    )
 }
 
 /// `up api` leaves the other services alone, so a user may expect the same of `deploy api`.

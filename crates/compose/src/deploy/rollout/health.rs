@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use docker::HealthState;
+use docker::{ContainerState, HealthState};
 use host::text::values::print_duration;
 use problem::Problem;
 use tokio::time::{Instant, timeout};
@@ -18,7 +18,7 @@ use crate::{
         ports,
         release::services_of,
     },
-    project::container::LocalContainer,
+    project::{ComposeService, container::LocalContainer},
 };
 
 /// Time for a container without a `healthcheck` to become healthy.
@@ -179,12 +179,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 _ if is_successor => Some(Fault::Final(reason)),
                 Patience::Restarts if container.is_running => Some(Fault::Pending(reason)),
                 Patience::Restarts
-                    if container.has_succeeded() && self.release.may_end(&container.service) =>
+                    if container.has_succeeded()
+                        && self.release.plan.project.may_end(&container.service) =>
                 {
                     None
                 }
                 _ => Some(Fault::Final(reason)),
             };
+        }
+        if container.status == ContainerState::Paused {
+            return Some(Fault::Pending("it is paused".to_owned()));
         }
         match container.health {
             HealthState::Unhealthy => {
@@ -345,7 +349,19 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Shows the end of a failed container's log, and returns the failure.
     pub(super) async fn blame(&self, container: &LocalContainer, reason: &str) -> Failure {
-        let log = self.engine.last_lines(&container.id).await;
+        let mut log = self.engine.last_lines(&container.id).await;
+        // This output ends in the log of a pipeline, which more people read than that of a host.
+        for secret in self
+            .release
+            .project
+            .services
+            .values()
+            .flat_map(ComposeService::secret_values)
+        {
+            for line in &mut log {
+                *line = line.replace(&secret, "***");
+            }
+        }
         self.end(Ending::Failed);
         self.rollout.progress.show_log(&container.name, &log);
         let problem =

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use docker::ContainerState;
+use fleet::files::directory::Event;
 use tokio::time::Instant;
 
 use super::task::{LOOK_INTERVAL, Task};
@@ -28,8 +29,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.begin(job, "run");
         let ended = self.await_end(job).await?;
         let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
-            return Ok(());
+            return self.engine.change_files(&[job], Event::Success);
         };
+        // The old containers may mount them too.
+        self.tolerate(self.engine.change_files(&[job], Event::Rollback));
         let mut failure = self
             .blame(
                 failed,

@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use fleet::files::directory::Event;
 use futures_util::future::join_all;
 
 use self::{health::Patience, task::Task};
@@ -114,6 +115,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// A container that cannot start has the exit code of one that fails later.
     async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Failure> {
+        self.engine.change_files(services, Event::Start)?;
         let started = self.engine.up(services, existing).await;
         started.map_err(|failure| failure.with_kind(FailureKind::Unhealthy))
     }

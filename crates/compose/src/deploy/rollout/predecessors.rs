@@ -2,6 +2,8 @@
 
 use std::cell::RefMut;
 
+use fleet::{files::directory::Event, messages::Stage};
+
 use super::task::Task;
 use crate::{
     Failure,
@@ -148,6 +150,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Records that these services have passed with these containers, and says what their ports leave in doubt.
     pub(super) fn accept(&self, services: &[&str], containers: &[LocalContainer]) {
         self.end(Ending::Done);
+        self.tolerate(self.engine.change_files(services, Event::Success));
         for name in services {
             self.record().unfinished.remove(*name);
             let Some(container) = containers
@@ -216,6 +219,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// After all steps, the other entries are those of services that have left this host.
     pub(super) fn close_record(&self) {
+        if self
+            .rollout
+            .changes
+            .borrow()
+            .part
+            .as_ref()
+            .is_some_and(|part| part.stage != Stage::Remove)
+        {
+            return;
+        }
         let mut record = self.record();
         record.unfinished.clear();
         record

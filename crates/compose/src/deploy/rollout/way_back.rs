@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use fleet::files::directory::Event;
 use futures_util::future::join_all;
 
 use super::{health::Patience, task::Task};
@@ -189,6 +190,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .into_iter()
             .partition(|new| !starts_first || is_in_the_way(new, &old));
         self.discard(&in_the_way).await?;
+        self.tolerate(self.engine.change_files(services, Event::Rollback));
         self.restore(&old).await?;
         self.discard(&beside).await?;
         self.record()

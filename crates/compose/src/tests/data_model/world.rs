@@ -479,6 +479,7 @@ impl World {
             }
         }
         Inventory {
+            chosen: Vec::new(),
             host: name.into(),
             services,
             volumes,

@@ -389,6 +389,10 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
+    fn change_files(&self, _: &[&str], _: fleet::files::directory::Event) -> Result<(), Failure> {
+        Ok(())
+    }
+
     async fn store(&self, record: &Record) -> Result<(), Failure> {
         self.call("store").await?.record = record.clone();
         Ok(())

@@ -7,8 +7,10 @@ use std::{
     process::Command,
 };
 
+#[cfg(target_os = "linux")]
 use problem::Code;
 
+#[cfg(target_os = "linux")]
 use crate::{api_client::agent::Agent, terminal::output::tell};
 
 /// Git's own abbreviation depends on the clone.
@@ -17,7 +19,7 @@ const COMMIT_DIGITS: usize = 8;
 const NO_GROUP: u32 = 65_534;
 
 /// Returns the commit of the checkout that contains a directory, with `-dirty` if tracked files have changes. Blocks.
-pub(in crate::commands) fn of_directory(directory: &Path) -> Option<String> {
+pub(super) fn of_directory(directory: &Path) -> Option<String> {
     // The parent of a bare file name is empty.
     let directory = &Path::new(".").join(directory);
     let head = git(directory, &["rev-parse", "--verify", "HEAD"])?;
@@ -30,7 +32,8 @@ pub(in crate::commands) fn of_directory(directory: &Path) -> Option<String> {
 }
 
 /// Tells the agent that its host has deployed a project. The release is complete without that.
-pub(in crate::commands) async fn note(agent: &Agent, project: &str, commit: Option<&str>) {
+#[cfg(target_os = "linux")]
+pub(super) async fn note(agent: &Agent, project: &str, commit: Option<&str>) {
     match agent.note_deploy(project, commit).await {
         // An older agent lacks the path.
         Err(failure) if failure.problem.code != Some(Code::NotFound) => {

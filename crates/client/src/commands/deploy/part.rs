@@ -1,0 +1,194 @@
+//! `deploy` as a session of `sidecar up` runs it. The order and the answers are frames, and the output goes to standard error.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, FromArgMatches as _};
+use compose::{
+    deploy::release::Release,
+    engine::image,
+    plan::{Plan, objection::Code},
+    up::{outline, preview},
+};
+use fleet::{
+    messages::{Fault, Order, Request, Survey},
+    transport::frames::Frame,
+};
+use problem::Problem;
+
+use super::{
+    phases::{self, Options},
+    progress::Printer,
+    report,
+    signals::{Interruption, interruptible},
+};
+use crate::{
+    commands::compose::{
+        preparation::{Facts, Source},
+        report as choice_report,
+    },
+    terminal::{Exit, Failure, Output},
+};
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct PartOptions {
+    /// The scratch directory of a check.
+    scratch: Option<PathBuf>,
+}
+
+pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Failure> {
+    let order: Order = Frame::read(&mut io::stdin())
+        .map_err(Fault::from)?
+        .message()?;
+    let mut output = Output::stderr();
+    let (progress, interruption) = (Printer::new(&mut output), Interruption::default());
+    let task = async {
+        let mut options = options_of(order)?;
+        match &part.scratch {
+            Some(scratch) => check(scratch, &options, &progress).await,
+            None => {
+                options.release.recreate.clear();
+                phases::deploy(&options, &progress, &interruption).await
+            }
+        }
+    };
+    let answer = match interruptible(Box::pin(task), &progress, &interruption).await {
+        Ok(Exit::Ok) => Frame::of(&()),
+        Ok(exit) => Frame::of_fault(
+            &Failure::new(
+                exit,
+                "not every host has confirmed that it routes to the new containers",
+            )
+            .into(),
+        ),
+        Err(failure) => Frame::of_fault(&failure.into()),
+    };
+    // The session may have ended.
+    let _ = answer.write(&mut io::stdout());
+    Ok(Exit::Ok)
+}
+
+fn options_of(order: Order) -> Result<Options, Failure> {
+    let parser = Options::augment_args(clap::Command::new("deploy")).no_binary_name(true);
+    let parsed = parser
+        .try_get_matches_from(order.flags.clone())
+        .and_then(|matches| Options::from_arg_matches(&matches));
+    let mut options = parsed.map_err(|error| Failure::usage(error.to_string()))?;
+    options.project.order = Some(order);
+    Ok(options)
+}
+
+/// Answers with a survey. If the session goes on, it provides the images, and answers with the work.
+async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Result<Exit, Failure> {
+    let mut source = Source::find(&options.project).await?;
+    let directory = source
+        .sent
+        .clone()
+        .ok_or_else(|| Failure::no("the Compose file is outside the directory of sidecar.yaml"))?;
+    if !options.release.no_build {
+        preview::check_contexts(scratch, &directory, &source.project)?;
+    }
+    let files = source.files.names();
+    let found = source.files.of_user.iter().chain(&source.files.variables);
+    let found_files = found.map(|path| path.display().to_string()).collect();
+    let mounts = preview::substitute(
+        scratch,
+        &directory,
+        &mut source.project,
+        &mut source.files,
+        &mut source.target,
+    )?;
+    let facts = Facts::gather(source, &options.project).await?;
+    phases::require_locks(&facts)?;
+    let (mut plan, mut survey) = survey(&facts, options)?;
+    let other_files = plan.previous.change_of_files(&files);
+
+    survey.problems.extend(other_files.map(|warning| {
+        warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
+    }));
+    let (draft, meant) = facts.draft(&mut plan).await?;
+    answer(&Frame::of(&Survey {
+        mounts,
+        found_files,
+        ..survey
+    }))?;
+    Frame::read(&mut io::stdin())
+        .map_err(Fault::from)?
+        .message::<Request>()?;
+
+    let release = Release {
+        plan: &plan,
+        project: &meant,
+    };
+    let engine = facts.source.engine(draft.path());
+    if !options.release.dry_run {
+        image::provide(&facts.source.docker).await?;
+    }
+    phases::provide_images(&engine, &release, &facts, options, progress).await?;
+    let mut changes = phases::survey(&engine, &release, options).await?;
+    let mut outdated = changes.outdated.clone();
+    // Each part would apply the flag anew, so the work names these containers too.
+    for container in plan
+        .containers
+        .iter()
+        .filter(|container| options.release.recreate.contains(&container.service))
+    {
+        outdated.remove(&container.id);
+    }
+    let mut work = outline::work(&release, &release.steps(&mut changes));
+    work.has_more |= facts.source.target.previous.is_none();
+    work.restarted = changes.outdated.difference(&outdated).cloned().collect();
+    work.warnings = report::warnings(&release, &changes);
+    if let Some(named) = options
+        .project
+        .order
+        .as_ref()
+        .filter(|order| !order.subjects.is_empty())
+    {
+        plan.recreated
+            .retain(|name, _| named.subjects.iter().any(|subject| subject == name));
+    }
+    work.warnings.extend(
+        choice_report::notes_for_up(&plan)
+            .into_iter()
+            .map(|note| Problem::warning("compose", note)),
+    );
+    answer(&Frame::of(&work))?;
+    Ok(Exit::Ok)
+}
+
+fn survey<'a>(
+    facts: &'a Facts,
+    Options { project, release }: &Options,
+) -> Result<(Plan<'a>, Survey), Failure> {
+    let (mut plan, mut review) = facts.review(project, release.remove_orphans)?;
+    // The planner sees to the key.
+    review.objections.retain(|objection| {
+        objection.id.code != Code::NoGossipKey && !plan.previous.has_overruled(&objection.id)
+    });
+    let mut survey = outline::survey(&plan, &facts.source.copied());
+
+    survey.problems.extend(
+        review
+            .objections
+            .into_iter()
+            .map(|objection| objection.problem),
+    );
+    survey.problems.extend(
+        review
+            .warnings
+            .into_iter()
+            .chain(plan.doubts())
+            .map(Problem::demoted),
+    );
+    plan.accept_copies();
+    plan.renew_stand_ins(project.renew_stand_ins);
+    Ok((plan, survey))
+}
+
+fn answer(frame: &Frame) -> Result<(), Fault> {
+    Ok(frame.write(&mut io::stdout())?)
+}

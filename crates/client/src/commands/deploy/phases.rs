@@ -1,0 +1,308 @@
+//! The phases of a deploy: lock, plan, images, survey and rollout.
+
+use std::{
+    cell::{Cell, RefCell},
+    os::unix::net::UnixDatagram,
+};
+
+use clap::Args;
+use compose::{
+    deploy::{
+        changes::Changes,
+        effects::{Ending, Progress as _},
+        engine::DockerEngine,
+        images::{self, Policy},
+        release::{Release, Step},
+        rollout::Rollout,
+        snapshots, survey,
+    },
+    engine::{self, image},
+};
+use host::text::some_of;
+use problem::Problem;
+use tokio::time::sleep;
+
+use super::{
+    local_agent::LocalAgent,
+    lock,
+    progress::{ONLY_TASK, Printer},
+    report,
+    signals::Interruption,
+};
+use crate::{
+    commands::{
+        commit,
+        compose::{
+            ProjectOptions,
+            preparation::{Facts, Source, warn, warn_if_failed},
+            report as choice_report,
+        },
+        release_options::ReleaseOptions,
+    },
+    terminal::{Exit, Failure},
+};
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    pub(super) project: ProjectOptions,
+    #[command(flatten)]
+    pub(super) release: ReleaseOptions,
+}
+
+impl Options {
+    fn policy(&self) -> Policy {
+        Policy {
+            builds: !self.release.no_build,
+            pulls_always: self.release.pull,
+        }
+    }
+}
+
+pub(super) async fn deploy(
+    options: &Options,
+    progress: &Printer<'_>,
+    interruption: &Interruption,
+) -> Result<Exit, Failure> {
+    let (source, _lock) = lock_project(options, progress).await?;
+    let facts = Facts::gather(source, &options.project).await?;
+    let (source, part) = (&facts.source, options.project.order.as_ref());
+    require_locks(&facts)?;
+    // The commit of a host's checkout says nothing about files that were sent into it.
+    let commit = source
+        .sent
+        .is_none()
+        .then(|| commit::of_directory(&source.files.absolute_directory()));
+    let mut plan = facts.plan(&options.project, options.release.remove_orphans)?;
+    // The next `sidecar compose` must not conclude from the new containers that the user passes the file.
+    plan.choice.was_listed = true;
+    let provide_image = async {
+        if options.release.dry_run {
+            Ok(())
+        } else {
+            Ok(image::provide(&source.docker).await?)
+        }
+    };
+    let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
+    let release = Release {
+        plan: &plan,
+        project: &meant,
+    };
+    let engine = source.engine(draft.path());
+    // For a part, `sidecar up` has done this on all hosts, and has printed the warnings.
+    if part.is_none() {
+        check_services(&release, options)?;
+        provide_images(&engine, &release, &facts, options, progress).await?;
+    }
+    let mut changes = survey(&engine, &release, options).await?;
+    changes
+        .outdated
+        .extend(part.iter().flat_map(|part| part.restarted.clone()));
+    changes.part = part.cloned();
+    let steps = release.steps(&mut changes);
+    if part.is_none() {
+        announce(&release, &changes, source, options, progress);
+    }
+    if options.release.dry_run {
+        let (built, pulled) = (
+            images::built(&release, options.policy()),
+            images::pulled(&engine, &release, options.policy()).await,
+        );
+        progress.lines(&report::plan(&release, &steps, &built, &pulled));
+        return Ok(Exit::Ok);
+    }
+    progress.lines(&facts.commit(&plan, draft).await?);
+    if source.target.previous.is_none() && source.files.needs_flag(&source.target) {
+        progress.lines(&[report::unread_file(&source.target)]);
+    }
+
+    interruption.has_begun_steps.set(true);
+    let rollout = Rollout {
+        release,
+        engine: &source.engine(&source.target.path),
+        agent: &LocalAgent {
+            api: &facts.agent,
+            hostname: &facts.cluster.hostname,
+        },
+        progress,
+        changes: RefCell::new(changes),
+        timeout: options.release.timeout,
+        watch: options.release.watch,
+        is_interrupted: &interruption.is_requested,
+        is_unconfirmed: Cell::new(false),
+    };
+    let exit = roll_out(&rollout, &steps, &facts, progress).await?;
+    if let Some(commit) = commit {
+        commit::note(&facts.agent, &source.project.name, commit.as_deref()).await;
+    }
+    Ok(exit)
+}
+
+pub(super) async fn survey(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    options: &Options,
+) -> Result<Changes, Failure> {
+    let mut changes = survey::changes(engine, release, &options.release.recreate).await?;
+    changes.removes_orphans = options.release.remove_orphans;
+    changes.skips_jobs = options.release.no_jobs;
+    changes.parallel = options.release.parallel;
+    Ok(changes)
+}
+
+fn announce(
+    release: &Release<'_>,
+    changes: &Changes,
+    source: &Source,
+    options: &Options,
+    progress: &Printer<'_>,
+) {
+    warn(report::warnings(release, changes));
+    warn(report::unplaced(
+        release,
+        &source
+            .compose
+            .own_command_line("deploy", source.files.flagged()),
+    ));
+    if options.release.dry_run || !options.project.is_repetition() {
+        progress.table(&choice_report::table(release.plan));
+        progress.lines(&choice_report::notes(release.plan, &source.command_line()));
+    } else {
+        progress.lines(&choice_report::cautions(release.plan));
+    }
+}
+
+/// Runs the steps, and reports their outcome.
+async fn roll_out(
+    rollout: &Rollout<'_, DockerEngine, LocalAgent<'_>>,
+    steps: &[Step<'_>],
+    facts: &Facts,
+    progress: &Printer<'_>,
+) -> Result<Exit, Failure> {
+    let (release, docker) = (&rollout.release, &facts.source.docker);
+    let outcome = rollout.run(steps).await.map_err(Failure::from);
+    if !steps.is_empty() {
+        // The user's own build may come before the next run.
+        warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
+        warn_if_failed(snapshots::release_images(docker).await);
+    }
+    let is_whole = rollout.changes.borrow().part.is_none();
+    let Err(failure) = outcome else {
+        if is_whole {
+            progress.lines(&[report::summary(release, steps, progress.began.elapsed())]);
+        }
+        return Ok(if rollout.is_unconfirmed.get() {
+            Exit::Unrouted
+        } else {
+            Exit::Ok
+        });
+    };
+    if let Ok(containers) = engine::containers(docker, &release.project.name).await {
+        let instances = facts
+            .agent
+            .instances()
+            .await
+            .map(|all| all.instances)
+            .unwrap_or_default();
+        warn(report::direct_callers(release, &containers));
+        progress.table(&report::versions(
+            release,
+            &containers,
+            &rollout.changes.borrow().outdated,
+            &instances,
+        ));
+    }
+    if failure.exit == Exit::Unhealthy && is_whole {
+        progress.lines(&[report::UP_INSTALLS_IT.to_owned()]);
+    }
+    Err(failure)
+}
+
+/// Refuses to remove the last instance of a service unasked, and to recreate one of another host.
+fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Failure> {
+    let abandoned = release.abandoned();
+    if !abandoned.is_empty() && !options.release.remove_orphans {
+        return Err(Failure::of(Exit::No, report::abandonment(&abandoned)));
+    }
+    let (local, mut named) = (&release.plan.local, options.release.recreate.iter());
+    if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
+        let local = some_of(local, choice_report::NAMED_MAX);
+        return Err(Failure::usage(format!(
+            "--recreate {name:?}: expected a service of this host: {local}"
+        )));
+    }
+    Ok(())
+}
+
+/// Reads the project once no other deploy of it runs on this host.
+async fn lock_project(
+    options: &Options,
+    progress: &Printer<'_>,
+) -> Result<(Source, Option<UnixDatagram>), Failure> {
+    let source = Source::find(&options.project).await?;
+    let name = lock::name("deploy", &source.project.name);
+    if options.release.dry_run {
+        return Ok((source, None));
+    }
+    if let Ok(lock) = lock::try_take(&name) {
+        return Ok((source, lock));
+    }
+    progress.begin(
+        ONLY_TASK,
+        &source.project.name,
+        "wait for another deploy on this host",
+    );
+    progress.detail(
+        ONLY_TASK,
+        &format!("`ss -xp | grep {name}` names its process"),
+    );
+    let lock = loop {
+        sleep(lock::INTERVAL).await;
+        if let Ok(lock) = lock::try_take(&name) {
+            break lock;
+        }
+    };
+    progress.end(ONLY_TASK, Ending::Done);
+    // The other one has written the override file.
+    Ok((Source::find(&options.project).await?, lock))
+}
+
+/// A guest has no instances, so it needs nothing of the agent.
+pub(super) fn require_locks(facts: &Facts) -> Result<(), Failure> {
+    if facts.cluster.has_locks || facts.cluster.is_guest {
+        return Ok(());
+    }
+    let problem = Problem::failed("agent", "the agent cannot follow a deploy")
+        .because("it is older than this command, or does not watch Docker")
+        .fix("restart it with this version, and with `docker` in SIDECAR_DISCOVERY");
+    Err(Failure::of(Exit::No, problem))
+}
+
+pub(super) async fn provide_images(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    facts: &Facts,
+    options: &Options,
+    progress: &Printer<'_>,
+) -> Result<(), Failure> {
+    if options.release.dry_run {
+        return Ok(());
+    }
+    warn_if_failed(snapshots::keep_images(&facts.source.docker, &release.project.name).await);
+    let policy = options.policy();
+    let provide = async |action: &[&str], services: &[&str]| {
+        if !services.is_empty() {
+            progress.begin_with_output(&services.join(", "), action[0]);
+            images::provide(engine, action, services).await?;
+            progress.end(ONLY_TASK, Ending::Done);
+        }
+        Ok::<_, Failure>(())
+    };
+    provide(&["build"], &images::built(release, policy)).await?;
+    provide(
+        policy.pull(),
+        &images::pulled(engine, release, policy).await,
+    )
+    .await
+}

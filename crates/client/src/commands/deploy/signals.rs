@@ -1,0 +1,56 @@
+//! Ctrl-C during a deploy.
+
+use std::cell::Cell;
+
+use compose::deploy::effects::Progress as _;
+use futures_util::future::LocalBoxFuture;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::progress::Printer;
+use crate::terminal::{Exit, Failure};
+
+/// What decides the effect of Ctrl-C or SIGTERM.
+#[derive(Debug, Default)]
+pub(super) struct Interruption {
+    /// Until then no container is touched, so the command ends at once.
+    pub(super) has_begun_steps: Cell<bool>,
+    /// Whether the present step is being undone. Another signal ends the command at once.
+    pub(super) is_requested: Cell<bool>,
+}
+
+pub(super) async fn interruptible(
+    mut deploy: LocalBoxFuture<'_, Result<Exit, Failure>>,
+    progress: &Printer<'_>,
+    interruption: &Interruption,
+) -> Result<Exit, Failure> {
+    let listen = |kind| {
+        signal(kind).map_err(|error| Failure::no(format!("cannot listen for signals: {error}")))
+    };
+    let (mut interrupt, mut terminate) = (
+        listen(SignalKind::interrupt())?,
+        listen(SignalKind::terminate())?,
+    );
+    // A release goes on when its `ssh` connection breaks.
+    let _hangup = listen(SignalKind::hangup())?;
+    let outcome = loop {
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            outcome = &mut deploy => break outcome,
+            never = progress.refresh() => match never {},
+        }
+        if !interruption.has_begun_steps.get() {
+            break Err(Failure::no("interrupted; no container was changed"));
+        }
+        if interruption.is_requested.get() {
+            break Err(Failure::no(
+                "interrupted in the middle of a step; repeat the command to repair that",
+            ));
+        }
+        progress.warn("undoing the present step; a second signal ends the command at once");
+        interruption.is_requested.set(true);
+    };
+    progress.fail_all();
+    outcome
+}

@@ -1,0 +1,84 @@
+//! The flags that `sidecar deploy` and `sidecar up` share.
+
+use std::{num::NonZeroUsize, time::Duration};
+
+use clap::Args;
+use host::text::values::{parse_duration, print_duration};
+
+use super::drain::duration_up_to;
+
+/// Longest time that a flag may name.
+const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The way of a release.
+#[derive(Debug, Args)]
+pub(super) struct ReleaseOptions {
+    /// Print the steps, and change nothing.
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Also replace these services, or run these jobs.
+    #[arg(long, value_name = "SERVICE,…", value_delimiter = ',')]
+    pub(super) recreate: Vec<String>,
+    /// Also pull the images that a host has already.
+    #[arg(long)]
+    pub(super) pull: bool,
+    /// Build nothing; pull the images of services with a `build` too.
+    #[arg(long)]
+    pub(super) no_build: bool,
+    /// Run no jobs, as for a rollback whose migration rejects the newer schema.
+    #[arg(long)]
+    pub(super) no_jobs: bool,
+    /// Number of independent services to replace at a time; default: as many as the free memory holds.
+    #[arg(long, value_name = "NUMBER")]
+    pub(super) parallel: Option<NonZeroUsize>,
+    /// Remove services that the project no longer has, or that no host would run.
+    #[arg(long)]
+    pub(super) remove_orphans: bool,
+    /// Time for a new container to become healthy; default: 60s, or the time of its healthcheck.
+    #[arg(long, value_name = "DURATION", value_parser = |text: &str| duration_up_to(DURATION_MAX, text))]
+    pub(super) timeout: Option<Duration>,
+    /// Time for which it has to stay healthy; default: 5s, or its update_config.monitor.
+    #[arg(long, value_name = "DURATION", value_parser = watch_time)]
+    pub(super) watch: Option<Duration>,
+}
+
+fn watch_time(text: &str) -> Result<Duration, String> {
+    match parse_duration(text) {
+        Some(Duration::ZERO) => Ok(Duration::ZERO),
+        _ => duration_up_to(DURATION_MAX, text),
+    }
+}
+
+impl ReleaseOptions {
+    /// The command line that gives these options.
+    pub(super) fn words(&self) -> Vec<String> {
+        let Self {
+            dry_run,
+            recreate,
+            pull,
+            no_build,
+            no_jobs,
+            parallel,
+            remove_orphans,
+            timeout,
+            watch,
+        } = self;
+        let switches = [
+            ("--dry-run", dry_run),
+            ("--pull", pull),
+            ("--no-build", no_build),
+            ("--no-jobs", no_jobs),
+            ("--remove-orphans", remove_orphans),
+        ];
+        let mut words: Vec<_> = switches
+            .into_iter()
+            .filter(|(_, is_set)| **is_set)
+            .map(|(flag, _)| flag.to_owned())
+            .collect();
+        words.extend(recreate.iter().map(|name| format!("--recreate={name}")));
+        words.extend(parallel.map(|number| format!("--parallel={number}")));
+        words.extend(timeout.map(|time| format!("--timeout={}", print_duration(time))));
+        words.extend(watch.map(|time| format!("--watch={}", print_duration(time))));
+        words
+    }
+}

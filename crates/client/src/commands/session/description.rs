@@ -1,0 +1,192 @@
+//! What a host knows before it has the release: its cluster, its containers, and the project's directory.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use api::schema::HostState;
+use compose::engine::{self, store::Store};
+use discovery::docker::{
+    compose::{PROJECT, SERVICE, WORKING_DIRECTORY},
+    project::{ACCEPTED_COPY, DATA, NAME, STAND_IN},
+};
+use docker::DockerClient;
+use fleet::messages::{Container, Description, Fault, Opening};
+use problem::Problem;
+
+use crate::{
+    api_client::{address::Connection, agent::Agent, retry::Retry},
+    terminal::Failure,
+};
+
+/// Below the user's home: the place of the projects that do not run anywhere else on the host.
+pub(super) const PROJECTS: &str = "sidecar-projects";
+
+/// The wait for an agent that has just started.
+const START: Retry = Retry {
+    within: Duration::from_secs(10),
+    interval: Duration::from_millis(100),
+};
+
+pub(super) fn agent() -> Result<Agent, Failure> {
+    Agent::of(&Connection::default())
+}
+
+pub(super) async fn describe(
+    opening: &Opening,
+    docker: &DockerClient,
+) -> Result<Description, Fault> {
+    let mut listed = engine::list_all(docker).await.map_err(Failure::from)?;
+
+    let programs = listed
+        .iter()
+        .filter(|container| container.label(STAND_IN).is_none());
+    let mut host = Description {
+        containers: programs
+            .map(|container| summary(container, &listed))
+            .collect(),
+        ..Description::default()
+    };
+    // Logs and commands are needed most when the agent is away.
+    let _ = mark_outdated_copies(&mut host.containers, &listed).await;
+    if !opening.writes_files {
+        return Ok(host);
+    }
+    listed.retain(|container| container.label(PROJECT) == Some(&opening.project));
+    let store = Store::open(docker, &opening.project)
+        .await
+        .map_err(Failure::from)?;
+    let choice = store.choice().map_err(Failure::from)?;
+    let running = host
+        .containers
+        .iter()
+        .filter(|container| container.project == opening.project && container.is_running);
+    host.services = match &choice {
+        Some(choice) => choice.services.iter().cloned().collect(),
+        None => running.map(|container| container.service.clone()).collect(),
+    };
+    let newest = listed.iter().max_by_key(|container| container.created);
+    let of_choice = choice
+        .as_ref()
+        .and_then(|choice| choice.directory.as_deref());
+    host.directory = directory(
+        opening,
+        of_choice.or_else(|| newest?.label(WORKING_DIRECTORY)),
+    )?
+    .display()
+    .to_string();
+    add_cluster(&mut host).await?;
+    Ok(host)
+}
+
+/// `all` may have an ingress, which publishes its ports.
+fn summary(container: &docker::Container, all: &[docker::Container]) -> Container {
+    let label = |name| container.label(name).unwrap_or_default().to_owned();
+    let qualified = format!("{}/{}", label(PROJECT), label(SERVICE));
+    let publishers = all
+        .iter()
+        .filter(|other| other.id == container.id || other.label(STAND_IN) == Some(&qualified));
+    let mut ports = Vec::new();
+    for port in publishers.flat_map(docker::Container::ports) {
+        let text = port
+            .public()
+            .map(|public| format!("{public}->{}/{}", port.private(), port.kind()));
+        ports.extend(text.filter(|text| !ports.contains(text)));
+    }
+    Container {
+        project: label(PROJECT),
+        service: label(SERVICE),
+        name: container.display_name().to_owned(),
+        image: if container.has_image_id() {
+            docker::short_id(container.image().trim_start_matches("sha256:"))
+        } else {
+            container.image()
+        }
+        .to_owned(),
+        is_running: !container.is_stopped(),
+        status: container.state_for_people().to_owned(),
+        ports: ports.join(","),
+        other_home: None,
+    }
+}
+
+/// `present` is the directory of the first Compose file. It may be that of another machine, as with `DOCKER_HOST`.
+fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Fault> {
+    let Some(present) = present
+        .map(Path::new)
+        .filter(|present| present.try_exists().unwrap_or(true))
+    else {
+        return Ok(Path::new(&opening.home)
+            .join(PROJECTS)
+            .join(&opening.project));
+    };
+    let root = present
+        .ancestors()
+        .nth(Path::new(&opening.base).components().count());
+    let root = root.filter(|root| root.join(&opening.base) == present).ok_or_else(|| {
+        Problem::failed("files", format!("the project runs in {}, but its Compose file is in {} now", present.display(), opening.base))
+            .fix("put sidecar.yaml beside the Compose file, or run `sidecar deploy` in the new directory there once")
+    })?;
+    Ok(root.to_owned())
+}
+
+async fn mark_outdated_copies(
+    containers: &mut [Container],
+    listed: &[docker::Container],
+) -> Result<(), Failure> {
+    let agent = agent()?;
+    let (own, homes) = (
+        agent.overview().await?.hostname,
+        agent.homes(false).await?.unwrap_or_default(),
+    );
+    let other_home = |name: &str| {
+        let container = listed
+            .iter()
+            .find(|container| container.display_name() == name)?;
+        let has_data = container.label(DATA).map_or_else(
+            || container.has_data_volume(),
+            |label| label != ACCEPTED_COPY && discovery::parse_switch(label) == Some(true),
+        );
+        let home = homes.of(container.label(NAME)?)?;
+        (has_data && home.host != own).then(|| home.host.clone())
+    };
+    for container in containers {
+        container.other_home = other_home(&container.name);
+    }
+    Ok(())
+}
+
+async fn add_cluster(host: &mut Description) -> Result<(), Failure> {
+    let agent = agent()?;
+    let ready = async || match agent.overview().await {
+        Ok(overview) if overview.status.ready => Ok(overview),
+        other => Err(Box::new(other)),
+    };
+    // The check says what an agent still waits for.
+    let overview = START
+        .run(ready, |answer| answer.is_ok())
+        .await
+        .or_else(|answer| *answer)?;
+    if overview.guest.is_some() {
+        return Err(Failure::no(
+            "it is a guest, whose services no other host can call",
+        ));
+    }
+    host.name = overview.hostname;
+    host.has_key = overview.status.encrypted != Some(false);
+    for member in agent
+        .hosts()
+        .await?
+        .hosts
+        .into_iter()
+        .filter(|member| member.own || member.state != HostState::Left)
+    {
+        let position = if member.own { 0 } else { host.members.len() };
+        host.members.insert(
+            position,
+            format!("{} at {}", member.name, member.address.unwrap_or_default()),
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,156 @@
+//! `sidecar session`: the hidden command that `up`, `ps`, `logs` and `exec` run on a host. It answers `fleet::messages`.
+//!
+//! It works on one request at a time, and blocks meanwhile. Containers are changed by `deploy`, in a process of its own (`parts`).
+//! When the connection ends, that one undoes its step, and a service that was stopped for a move starts again (`data`).
+
+mod data;
+mod description;
+mod parts;
+mod privileges;
+mod programs;
+
+use std::{
+    io::{self, Write as _},
+    os::unix::{net::UnixDatagram, process::CommandExt as _},
+    process::Command,
+    thread,
+};
+
+use clap::Args;
+use docker::DockerClient;
+use fleet::{
+    messages::{Description, Fault, Opening, Request},
+    transport::{
+        frames::{Frame, GREETING, PROTOCOL},
+        inbox::Inbox,
+    },
+};
+use problem::Problem;
+
+use self::{data::Stopped, parts::Parts};
+use super::deploy::lock;
+use crate::terminal::{Exit, Failure};
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    opening: String,
+}
+
+/// The fields end in this order, so the scratch directory is gone before the next run begins.
+struct Session {
+    opening: Opening,
+    docker: DockerClient,
+    inbox: Inbox,
+    description: Description,
+    parts: Option<Parts>,
+    stopped: Stopped,
+    lock: Option<UnixDatagram>,
+}
+
+pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
+    let mut opening = Opening::decode(&options.opening)?;
+    let docker = compose::engine::docker();
+    let opened = privileges::describe_with_access(&mut opening, &docker).await;
+    if !opening.docker.is_empty() {
+        opened?;
+        return Err(Failure::no(format!(
+            "cannot run docker: {}",
+            Command::new("docker").args(&opening.docker).exec()
+        )));
+    }
+    writeln!(io::stdout(), "\n{GREETING}{PROTOCOL}").map_err(Fault::from)?;
+    reply(&opened.as_ref().map_or_else(Frame::of_fault, Frame::of));
+    let Ok(description) = opened else {
+        return Ok(Exit::No);
+    };
+    let mut session = Session {
+        opening,
+        docker,
+        inbox: Inbox::of_stdin(),
+        description,
+        parts: None,
+        stopped: Stopped::default(),
+        lock: None,
+    };
+    // The rest of a stream that has failed is no request, and ends the session.
+    while let Some(Ok(request)) = session.inbox.next().map(Frame::message) {
+        reply(
+            &session
+                .answer(request)
+                .await
+                .unwrap_or_else(|fault| Frame::of_fault(&fault)),
+        );
+    }
+    session.stopped.resume().await?;
+    Ok(Exit::Ok)
+}
+
+/// If the connection has ended, so has the input.
+fn reply(frame: &Frame) {
+    let _ = frame.write(&mut io::stdout());
+}
+
+impl Session {
+    async fn answer(&mut self, request: Request) -> Result<Frame, Fault> {
+        let (inbox, project) = (&self.inbox, &self.opening.project);
+        let done = |()| Frame::of(&());
+        let parts = self
+            .parts
+            .as_mut()
+            .ok_or_else(|| Problem::failed("up", "the host has not got the files"));
+        Ok(match request {
+            Request::Describe => {
+                self.description = description::describe(&self.opening, &self.docker).await?;
+                Frame::of(&self.description)
+            }
+            Request::Lock => Frame::of(&self.take_turn()),
+            Request::Offer(manifest) => {
+                self.parts = Some(Parts::receive(
+                    &self.opening,
+                    &self.description,
+                    manifest,
+                    inbox,
+                )?);
+                done(())
+            }
+            Request::Check(order) => Frame::of(&parts?.check(&order, &self.description, inbox)?),
+            Request::Prepare => Frame::of(&parts?.prepare(inbox)?),
+            Request::RequireRoot => privileges::require_sudo("to join the hosts").map(done)?,
+            Request::Invite => {
+                Frame::of(&programs::output(privileges::as_root()?.arg("invite"), "")?.0)
+            }
+            Request::Join(line) => programs::join(&mut privileges::as_root()?, &line).map(done)?,
+            Request::Release(order) => parts?.release(&order, inbox).map(done)?,
+            Request::Finish(order) => parts?.finish(project, &order, inbox).await.map(done)?,
+            Request::Measure(place) => Frame::of(&data::measure(parts?, &place)?),
+            Request::Stop(services) => self
+                .stopped
+                .stop(parts?, project, &self.description, &services)
+                .map(done)?,
+            Request::Send(place) => Frame::of(&data::send(&place, inbox)?),
+            Request::Receive(place) => Frame::of(&data::receive(parts?, &place, inbox)?),
+            Request::MoveHome(host) => self.stopped.move_home(&host).await.map(done)?,
+            Request::Logs(flags, services) => programs::logs(project, &flags, &services, inbox)
+                .await
+                .map(done)?,
+        })
+    }
+
+    /// Returns whether another run came first.
+    fn take_turn(&mut self) -> bool {
+        let (name, mut has_waited) = (lock::name("up", &self.opening.project), false);
+        while !self.inbox.is_closed() {
+            if let Ok(lock) = lock::try_take(&name) {
+                self.lock = lock;
+                break;
+            }
+            if !has_waited {
+                crate::terminal::output::tell("… wait for another `sidecar up` of this project");
+            }
+            has_waited = true;
+            thread::sleep(lock::INTERVAL);
+        }
+        has_waited
+    }
+}

@@ -1,0 +1,241 @@
+//! The files of a release on this host, and the runs of `deploy` with them.
+
+use std::{
+    env,
+    fs::File,
+    io,
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use fleet::{
+    files::{
+        Mount,
+        content::make_private_directory,
+        directory::{Directory, Event},
+        manifest::Manifest,
+        scratch::Scratch,
+        upload::Upload,
+    },
+    messages::{Description, Fault, Opening, Order, Request, Service, Stage, Survey, Work},
+    transport::{frames::Frame, inbox::Inbox},
+};
+use problem::Problem;
+
+use super::description::{PROJECTS, agent};
+use crate::commands::commit;
+
+pub(super) struct Parts {
+    /// The process of the check, which goes on with the build.
+    check: Option<Child>,
+    pub(super) upload: Upload,
+    /// From the check.
+    pub(super) services: Vec<Service>,
+    base: String,
+}
+
+impl Parts {
+    pub(super) fn receive(
+        opening: &Opening,
+        host: &Description,
+        manifest: Manifest,
+        inbox: &Inbox,
+    ) -> Result<Self, Fault> {
+        // Hosts may share their home directories.
+        let name = format!(
+            ".sidecar-up-{}-{:x}",
+            opening.project,
+            host::fnv1a(host.name.bytes())
+        );
+        let scratch = Scratch::create(Path::new(&opening.home).join(name))?;
+        let received = scratch.path.join("received");
+        let upload = Upload::begin(Path::new(&host.directory), scratch, manifest)?;
+        let lacking = upload.lacking();
+        let paths: Vec<_> = lacking.iter().map(|entry| entry.path.clone()).collect();
+        Frame::of(&paths).write(&mut io::stdout())?;
+        for entry in lacking {
+            inbox.receive(&mut File::create(&received)?)?;
+            upload.accept(entry, &received)?;
+        }
+        Ok(Self {
+            check: None,
+            upload,
+            services: Vec::new(),
+            base: opening.base.clone(),
+        })
+    }
+
+    pub(super) fn check(
+        &mut self,
+        order: &Order,
+        host: &Description,
+        inbox: &Inbox,
+    ) -> Result<Survey, Fault> {
+        let (view, scratch) = (self.upload.view()?, &self.upload.scratch);
+        scratch.view(&self.upload.directory.root.join(&self.base))?;
+        let child = self.check.insert(start(&view, Some(&scratch.path))?);
+        inbox.supervise(child);
+        let mut survey: Survey = ask(child, &Frame::of(order))?
+            .message()
+            .map_err(|fault| self.without_scratch(fault))?;
+        let chosen: Vec<_> = survey
+            .services
+            .iter()
+            .filter(|service| service.is_local)
+            .map(|service| &*service.name)
+            .collect();
+        let running: Vec<_> = host.services.iter().map(String::as_str).collect();
+        survey.conflicts = self.upload.judge(&survey.mounts, &chosen, &running);
+        let is_left = |mount: &&Mount| {
+            mount.may_be_empty
+                && running.contains(&&*mount.service)
+                && !chosen.contains(&&*mount.service)
+        };
+        for Mount { service, path, .. } in survey.mounts.iter().filter(is_left) {
+            if self.upload.directory.root.join(path).is_file()
+                && !self.upload.has_only_project(path)
+            {
+                let problem = Problem::warning(
+                    "data",
+                    format!("{service} leaves {path} behind, to which it may have written"),
+                )
+                .about(service);
+                survey.problems.push(problem.fix(format!(
+                    "to move it too, set `{service}: {{data: true}}` and add --move-data"
+                )));
+            }
+        }
+        survey
+            .mounts
+            .retain(|mount| chosen.contains(&&*mount.service));
+        let sender = |path| {
+            self.upload
+                .directory
+                .record
+                .manifest
+                .entry(path)?
+                .sender
+                .clone()
+        };
+        survey.own_files = self
+            .upload
+            .own_files()
+            .map(|(path, content)| [path.clone(), content.id, sender(path).unwrap_or_default()])
+            .collect();
+        self.services.clone_from(&survey.services);
+        Ok(survey)
+    }
+
+    pub(super) fn prepare(&mut self, inbox: &Inbox) -> Result<Work, Fault> {
+        if self.services.iter().any(|service| service.is_built) {
+            self.upload.complete()?;
+        }
+        let mut child = self
+            .check
+            .take()
+            .ok_or_else(|| io::Error::other("the release is not checked"))?;
+        let answer = ask(&mut child, &Frame::of(&Request::Prepare));
+        inbox.wait(child)?;
+        answer?
+            .message()
+            .map_err(|fault| self.without_scratch(fault))
+    }
+
+    /// Lets a message name the files as the user knows them.
+    fn without_scratch(&self, mut fault: Fault) -> Fault {
+        let view = self
+            .upload
+            .scratch
+            .path
+            .join(fleet::files::scratch::VIEW)
+            .display()
+            .to_string();
+        fault.problem.cause = fault.problem.cause.replace(&view, "");
+        if fault.problem.cause.contains("no such file") {
+            fault.problem.remedy = "put that file into your checkout, or on this host".to_owned();
+        }
+        fault
+    }
+
+    /// Returns the directory as it is now. A host keeps its files until it has something to do.
+    pub(super) fn install(&mut self) -> io::Result<Directory> {
+        // Secrets are often readable for all, so that the user of a container can open them.
+        if let Some(projects) = self
+            .upload
+            .directory
+            .root
+            .parent()
+            .filter(|parent| parent.ends_with(PROJECTS))
+        {
+            make_private_directory(projects)?;
+        }
+        self.upload.install()?;
+        Directory::open(&self.upload.directory.root)
+    }
+
+    pub(super) fn release(&mut self, order: &Order, inbox: &Inbox) -> Result<(), Fault> {
+        let mut directory = self.install()?;
+        // From now on, such a copy is the data.
+        if directory
+            .record
+            .copies
+            .extract_if(.., |[service, _]| order.services.contains(service))
+            .count()
+            > 0
+        {
+            directory.save()?;
+        }
+        let mut child = start(&directory.root, None)?;
+        inbox.supervise(&child);
+        let answer = ask(&mut child, &Frame::of(order));
+        inbox.wait(child)?;
+        answer?.message()
+    }
+
+    pub(super) async fn finish(
+        &mut self,
+        project: &str,
+        order: &Order,
+        inbox: &Inbox,
+    ) -> Result<(), Fault> {
+        // The override file has to fit the new files.
+        if self.upload.is_due() {
+            self.release(
+                &Order {
+                    stage: Stage::Remove,
+                    ..order.clone()
+                },
+                inbox,
+            )?;
+        }
+        self.install()?.follow(Event::Success, None)?;
+        commit::note(&agent()?, project, order.commit.as_deref()).await;
+        Ok(())
+    }
+}
+
+impl Drop for Parts {
+    /// The end of its input ends the check, which has files in the scratch directory until then.
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.check {
+            let _ = child.wait();
+        }
+    }
+}
+
+fn start(directory: &Path, scratch: Option<&Path>) -> io::Result<Child> {
+    let mut command = Command::new(env::current_exe()?);
+    command.arg("deploy-part").args(scratch);
+    // Compose takes its paths from the variable, and many projects use it.
+    command.current_dir(directory).env("PWD", directory);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
+}
+
+fn ask(child: &mut Child, question: &Frame) -> io::Result<Frame> {
+    let answer = question
+        .write(child.stdin.as_mut().expect("it is piped"))
+        .and_then(|()| Frame::read(child.stdout.as_mut().expect("it is piped")));
+    answer.map_err(|_| {
+        io::Error::other("`sidecar deploy` has ended without an answer; repeat the command")
+    })
+}

@@ -1,0 +1,196 @@
+//! `sidecar ps`, `logs` and `exec`. They need no agent, and go on without a host that does not answer.
+
+use std::{
+    io::{self, IsTerminal as _},
+    os::unix::process::CommandExt as _,
+};
+
+use clap::Args;
+use fleet::{
+    messages::{Container, Opening, Request},
+    plan::Host,
+    project::{checkout::Checkout, settings::unknown},
+    transport::ssh,
+};
+
+use super::{
+    hosts::{self, Hosts},
+    options::Target,
+    report,
+};
+use crate::terminal::{Exit, Failure, Output, text::printable_log};
+
+const INCOMPLETE: &str = "the output may be incomplete";
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct PsOptions {
+    /// Only these; default: all.
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct LogsOptions {
+    #[command(flatten)]
+    selection: PsOptions,
+    /// Go on with new lines.
+    #[arg(short, long)]
+    follow: bool,
+    /// Number of earlier lines of each container; default: all.
+    #[arg(short = 'n', long, value_name = "NUMBER")]
+    tail: Option<String>,
+    /// Only lines since this time, or of this last duration, such as 10m.
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Show the time of each line.
+    #[arg(short, long)]
+    timestamps: bool,
+}
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct ExecOptions {
+    #[command(flatten)]
+    target: Target,
+    /// Use this host; default: the first that runs the service.
+    #[arg(long)]
+    host: Option<String>,
+    /// Run the command as this user.
+    #[arg(short, long)]
+    user: Option<String>,
+    /// Use no terminal; the default unless input and output are one.
+    #[arg(short = 'T', long)]
+    no_tty: bool,
+    /// A service, and the command for its container.
+    #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
+    words: Vec<String>,
+}
+
+/// Also returns the failure to end with, if a host is missing.
+fn open(
+    checkout: &Checkout,
+    target: &Target,
+    services: &[String],
+) -> Result<(Hosts, Result<(), Failure>), Failure> {
+    let mut hosts = Hosts::open(checkout, target, &hosts::opening(checkout), print_log)?;
+    let completeness = hosts.conclude(INCOMPLETE);
+    let mut known = report::services(&hosts.facts, &checkout.references.name);
+    known.extend(
+        checkout
+            .settings
+            .hosts
+            .iter()
+            .flat_map(|(_, services)| services)
+            .map(String::as_str),
+    );
+    if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
+        return Err(Failure::usage(unknown(
+            "service",
+            name,
+            &known.into_iter().collect::<Vec<_>>(),
+        )));
+    }
+    Ok((hosts, completeness))
+}
+
+pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Result<Exit, Failure> {
+    let checkout = options.target.checkout()?;
+    let (hosts, completeness) = open(&checkout, &options.target, &options.services)?;
+    output.table(&report::containers(
+        &hosts.facts,
+        &checkout.references.name,
+        &options.services,
+    ))?;
+    completeness.map(|()| Exit::Ok)
+}
+
+pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Failure> {
+    let PsOptions { services, target } = &options.selection;
+    let checkout = target.checkout()?;
+    let (mut hosts, completeness) = open(&checkout, target, services)?;
+    let mut flags = vec![
+        format!("--follow={}", options.follow),
+        format!("--timestamps={}", options.timestamps),
+    ];
+    flags.extend(options.tail.iter().map(|number| format!("--tail={number}")));
+    flags.extend(options.since.iter().map(|time| format!("--since={time}")));
+    let request = |host: &Host| {
+        let mut names: Vec<_> = host
+            .containers(&checkout.references.name)
+            .map(|container| container.service.clone())
+            .collect();
+        names.retain(|name| services.is_empty() || services.contains(name));
+        Request::Logs(flags.clone(), names)
+    };
+    hosts.ask_all(&request, &mut |_, ()| {});
+    hosts.close();
+    hosts
+        .conclude(INCOMPLETE)
+        .and(completeness)
+        .map(|()| Exit::Ok)
+}
+
+/// The command has no other thread that would notice the end of its reader.
+fn print_log(host: &str, line: &str) {
+    if let Err(failure) = Output::stdout().write(&format!("{host}  {}\n", printable_log(line))) {
+        std::process::exit(failure.exit as i32);
+    }
+}
+
+/// Becomes `ssh`, so that input, output and exit code are those of the command.
+pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Failure> {
+    let checkout = options.target.checkout()?;
+    let (service, command) = options.words.split_at(1);
+    let only = options
+        .host
+        .as_deref()
+        .map(|word| hosts::named(&checkout, word))
+        .transpose()?;
+    let (mut hosts, _) = open(&checkout, &options.target, service)?;
+    hosts.close();
+    // A host that has returned may run an outdated copy, whatever this checkout's file says.
+    let is_meant = |(host, container): &(&Host, &Container)| {
+        container.service == service[0]
+            && container.is_running
+            && only.map_or_else(
+                || container.other_home.is_none(),
+                |only| host.destination == only,
+            )
+    };
+    let mut all = hosts.facts.iter().flat_map(|host| {
+        host.containers(&checkout.references.name)
+            .map(move |container| (host, container))
+    });
+    let (host, container) = all.find(is_meant).ok_or_else(|| {
+        Failure::no(format!(
+            "{} does not serve on {}; see `sidecar ps`",
+            service[0],
+            only.unwrap_or("any host")
+        ))
+    })?;
+
+    let has_terminal = !options.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
+    let mut docker = vec![
+        "exec".to_owned(),
+        "--interactive".to_owned(),
+        format!("--tty={has_terminal}"),
+    ];
+    docker.extend(options.user.iter().map(|user| format!("--user={user}")));
+    docker.push(container.name.clone());
+    docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
+    let opening = Opening {
+        docker,
+        ..hosts::opening(&checkout)
+    };
+    let error = ssh::command(
+        &host.destination,
+        &[if has_terminal { "-t" } else { "-T" }],
+        &opening,
+    )
+    .exec();
+    Err(Failure::no(format!("cannot run ssh: {error}")))
+}

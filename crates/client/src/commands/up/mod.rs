@@ -1,0 +1,72 @@
+//! `sidecar up`, `ps`, `logs` and `exec`: the commands for all hosts of a `sidecar.yaml`.
+//!
+//! They have a session on each host (`hosts`). `check` gathers the facts for the crate `fleet`, `release` carries out its steps,
+//! and `report` has the texts. They handle no signal: a host takes the end of its connection for Ctrl-C.
+
+mod check;
+mod hosts;
+pub(super) mod look;
+mod options;
+mod release;
+mod report;
+
+use std::time::Instant;
+
+use fleet::{messages::Request, plan::schedule};
+
+use self::hosts::Hosts;
+pub(super) use self::options::Options;
+use crate::terminal::{Exit, Failure, Output};
+
+pub(super) fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let began = Instant::now();
+    if let Some(template) = options.target.template() {
+        output.write(&template)?;
+        return Err(Failure::no(
+            "there is no sidecar.yaml; save these lines as that file, with your hosts",
+        ));
+    }
+    let checkout = options.target.checkout()?;
+    let (project, wishes, order) = (
+        &checkout.references.name,
+        options.wishes(),
+        options.order(&checkout),
+    );
+    let opening = fleet::messages::Opening {
+        writes_files: true,
+        needs_root: wishes.moves_data,
+        ..hosts::opening(&checkout)
+    };
+    let mut hosts = Hosts::open(&checkout, &options.target, &opening, report::print_progress)?;
+    let checked = check::all(&mut hosts, &checkout, options, &order)?;
+
+    hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
+    hosts.add_warnings_of_work();
+    hosts.conclude("no container was changed")?;
+    let steps = schedule::steps(&hosts.facts, &checked.moves, &wishes);
+    if options.release.dry_run {
+        output.table(&report::plan(
+            &hosts.facts,
+            &checked.joining,
+            &steps,
+            !options.release.no_build,
+        ))?;
+        output.lines(["Nothing was changed."])?;
+        return Ok(Exit::Ok);
+    }
+
+    release::join(&mut hosts, &checked.joining)?;
+    let outcome = release::run(&mut hosts, &steps, &order, &wishes);
+    hosts.describe_and_close();
+    // The exit code is that of the release, also if the reader of the output has gone.
+    let _ = output.table(&report::containers(&hosts.facts, project, &[]));
+    outcome?;
+    output.lines([&report::summary(
+        project,
+        &hosts.facts,
+        !steps.is_empty(),
+        options,
+        began.elapsed(),
+    )])?;
+    Ok(Exit::Ok)
+}

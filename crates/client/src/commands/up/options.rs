@@ -1,0 +1,122 @@
+//! The flags, and the file that they select.
+
+use std::{env, path::PathBuf};
+
+use clap::Args;
+use fleet::{
+    messages::{Fault, Order},
+    plan::Wishes,
+    project::{checkout::Checkout, references::References, settings::Settings},
+};
+
+use crate::{
+    commands::{commit, release_options::ReleaseOptions},
+    terminal::Failure,
+};
+
+const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
+
+/// The hosts of a project.
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// File with the hosts; default: sidecar.yaml, here or above.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Leave out these hosts, such as a dead one.
+    #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
+    pub(super) skip: Vec<String>,
+}
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Release only these, and remove nothing; default: all.
+    #[arg(value_name = "SERVICE", conflicts_with_all = ["move_data", "remove_orphans"])]
+    pub(super) services: Vec<String>,
+    #[command(flatten)]
+    pub(super) target: Target,
+    /// Copy the data of a service that gets another host; it stops meanwhile.
+    #[arg(long)]
+    move_data: bool,
+    /// Replace env files and secrets that another checkout has sent.
+    #[arg(long)]
+    pub(super) replace_secrets: bool,
+    /// Go on although data may be split or left behind, as for a restore.
+    #[arg(long)]
+    force: bool,
+    /// Replace outdated stand-ins, as after an upgrade; this ends their open connections.
+    #[arg(long)]
+    renew_stand_ins: bool,
+    #[command(flatten)]
+    pub(super) release: ReleaseOptions,
+}
+
+impl Target {
+    /// The search ends at a Compose file, which may be that of another project.
+    fn file(&self) -> Option<PathBuf> {
+        if self.config.is_some() {
+            return self.config.clone();
+        }
+        for directory in env::current_dir().ok()?.ancestors() {
+            let first = |names: &[&str]| {
+                names
+                    .iter()
+                    .map(|name| directory.join(name))
+                    .find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
+            };
+            if first(&FILE_NAMES).is_some()
+                || first(&fleet::project::references::MAIN_NAMES).is_some()
+            {
+                return first(&FILE_NAMES);
+            }
+        }
+        None
+    }
+
+    pub(super) fn checkout(&self) -> Result<Checkout, Fault> {
+        let file = self.file().ok_or_else(|| Failure::no("there is no sidecar.yaml; run `sidecar up` beside the Compose file, which prints one"))?;
+        Ok(Checkout::open(&file)?)
+    }
+
+    /// A file to start from, if there is only a Compose file.
+    pub(super) fn template(&self) -> Option<String> {
+        let directory = env::current_dir().ok().filter(|_| self.file().is_none())?;
+        let References { name, services, .. } =
+            References::find(&directory, &Settings::default(), &|_| false).ok()?;
+        let services = crate::terminal::text::printable_message(&services.join(", "));
+        Some(format!(
+            "name: {name}\nhosts:  # destinations of ssh, such as deploy@203.0.113.7\n  web-01: [{services}]\n"
+        ))
+    }
+}
+
+impl Options {
+    pub(super) fn wishes(&self) -> Wishes {
+        Wishes {
+            services: self.services.clone(),
+            recreated: self.release.recreate.clone(),
+            moves_data: self.move_data,
+            is_forced: self.force,
+            skips_jobs: self.release.no_jobs,
+        }
+    }
+
+    /// What all orders of a run have.
+    pub(super) fn order(&self, checkout: &Checkout) -> Order {
+        let mut flags = self.release.words();
+        flags.extend(self.force.then(|| "--force".to_owned()));
+        flags.extend(self.renew_stand_ins.then(|| "--renew-stand-ins".to_owned()));
+        flags.extend(
+            checkout
+                .settings
+                .profiles
+                .iter()
+                .map(|profile| format!("--profile={profile}")),
+        );
+        Order {
+            flags,
+            commit: commit::of_directory(&checkout.root),
+            ..Order::default()
+        }
+    }
+}

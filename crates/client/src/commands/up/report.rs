@@ -1,0 +1,213 @@
+//! The output of the commands.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use fleet::{
+    messages::{Action, Stage},
+    plan::{Host, membership::Joining, schedule::Step},
+};
+use host::text::counted;
+use problem::{Problem, Severity};
+
+use super::options::Options;
+use crate::terminal::{
+    Output, finding,
+    table::Table,
+    text::{printable_log, printable_message},
+};
+
+/// Errors are ignored. A release must not stop halfway because its reader has gone.
+pub(super) fn print_progress(host: &str, line: &str) {
+    if !line.is_empty() {
+        let _ = Output::stdout().write(&format!("{host}  {}\n", printable_log(line)));
+    }
+}
+
+/// Prints warnings first, and a problem of several hosts once.
+pub(super) fn print_problems(problems: &[Problem]) {
+    let mut merged = Vec::<Problem>::new();
+    for problem in problems {
+        match merged.iter_mut().find(|known| {
+            known.severity == problem.severity && known.to_string() == problem.to_string()
+        }) {
+            Some(known) if known.part.split(", ").any(|part| part == problem.part) => {}
+            Some(known) => known.part += &format!(", {}", problem.part),
+            None => merged.push(problem.clone()),
+        }
+    }
+    let mut errors = Output::stderr();
+    for severity in [Severity::Warning, Severity::Failed] {
+        for problem in merged.iter().filter(|problem| problem.severity == severity) {
+            let _ = errors.lines(&[finding::line(&problem.clone().into(), &errors)]);
+        }
+    }
+}
+
+/// The output of `--dry-run`. Rows with one number run at the same time.
+pub(super) fn plan(hosts: &[Host], joining: &Joining, steps: &[Step], builds: bool) -> Table {
+    let build = |host: &Host| {
+        let built = host
+            .survey
+            .services
+            .iter()
+            .filter(|service| builds && service.is_local && service.is_built);
+        let built: Vec<_> = built.map(|service| &*service.name).collect();
+        (!built.is_empty()).then(|| {
+            format!(
+                "build {}, and replace those that get a new image",
+                built.join(", ")
+            )
+        })
+    };
+    let inviter = &hosts[joining.inviter.unwrap_or_default()].destination;
+    let mut groups: Vec<Vec<(usize, String)>> = vec![
+        hosts
+            .iter()
+            .map(|host| format!("send the project to {}", host.description.directory))
+            .enumerate()
+            .collect(),
+        hosts
+            .iter()
+            .enumerate()
+            .filter_map(|(index, host)| Some((index, build(host)?)))
+            .collect(),
+        joining
+            .joiners
+            .iter()
+            .map(|host| (*host, format!("join the cluster of {inviter}")))
+            .collect(),
+    ];
+    groups.extend(steps.iter().map(|step| actions(hosts, step)));
+    let mut table = Table::new(["STEP", "HOST", "ACTION"]);
+    for (number, group) in (1..).zip(groups.iter().filter(|group| !group.is_empty())) {
+        for (host, action) in group {
+            table.row([&*number.to_string(), &hosts[*host].destination, action]);
+        }
+    }
+    table
+}
+
+fn actions(hosts: &[Host], step: &Step) -> Vec<(usize, String)> {
+    let orders = match step {
+        Step::Release(orders) => orders,
+        Step::Move(moved) => {
+            let what = if moved.places.is_empty() {
+                "only the home"
+            } else {
+                "the data"
+            };
+            return vec![(
+                moved.from,
+                format!(
+                    "stop {}, and move {what} to {}",
+                    moved.services.join(", "),
+                    hosts[moved.to].destination
+                ),
+            )];
+        }
+    };
+    let mut actions = Vec::new();
+    for (index, order) in orders {
+        let host = &hosts[*index];
+        let removed = || host.leaving().chain(&host.work.orphans).cloned().collect();
+        let subjects: Vec<_> = if order.stage == Stage::Remove {
+            removed()
+        } else {
+            order.subjects.clone()
+        };
+        let Some(first) = subjects.first() else {
+            continue;
+        };
+        let verb = match (order.stage, host.action(first)) {
+            (Stage::Remove, _) => "remove",
+            (Stage::Check, _) | (_, Some(Action::Check)) => "wait for the health of",
+            (_, Some(Action::Start)) => "start",
+            (_, Some(Action::Replace)) => "replace",
+            (_, Some(Action::Run) | None) => "run",
+        };
+        actions.push((*index, format!("{verb} {}", subjects.join(", "))));
+    }
+    actions
+}
+
+/// The services of a project that have a container.
+pub(super) fn services<'a>(hosts: &'a [Host], project: &'a str) -> BTreeSet<&'a str> {
+    hosts
+        .iter()
+        .flat_map(|host| host.containers(project))
+        .map(|container| &*container.service)
+        .collect()
+}
+
+/// What runs where, and what the file has but no container. Without `names`, it shows all services.
+pub(super) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Table {
+    let mut table = Table::new(["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS"]);
+    let mut all = services(hosts, project);
+    all.extend(
+        hosts
+            .iter()
+            .flat_map(|host| &host.listed)
+            .map(String::as_str),
+    );
+    for service in all
+        .into_iter()
+        .filter(|service| names.is_empty() || names.iter().any(|name| name == service))
+    {
+        for host in hosts {
+            let mut own = host
+                .containers(project)
+                .filter(|container| container.service == service)
+                .peekable();
+            if own.peek().is_none() && host.listed.iter().any(|name| name == service) {
+                table.row([service, &host.destination, "no container", "", ""]);
+            }
+            for container in own {
+                let mut status = container.status.clone();
+                status.extend(
+                    container
+                        .other_home
+                        .iter()
+                        .map(|home| format!(", outdated: its home is {home}")),
+                );
+                table.row([
+                    service,
+                    &host.destination,
+                    &status,
+                    &container.image,
+                    &container.ports,
+                ]);
+            }
+        }
+    }
+    table
+}
+
+pub(super) fn summary(
+    project: &str,
+    hosts: &[Host],
+    has_changes: bool,
+    options: &Options,
+    time: Duration,
+) -> String {
+    let subject = if options.services.is_empty() {
+        project.to_owned()
+    } else {
+        format!("{project} ({})", options.services.join(", "))
+    };
+    let hosts = counted(hosts.len(), "host");
+    let mut text = if has_changes {
+        format!(
+            "Deployed {subject} on {hosts} in {:.1} s.",
+            time.as_secs_f64()
+        )
+    } else {
+        format!("{subject} is up to date on {hosts}.")
+    };
+    if !options.target.skip.is_empty() {
+        text += &format!(
+            " Repeat the command when {} is back.",
+            options.target.skip.join(" or ")
+        );
+    }
+    printable_message(&text)
+}

@@ -1,0 +1,80 @@
+//! The labels that follow from what `sidecar up` has sent. Every later command in that directory gives the same ones. Pure.
+
+use std::path::PathBuf;
+
+use fleet::files::{Mount, directory::Directory, tree::below};
+
+use crate::{
+    programs::variables::Variables,
+    project::{FILES_LABEL, Project, sections::unescaped},
+};
+
+impl Project {
+    pub fn add_labels(&mut self, directory: &Directory, variables: &Variables) {
+        let manifest = &directory.record.manifest;
+        for [name, label, value] in &manifest.labels {
+            if let Some(service) = self.services.get_mut(name) {
+                service.labels.insert(label.clone(), value.as_str().into());
+                service
+                    .added_labels
+                    .insert(label.clone(), value.as_str().into());
+            }
+        }
+        let mounts = self.mounts_in(directory);
+        let contents = self.services.iter().map(|(name, service)| {
+            // Compose copies these into a new container, and does not notice their change.
+            let copied =
+                self.grants(service)
+                    .filter_map(|grant| match grant["environment"].as_str() {
+                        Some(variable) => variables.get(variable),
+                        None => grant["content"].as_str().map(str::to_owned),
+                    });
+            manifest.mounted(name, &mounts) + &copied.collect::<String>()
+        });
+        let contents: Vec<_> = contents.collect();
+        for (service, contents) in self
+            .services
+            .values_mut()
+            .zip(contents)
+            .filter(|(_, contents)| !contents.is_empty())
+        {
+            // A stand-in copies the other labels, and has no reason to change with the files.
+            let checksum = format!("{:016x}", host::fnv1a(contents.bytes()));
+            service
+                .added_labels
+                .insert(FILES_LABEL.to_owned(), checksum.into());
+        }
+    }
+
+    /// The paths in a directory that containers see.
+    pub fn mounts_in(&self, Directory { root, record }: &Directory) -> Vec<Mount> {
+        let mut mounts = Vec::new();
+        for (name, service) in &self.services {
+            let binds = service.volumes.iter().filter(|mount| mount.is_bind());
+            let read_only = |source: &str| {
+                let source = PathBuf::from(unescaped(source));
+                Some(Mount {
+                    service: name.clone(),
+                    path: below(root, &source)?,
+                    is_missing: !source.exists(),
+                    ..Mount::default()
+                })
+            };
+            mounts.extend(binds.filter_map(|bind| {
+                Some(Mount {
+                    is_writable: bind.holds_data
+                        && !bind.is_source
+                        && service.data_label() != Some(false),
+                    may_be_empty: !bind.read_only,
+                    ..read_only(&bind.source)?
+                })
+            }));
+            mounts.extend(
+                self.grants(service)
+                    .filter_map(|grant| read_only(grant["file"].as_str()?)),
+            );
+        }
+        record.manifest.follow_links(&mut mounts);
+        mounts
+    }
+}

@@ -1,0 +1,6 @@
+//! What `sidecar up` needs of a host: the `labels` of what it has sent, a `preview` of the next release, and an `outline` of both
+//! for its planner.
+
+pub mod labels;
+pub mod outline;
+pub mod preview;

@@ -1,0 +1,187 @@
+//! A plan and its steps, in the terms of `fleet::messages`. Pure.
+
+use discovery::docker::project::is_system_path;
+use docker::is_for_logs_or_sockets;
+use fleet::messages::{self, Action, Data, Service, Survey, Work};
+
+use crate::{
+    data::rule,
+    deploy::release::{Release, Step},
+    plan::Plan,
+    project::storage::Place,
+};
+
+/// `copied` are the services of which this host has an unfinished copy.
+pub fn survey(plan: &Plan<'_>, copied: &[&str]) -> Survey {
+    let mut survey = Survey::default();
+    for name in plan.project.services.keys() {
+        let data = if copied.contains(&name.as_str()) {
+            Data::Declared
+        } else {
+            data(plan, name)
+        };
+        survey.services.push(service(plan, name, data));
+        let running = plan.elsewhere(name).filter(|instance| !instance.is_gone());
+        survey
+            .other_hosts
+            .extend(running.map(|instance| instance.hostname.clone()));
+    }
+    survey
+}
+
+fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    let others = |is_meant: &dyn Fn(&str) -> bool| {
+        project
+            .services
+            .keys()
+            .filter(|other| *other != name && is_meant(other))
+            .cloned()
+            .collect()
+    };
+    let has_same_files = |other: &str| {
+        let mut theirs = project.services[other].volumes.iter();
+        theirs.any(|theirs| {
+            service
+                .volumes
+                .iter()
+                .any(|own| project.are_split(own, theirs))
+        })
+    };
+    let is_required = plan.local.iter().any(|local| {
+        plan.is_wanted(local)
+            && project.services[*local]
+                .requirements()
+                .any(|required| required == name)
+    });
+    Service {
+        name: name.to_owned(),
+        qualified: project.qualified(name),
+        is_active: (service.profiles.is_empty() || service.is_switched_on || is_required)
+            && service.replicas() > 0,
+        is_job: project.is_job(name),
+        is_local: plan.local.contains(name) && plan.is_active(name),
+        is_built: service.build.is_some(),
+        depends_on: service.depends_on.keys().cloned().collect(),
+        calls: others(&|other| {
+            project.joins(other, name)
+                || project
+                    .host_names(other)
+                    .iter()
+                    .any(|host| service.mentions(host))
+        }),
+        shares: others(&|other| has_same_files(other) || !project.shared(name, other).is_empty()),
+        data,
+        places: places(plan, name, data),
+    }
+}
+
+fn data(plan: &Plan<'_>, name: &str) -> Data {
+    let (service, container) = (
+        &plan.project.services[name],
+        plan.container(name).filter(|own| !own.is_stand_in),
+    );
+    // The callers of a hidden service are those of its own host.
+    if !plan.may_have_data(name) || service.is_hidden() {
+        Data::None
+    } else if plan.has_handed_over(name, container) {
+        Data::HandedOver
+    } else if rule::departure(plan, name, container).is_some() {
+        Data::Here
+    } else if service.shows_data() {
+        Data::Declared
+    } else {
+        Data::None
+    }
+}
+
+fn places(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::Place> {
+    let usages = if data == Data::Here {
+        plan.present_usages(name)
+    } else {
+        Vec::new()
+    };
+    let mut found: Vec<_> = usages
+        .iter()
+        .map(|usage| (&*usage.path, &usage.place))
+        .collect();
+    if found.is_empty() {
+        let mounts = plan.project.services[name]
+            .data_mounts()
+            .filter(|mount| !plan.project.has_driver(mount));
+        found.extend(
+            mounts.filter_map(|mount| {
+                Some((mount.target.trim_end_matches('/'), mount.place.as_ref()?))
+            }),
+        );
+    }
+    // A text file makes no service one with data. But a service that has data may write to it too.
+    for mount in plan.project.services[name]
+        .volumes
+        .iter()
+        .filter(|mount| !mount.read_only && !mount.holds_data)
+    {
+        if let Some(place @ Place::Path(path)) = &mount.place
+            && !is_system_path(path)
+        {
+            found.push((mount.target.trim_end_matches('/'), place));
+        }
+    }
+    found.retain(|(target, _)| !is_for_logs_or_sockets(target));
+    let place = |(target, place): (&str, &Place)| messages::Place {
+        service: name.to_owned(),
+        target: target.to_owned(),
+        source: match place {
+            Place::Volume(name) | Place::Anonymous(name) => name.clone(),
+            Place::Path(path) => path.display().to_string(),
+        },
+    };
+    found.into_iter().map(place).collect()
+}
+
+pub fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
+    let (choice, previous) = (&release.plan.choice, &release.plan.previous);
+    let has_more = choice.services != previous.services || choice.profiles != previous.profiles;
+    let mut work = Work {
+        has_more,
+        ..Work::default()
+    };
+    // A renamed service takes the place of its orphan, which has to return if it fails.
+    let retires = steps.iter().any(|step| matches!(step, Step::Retire(_)));
+    for step in steps {
+        let (action, names) = match step {
+            Step::Start(names) => (
+                if retires {
+                    Action::Replace
+                } else {
+                    Action::Start
+                },
+                names.clone(),
+            ),
+            Step::Check(names) => (Action::Check, names.clone()),
+            Step::Job(name) => (Action::Run, vec![*name]),
+            Step::Replace(together) => (
+                Action::Replace,
+                together
+                    .iter()
+                    .flat_map(|one| one.services.clone())
+                    .collect(),
+            ),
+            Step::Retire(service) | Step::Remove { service, .. } => {
+                (Action::Replace, vec![*service])
+            }
+        };
+        if matches!(step, Step::Remove { service, .. } if !release.project.services.contains_key(*service))
+        {
+            work.orphans.push(names[0].to_owned());
+        }
+        for name in names {
+            match release.owner(name) {
+                Some(owner) if work.actions.iter().any(|(known, _)| known == owner) => {}
+                Some(owner) => work.actions.push((owner.to_owned(), action)),
+                None => work.has_more = true,
+            }
+        }
+    }
+    work
+}

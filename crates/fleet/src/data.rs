@@ -1,0 +1,176 @@
+//! The copy of a volume, a directory or a file. The system's `tar` carries it, and a checksum of our own proves it.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{FileTypeExt as _, MetadataExt as _},
+    },
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
+
+use crate::{
+    files::{
+        content::{add_to_hash, make_directory},
+        tree::{at, walk},
+    },
+    messages::{Extent, Fault},
+    transport::{
+        frames::{Frame, next_chunk, stream},
+        inbox::Inbox,
+    },
+};
+
+const TAR_FLAGS: [&str; 5] = [
+    "--file=-",
+    "--numeric-owner",
+    "--xattrs",
+    "--xattrs-include=*",
+    "--xattrs-exclude=security.selinux",
+];
+/// The name of the place in an archive, since each host may have another.
+const NAME: &str = "data";
+
+/// The path need not exist.
+pub fn measure(path: &Path) -> io::Result<Extent> {
+    let tar = Command::new("tar").arg("--version").output();
+    if !tar.is_ok_and(|tar| tar.stdout.starts_with(b"tar (GNU")) {
+        return Err(io::Error::other("a move of data needs GNU tar; install it"));
+    }
+    let disk = rustix::fs::statvfs(
+        path.ancestors()
+            .find(|above| above.exists())
+            .unwrap_or(path),
+    )?;
+    let mut extent = Extent {
+        free_bytes: disk.f_bavail * disk.f_frsize,
+        ..Extent::default()
+    };
+    if path.exists() {
+        walk(path, &mut |_, metadata| {
+            extent.has_data |= !metadata.is_dir();
+            extent.used_bytes += metadata.blocks() * 512;
+            Ok(true)
+        })?;
+    }
+    Ok(extent)
+}
+
+/// Writes a stream to the standard output, and returns the checksum. That is taken afterwards, so it shows a late writer.
+pub fn send(path: &Path, inbox: &Inbox) -> Result<String, Fault> {
+    let mut tar = tar(path, NAME);
+    tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
+        .arg(path.file_name().unwrap_or_default());
+    let mut tar = tar.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+    inbox.supervise(&tar);
+    let mut archive = tar.stdout.take().expect("it is piped");
+    let outcome = stream(
+        &mut || Ok(next_chunk(&mut archive)?),
+        &mut |frame: &Frame| Ok(frame.write(&mut io::stdout())?),
+    );
+    drop(archive);
+    finish(tar, inbox, path)?;
+    outcome?;
+    Ok(checksum(path)?)
+}
+
+/// Replaces all at a path by a stream, durably. Returns the checksum.
+pub fn receive(path: &Path, inbox: &Inbox) -> Result<String, Fault> {
+    make_directory(path.parent().unwrap_or(path))?;
+    // The directory itself may be a mount point.
+    for entry in path.read_dir().into_iter().flatten() {
+        let entry = entry?;
+        let remove = if entry.file_type()?.is_dir() {
+            fs::remove_dir_all
+        } else {
+            fs::remove_file
+        };
+        remove(entry.path()).map_err(at(path))?;
+    }
+    let mut tar = tar(
+        path,
+        &path.file_name().unwrap_or_default().to_string_lossy(),
+    );
+    tar.args([
+        "--extract",
+        "--preserve-permissions",
+        "--warning=no-timestamp",
+    ]);
+    let mut tar = tar.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    inbox.supervise(&tar);
+    let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"));
+    finish(tar, inbox, path)?;
+    outcome?;
+    sync(&File::open(path)?)?;
+    Ok(checksum(path)?)
+}
+
+#[cfg(target_os = "linux")]
+fn sync(place: &File) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(place)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn sync(_: &File) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// It works beside the path, and replaces the first part of each name.
+fn tar(path: &Path, new_name: &str) -> Command {
+    let escaped = new_name
+        .replace('\\', r"\\")
+        .replace('&', r"\&")
+        .replace(',', r"\,");
+    let mut tar = Command::new("tar");
+    tar.current_dir(path.parent().unwrap_or(path))
+        .args(TAR_FLAGS);
+    // The flag S leaves the targets of symbolic links alone.
+    tar.arg(format!("--transform=s,^[^/]*,{escaped},S"));
+    tar
+}
+
+fn finish(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
+    let status = inbox.wait(tar)?;
+    if !status.success() {
+        return Err(io::Error::other(format!(
+            "cannot copy {}: tar has ended with {status}",
+            path.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Covers names, kinds, owners, modes and contents. No archive has sockets.
+fn checksum(root: &Path) -> io::Result<String> {
+    let mut hash = Context::new(&SHA256);
+    walk(root, &mut |path, metadata| {
+        if !metadata.file_type().is_socket() {
+            hash.update(
+                path.strip_prefix(root)
+                    .unwrap_or(path)
+                    .as_os_str()
+                    .as_bytes(),
+            );
+            hash.update(
+                format!(
+                    "\0{} {} {}\0",
+                    metadata.mode(),
+                    metadata.uid(),
+                    metadata.gid()
+                )
+                .as_bytes(),
+            );
+        }
+        if metadata.is_file() || metadata.is_symlink() {
+            hash.update(&metadata.len().to_be_bytes());
+            add_to_hash(&mut hash, path)?;
+        }
+        Ok(true)
+    })?;
+    Ok(HEXLOWER.encode(hash.finish().as_ref()))
+}

@@ -1,0 +1,148 @@
+//! A file or a symbolic link, known by the ID that Git gives it.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, ErrorKind, Read},
+    os::unix::{
+        ffi::OsStringExt as _,
+        fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown, symlink},
+    },
+    path::Path,
+};
+
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
+use serde::{Deserialize, Serialize};
+
+use super::tree::{at, walk};
+
+/// Git's mode of a symbolic link.
+pub const LINK: u32 = 0o120_000;
+pub(crate) const EXECUTABLE: u32 = 0o100;
+/// The name of a file while it is written.
+pub(super) const DRAFT: &str = ".sidecar-up-draft";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    pub id: String,
+    /// The permissions, or [`LINK`].
+    pub mode: u32,
+}
+
+impl Content {
+    /// Returns `None` if there is no file or link.
+    pub fn of(path: &Path) -> io::Result<Option<Self>> {
+        let metadata = match path.symlink_metadata() {
+            Ok(metadata) if metadata.is_file() || metadata.is_symlink() => metadata,
+            Err(error) if !is_absence(&error) => return Err(at(path)(error)),
+            _ => return Ok(None),
+        };
+        let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+        hash.update(format!("blob {}\0", metadata.len()).as_bytes());
+        add_to_hash(&mut hash, path)?;
+        Ok(Some(Self {
+            id: HEXLOWER.encode(hash.finish().as_ref()),
+            mode: if metadata.is_symlink() {
+                LINK
+            } else {
+                metadata.mode() & 0o777
+            },
+        }))
+    }
+}
+
+pub(super) fn is_absence(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+}
+
+/// The bytes of a file, or the target of a link.
+pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
+    Ok(match fs::read_link(path) {
+        Ok(target) => Box::new(io::Cursor::new(target.into_os_string().into_vec())),
+        Err(_) => Box::new(File::open(path).map_err(at(path))?),
+    })
+}
+
+pub(crate) fn add_to_hash(hash: &mut Context, path: &Path) -> io::Result<()> {
+    let (mut source, mut buffer) = (open(path)?, vec![0; 64 << 10]);
+    loop {
+        match source.read(&mut buffer).map_err(at(path))? {
+            0 => return Ok(()),
+            length => hash.update(&buffer[..length]),
+        }
+    }
+}
+
+/// Replaces a file at once, so that a container which mounts it keeps the old one. The file keeps its owner. A new one gets that
+/// of its directory, also under `sudo`.
+pub(super) fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
+    let draft = path.with_file_name(DRAFT);
+    let mut write = || {
+        let directory = path.parent().unwrap_or(path);
+        make_directory(directory)?;
+        remove(&draft)?;
+        if mode == LINK {
+            symlink(io::read_to_string(&mut *source)?, &draft)?;
+        } else {
+            let mut file = File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&draft)?;
+            io::copy(source, &mut file)?;
+            file.set_permissions(Permissions::from_mode(mode))?;
+            if path.exists() {
+                file.sync_all()?;
+            }
+        }
+        copy_owner(if path.is_file() { path } else { directory }, &draft);
+        remove_empty_directories(path)?;
+        fs::rename(&draft, path)
+    };
+    write().map_err(at(path))
+}
+
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if !is_absence(&error) => Err(at(path)(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Creates a directory and those above it. Containers of any user can read them, whatever the umask is.
+pub fn make_directory(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
+        return Ok(());
+    };
+    make_directory(parent)?;
+    fs::create_dir(path).map_err(at(path))?;
+    copy_owner(parent, path);
+    fs::set_permissions(path, Permissions::from_mode(0o755))
+}
+
+pub fn make_private_directory(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    make_directory(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o700))
+}
+
+fn copy_owner(model: &Path, path: &Path) {
+    if let Ok(model) = model.metadata() {
+        // Only root can do this, and only root needs it.
+        let _ = lchown(path, Some(model.uid()), Some(model.gid()));
+    }
+}
+
+/// Docker creates a directory in the place of a missing file, and a release may turn a directory into a file.
+fn remove_empty_directories(root: &Path) -> io::Result<()> {
+    let mut entries = Vec::new();
+    if root.is_dir() && !root.is_symlink() {
+        walk(root, &mut |path, _| {
+            entries.push(path.to_owned());
+            Ok(true)
+        })?;
+    }
+    entries.iter().rev().try_for_each(fs::remove_dir)
+}

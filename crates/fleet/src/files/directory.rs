@@ -1,0 +1,212 @@
+//! The project's directory on a host, and the record of what `sidecar up` has put there.
+//!
+//! A mounted file changes at the turn of its service, and changes back with a rollback. Both contents are stored until the service
+//! has passed, and each change is recorded before it is made. So any later deploy can finish or undo it.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use host::{
+    files::state_file::{Kind, StateFile},
+    json,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    content::{self, Content},
+    manifest::Manifest,
+    tree::{OWN_DIRECTORY, at},
+};
+
+const FILE: StateFile = StateFile {
+    name: "sent.json",
+    version: 1,
+    bytes_max: 256 << 20,
+    kind: Kind::Secret,
+    loss: "files that Git does not have are no longer replaced",
+};
+/// Has the contents of unfinished changes, by their IDs.
+const CONTENTS: &str = "contents";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    pub manifest: Manifest,
+    pub(super) changes: Vec<Change>,
+    /// The services whose data a move has begun to copy to this host, each with a place. The next attempt may replace these.
+    pub copies: Vec<[String; 2]>,
+}
+
+/// `None` stands for a missing file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Change {
+    pub(super) path: String,
+    /// The content with which the old containers work.
+    pub(super) before: Option<Content>,
+    /// It differs from that after a killed run.
+    pub(super) found: Option<Content>,
+    pub(super) after: Option<Content>,
+    /// The services that mount the file, and have not passed with it.
+    pub(super) services: Vec<String>,
+}
+
+impl Change {
+    pub(super) fn knows(&self, id: &str) -> bool {
+        [&self.before, &self.found, &self.after]
+            .into_iter()
+            .flatten()
+            .any(|content| content.id == id)
+    }
+}
+
+/// The points of a release at which mounted files change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// New containers are about to start.
+    Start,
+    /// The old ones are about to return.
+    Rollback,
+    /// The new ones have passed.
+    Success,
+}
+
+#[derive(Debug, Clone)]
+pub struct Directory {
+    pub root: PathBuf,
+    /// Empty if nothing was sent.
+    pub record: Record,
+}
+
+impl Directory {
+    pub fn open(root: &Path) -> io::Result<Self> {
+        let own = root.join(OWN_DIRECTORY);
+        let parse = |bytes: &[u8]| Ok(json::decode(&String::from_utf8_lossy(bytes))?);
+        let record = FILE.read(&own, parse).map_err(at(&own.join(FILE.name)))?;
+        Ok(Self {
+            root: root.to_owned(),
+            record: record.unwrap_or_default(),
+        })
+    }
+
+    /// The nearest directory at or above a path to which a project was sent.
+    pub fn around(path: &Path) -> io::Result<Option<Self>> {
+        let root = path
+            .ancestors()
+            .find(|root| root.join(OWN_DIRECTORY).is_dir());
+        root.map(Self::open).transpose()
+    }
+
+    /// Writes the record, and drops the contents that it no longer names.
+    pub fn save(&self) -> io::Result<()> {
+        let own = self.own_directory()?;
+        content::put(
+            &own.join(FILE.name),
+            &mut &FILE.encode(&self.record)[..],
+            0o600,
+        )?;
+        for stored in own
+            .join(CONTENTS)
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let id = stored.file_name();
+            if !self
+                .record
+                .changes
+                .iter()
+                .any(|change| change.knows(&id.to_string_lossy()))
+            {
+                fs::remove_file(stored.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes the files that these services mount; `None` stands for all.
+    pub fn follow(&mut self, event: Event, services: Option<&[&str]>) -> io::Result<()> {
+        let is_meant =
+            |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
+        let mut due = Vec::new();
+        for change in self
+            .record
+            .changes
+            .iter()
+            .filter(|change| change.services.iter().any(is_meant))
+        {
+            let wanted = if event == Event::Rollback {
+                &change.before
+            } else {
+                &change.after
+            };
+            due.push((change, wanted.as_ref()));
+        }
+        self.apply(&due, &|_, content| self.stored(content))?;
+        if event != Event::Success || due.is_empty() {
+            return Ok(());
+        }
+        for change in &mut self.record.changes {
+            change.services.retain(|name| !is_meant(name));
+        }
+        self.forget_finished()
+    }
+
+    pub(super) fn forget_finished(&mut self) -> io::Result<()> {
+        self.record
+            .changes
+            .retain(|change| !change.services.is_empty());
+        self.save()
+    }
+
+    /// Gives files their wanted contents, which `source` finds.
+    pub(super) fn apply(
+        &self,
+        due: &[(&Change, Option<&Content>)],
+        source: &dyn Fn(&str, &Content) -> PathBuf,
+    ) -> io::Result<()> {
+        // A deleted file may be in the way of a directory.
+        let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
+        for (change, wanted) in deleted.chain(due.iter().filter(|(_, wanted)| wanted.is_some())) {
+            let path = self.root.join(&change.path);
+            let found = Content::of(&path)?;
+            // The service or a user may have written to it since the check.
+            if found.as_ref() == *wanted || found.is_some_and(|found| !change.knows(&found.id)) {
+                continue;
+            }
+            match wanted {
+                Some(wanted) => content::put(
+                    &path,
+                    &mut content::open(&source(&change.path, wanted))?,
+                    wanted.mode,
+                )?,
+                None => content::remove(&path)?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn store(&self, content: &Content, source: &Path) -> io::Result<()> {
+        self.own_directory()?;
+        content::put(&self.stored(content), &mut content::open(source)?, 0o600)
+    }
+
+    fn stored(&self, content: &Content) -> PathBuf {
+        self.root
+            .join(OWN_DIRECTORY)
+            .join(CONTENTS)
+            .join(&content.id)
+    }
+
+    fn own_directory(&self) -> io::Result<PathBuf> {
+        let own = self.root.join(OWN_DIRECTORY);
+        if !own.is_dir() {
+            content::make_private_directory(&own)?;
+            content::put(&own.join(".gitignore"), &mut &b"*\n"[..], 0o644)?;
+        }
+        Ok(own)
+    }
+}

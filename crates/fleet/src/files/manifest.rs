@@ -1,0 +1,98 @@
+//! The files of a release, and the way in which Compose reads them. Hosts store it, so keys are only added. Pure.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    content::Content,
+    mount::Mount,
+    tree::{below, is_placeholder},
+};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    pub project: String,
+    /// The values of `-f` and `--env-file`.
+    pub files: Vec<String>,
+    pub env_files: Vec<String>,
+    /// From `sidecar.yaml`: a service, a label and its value.
+    pub labels: Vec<[String; 3]>,
+    /// In the order of their paths.
+    pub entries: Vec<Entry>,
+    /// Env files and secrets that the sender lacks. A host keeps its own.
+    pub absent: Vec<String>,
+    /// The symbolic links that lead to another path of the project, each with that.
+    pub links: Vec<[String; 2]>,
+    /// Paths that are neither sent nor deleted.
+    pub excluded: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Entry {
+    pub path: String,
+    pub content: Content,
+    /// Whether Git tracks it or Compose names it. Any other file may be data of the sender's own containers.
+    pub is_declared: bool,
+    /// Whether Compose itself reads it.
+    pub is_setting: bool,
+    /// For an env file or secret that Git does not track: the checkout from which it came.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sender: Option<String>,
+}
+
+impl Manifest {
+    pub fn entry(&self, path: &str) -> Option<&Entry> {
+        Some(&self.entries[self.position(path).ok()?])
+    }
+
+    pub(super) fn position(&self, path: &str) -> Result<usize, usize> {
+        self.entries
+            .binary_search_by(|entry| entry.path.as_str().cmp(path))
+    }
+
+    pub(crate) fn excludes(&self, path: &str) -> bool {
+        self.excluded
+            .iter()
+            .any(|excluded| Path::new(path).starts_with(excluded))
+    }
+
+    /// Adds the paths to which links lead Docker.
+    pub fn follow_links(&self, mounts: &mut Vec<Mount>) {
+        let behind = |mount: &Mount| {
+            self.links.iter().find_map(|[link, target]| {
+                let rest = below(Path::new(link), Path::new(&mount.path))?;
+                Some(Mount {
+                    path: format!("{target}/{rest}").trim_matches('/').to_owned(),
+                    ..mount.clone()
+                })
+            })
+        };
+        let linked: Vec<_> = mounts.iter().filter_map(behind).collect();
+        mounts.extend(linked);
+    }
+
+    /// A text that changes with the files that a service mounts; empty if there are none.
+    pub fn mounted(&self, service: &str, mounts: &[Mount]) -> String {
+        let mut text = String::new();
+        for Entry {
+            path,
+            content,
+            is_declared,
+            ..
+        } in &self.entries
+        {
+            let is_mounted = mounts
+                .iter()
+                .any(|mount| mount.service == service && mount.contains(path));
+            // A host may have been given neither of these.
+            let is_doubtful = !is_declared || is_placeholder(Path::new(path));
+            if is_mounted && !(is_doubtful && Mount::writable(mounts, path).is_some()) {
+                text += &format!("{path}\0{}{:o}\0", content.id, content.mode);
+            }
+        }
+        text
+    }
+}

@@ -1,0 +1,168 @@
+//! The rule on files: nothing goes into a directory of data, and no content is lost that only the host has. Pure.
+
+use std::path::Path;
+
+use problem::Problem;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    content::{Content, EXECUTABLE, LINK},
+    manifest::Entry,
+    tree::is_placeholder,
+};
+
+/// The facts about one path.
+#[derive(Debug)]
+pub(super) struct Case<'a> {
+    pub(super) path: &'a str,
+    /// In this release, and in the last one that the host got.
+    pub(super) new: Option<&'a Entry>,
+    pub(super) old: Option<&'a Entry>,
+    pub(super) found: Option<&'a Content>,
+    /// Whether a run has sent what was found, or has been allowed to replace it.
+    pub(super) was_sent: bool,
+    pub(super) writable: Option<Writable<'a>>,
+}
+
+/// A mount in which a service may store data.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Writable<'a> {
+    pub(super) path: &'a str,
+    pub(super) is_used_here: bool,
+    /// A file in it that is no part of the project, and so makes it a directory of data.
+    pub(super) data: Option<&'a str>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Keep,
+    /// The file is not sent, and not recorded either.
+    Withhold,
+    /// `None` deletes it.
+    Put(Option<Content>),
+}
+
+/// A reason to refuse the release, or to warn.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Conflict {
+    pub problem: Problem,
+    /// The ID of the content that would be lost. There is no conflict if Git has that.
+    pub id: String,
+    /// Whether `--replace-secrets` settles it.
+    pub is_of_other_sender: bool,
+}
+
+impl From<Problem> for Conflict {
+    fn from(problem: Problem) -> Self {
+        Self {
+            problem,
+            id: String::new(),
+            is_of_other_sender: false,
+        }
+    }
+}
+
+const PART: &str = "files";
+
+impl Case<'_> {
+    /// The verdict applies if the conflict is settled.
+    pub(super) fn judge(&self) -> (Verdict, Option<Conflict>) {
+        let wanted = self.wanted();
+        if let Some(mount) = self.writable
+            && let Some(judged) = self.judge_writable(mount, wanted.as_ref())
+        {
+            return judged;
+        }
+        if wanted.as_ref() == self.found {
+            return (Verdict::Keep, None);
+        }
+        let is_lost = |found: &&Content| wanted.as_ref().is_none_or(|wanted| wanted.id != found.id);
+        let conflict = self
+            .found
+            .filter(is_lost)
+            .and_then(|found| self.loss(found));
+        (Verdict::Put(wanted), conflict)
+    }
+
+    /// A file keeps the permissions that it has on the host, unless the release changes them.
+    fn wanted(&self) -> Option<Content> {
+        let mut wanted = self.new?.content.clone();
+        let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);
+        let is_alike = |found: &&Content| (found.mode ^ wanted.mode) & (LINK | EXECUTABLE) == 0;
+        if let Some(found) = self.found.filter(is_alike).filter(|_| !is_changed) {
+            wanted.mode = found.mode;
+        }
+        Some(wanted)
+    }
+
+    /// Returns `None` for settings that merely lack `:ro`.
+    fn judge_writable(
+        &self,
+        mount: Writable<'_>,
+        wanted: Option<&Content>,
+    ) -> Option<(Verdict, Option<Conflict>)> {
+        let (path, directory) = (self.path, mount.path);
+        let Some(new) = self.new else {
+            return (mount.data.is_some() || !self.was_sent).then_some((Verdict::Keep, None));
+        };
+        let is_missed =
+            mount.is_used_here && wanted != self.found && !is_placeholder(Path::new(path));
+        if !new.is_declared {
+            let problem = Problem::failed(PART, format!("{directory} is not sent"))
+                .because(
+                    "a service may write to it, and without Git nothing tells settings from data",
+                )
+                .fix("mount settings with :ro, and list data under `exclude` in sidecar.yaml");
+            let problem = if mount.data.is_some() {
+                problem.demoted()
+            } else {
+                problem
+            };
+            return Some((Verdict::Withhold, is_missed.then(|| problem.into())));
+        }
+        let is_same_release = self.old.is_some_and(|old| old.content == new.content);
+        let is_changed_by_service =
+            !self.was_sent && (self.found.is_some() || mount.data.is_some());
+        if wanted == self.found || (is_same_release && is_changed_by_service) {
+            return Some((Verdict::Keep, None));
+        }
+        let problem = Problem::failed(
+            PART,
+            format!("{path} would be sent into a directory of data"),
+        )
+        .because(format!(
+            "a service may write to {directory}, and {} there is no file of the project",
+            mount.data?
+        ))
+        .fix("mount the settings with :ro, or list the directory under `exclude` in sidecar.yaml");
+        Some((Verdict::Withhold, is_missed.then(|| problem.into())))
+    }
+
+    fn loss(&self, found: &Content) -> Option<Conflict> {
+        let path = self.path;
+        if !self.was_sent {
+            let verb = if self.new.is_some() {
+                "replaced"
+            } else {
+                "deleted"
+            };
+            let problem = Problem::failed(PART, format!("{path} would be {verb}"))
+                .because("its content on the host was not sent by this command, and is not in Git")
+                .fix("to keep it, copy it here, or list it under `exclude` in sidecar.yaml; otherwise delete it there");
+            return Some(Conflict {
+                id: found.id.clone(),
+                ..problem.into()
+            });
+        }
+        let sender = self.old?.sender.as_ref()?;
+        if self.new?.sender.as_ref() == Some(sender) {
+            return None;
+        }
+        let problem = Problem::failed(PART, format!("{path} differs from the one that {sender} has sent"))
+            .fix("if yours is meant for these hosts, add --replace-secrets; otherwise move it away, or list it under `exclude` in sidecar.yaml");
+        Some(Conflict {
+            is_of_other_sender: true,
+            ..problem.into()
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! What `sidecar up` and the session on a host tell each other.
+
+use problem::Problem;
+use serde::{Deserialize, Serialize};
+
+use crate::files::{Mount, manifest::Manifest, rule::Conflict};
+
+/// The argument of a session. With it, a host decides on `sudo` before it reads any input.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Opening {
+    pub project: String,
+    /// The directory of the first Compose file, below that of `sidecar.yaml`.
+    pub base: String,
+    pub writes_files: bool,
+    pub needs_root: bool,
+    /// Arguments of `docker`, which then runs in place of the session.
+    pub docker: Vec<String>,
+    /// The directory of the user who has logged in. The host sets it before `sudo`.
+    pub home: String,
+}
+
+/// Each names its answer, if that has any content.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// [`Description`], which is also the first message of a session.
+    Describe,
+    /// Waits for the end of other runs. Answers whether there was one.
+    Lock,
+    /// Answers with the paths whose content the host lacks. A stream for each follows, and a second answer.
+    Offer(Manifest),
+    /// [`Survey`].
+    Check(Order),
+    /// Builds and pulls for the checked order. [`Work`].
+    Prepare,
+    /// Fails if `Invite` and `Join` would lack their privileges.
+    RequireRoot,
+    /// Answers with a join line.
+    Invite,
+    Join(String),
+    /// Installs the files, and runs a part of a deploy.
+    Release(Order),
+    /// Ends a run that has succeeded on all hosts. Unless the host has new files, the order is not run.
+    Finish(Order),
+    /// [`Extent`].
+    Measure(Place),
+    /// Stops these services. Those that still have their home here start again when the session ends.
+    Stop(Vec<String>),
+    /// A stream comes back, and then the checksum.
+    Send(Place),
+    /// A stream follows. Answers with the checksum.
+    Receive(Place),
+    /// Names the new home of the stopped services.
+    MoveHome(String),
+    /// The flags of `docker compose logs`, and the services.
+    Logs(Vec<String>, Vec<String>),
+}
+
+/// The failure of a request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Fault {
+    /// The exit code of the command.
+    pub exit: u8,
+    pub problem: Box<Problem>,
+}
+
+impl From<Problem> for Fault {
+    fn from(problem: Problem) -> Self {
+        Self {
+            exit: 1,
+            problem: Box::new(problem),
+        }
+    }
+}
+
+impl From<std::io::Error> for Fault {
+    fn from(error: std::io::Error) -> Self {
+        Problem::failed("up", error.to_string()).into()
+    }
+}
+
+/// A host, before it has seen the release.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Description {
+    /// Empty if the session changes nothing, which needs no agent.
+    pub name: String,
+    pub has_key: bool,
+    /// The name and address of this host, and then those of all other members, alive or dead.
+    pub members: Vec<String>,
+    pub directory: String,
+    /// The services of its last choice, or else those that plain Compose runs.
+    pub services: Vec<String>,
+    /// Of all projects, without stand-ins.
+    pub containers: Vec<Container>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Container {
+    pub project: String,
+    pub service: String,
+    pub name: String,
+    pub image: String,
+    pub is_running: bool,
+    /// The home of its data, if that is another host.
+    pub other_home: Option<String>,
+    /// As `docker ps` shows it.
+    pub status: String,
+    pub ports: String,
+}
+
+/// A part of a deploy on one host. Stand-ins belong to each part.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Order {
+    /// The flags of `deploy`.
+    pub flags: Vec<String>,
+    pub commit: Option<String>,
+    /// The host's choice from this part on.
+    pub services: Vec<String>,
+    /// The services whose data moves in this run. The planner has judged them, which one host cannot.
+    pub moving: Vec<String>,
+    pub stage: Stage,
+    /// The services to which the stage applies. In a check, those that the user has named.
+    pub subjects: Vec<String>,
+    /// See [`Work::restarted`].
+    pub restarted: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stage {
+    /// Starts containers without a wait for their health, which may depend on other hosts.
+    Start,
+    /// That wait.
+    Check,
+    /// All steps, with their way back. Jobs run in this stage.
+    #[default]
+    Release,
+    /// Removes what has left the host, and replaces the containers whose links change with that.
+    Remove,
+}
+
+/// The release as one host sees it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Survey {
+    pub services: Vec<Service>,
+    pub mounts: Vec<Mount>,
+    /// The Compose files and the `.env` that Compose has found.
+    pub found_files: Vec<String>,
+    /// The env files and secrets that only the hosts have, each with the ID of its content and its sender, if it had one.
+    pub own_files: Vec<[String; 3]>,
+    /// The other members that run a service of the project.
+    pub other_hosts: Vec<String>,
+    /// Failures among them are objections, which `--force` overrules. One about data has its service as the subject.
+    pub problems: Vec<Problem>,
+    pub conflicts: Vec<Conflict>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Service {
+    pub name: String,
+    /// Its name in the cluster.
+    pub qualified: String,
+    /// Whether plain Compose would start it.
+    pub is_active: bool,
+    pub is_job: bool,
+    /// Whether this host would run it: it is chosen, or a job that a chosen one awaits.
+    pub is_local: bool,
+    pub is_built: bool,
+    pub depends_on: Vec<String>,
+    /// The other services that its settings name, or that are replaced with it.
+    pub calls: Vec<String>,
+    /// Those with which it shares files or a namespace.
+    pub shares: Vec<String>,
+    pub data: Data,
+    /// Where this host has its data, if that is [`Data::Here`]; otherwise where it would have it.
+    pub places: Vec<Place>,
+}
+
+/// What one host knows of the data of a service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Data {
+    #[default]
+    None,
+    /// The Compose file shows some, and this host does not have it.
+    Declared,
+    /// Callers use the data of this host.
+    Here,
+    /// They have gone on to another host.
+    HandedOver,
+}
+
+/// A volume, directory or file with data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Place {
+    pub service: String,
+    /// The path in the container, by which the places of two hosts belong together.
+    pub target: String,
+    /// An absolute path, or the name of a volume.
+    pub source: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Extent {
+    /// Whether the place has anything but files of the project and an unfinished copy.
+    pub has_data: bool,
+    /// Whether it has files, all of which come with the project.
+    pub is_of_project: bool,
+    pub used_bytes: u64,
+    pub free_bytes: u64,
+}
+
+/// What a host has to do, once it has the images.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Work {
+    pub actions: Vec<(String, Action)>,
+    /// Whether its choice, its stand-ins or its orphans need a step too.
+    pub has_more: bool,
+    /// The services that the project no longer has, if they are removed.
+    pub orphans: Vec<String>,
+    /// The IDs of containers that restart with a dependency, or by `--recreate`. A part does not see these reasons.
+    pub restarted: Vec<String>,
+    pub warnings: Vec<Problem>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    /// It has the release, but has not proved healthy.
+    Check,
+    Replace,
+    Start,
+    /// For a job.
+    Run,
+}

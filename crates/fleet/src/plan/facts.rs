@@ -1,0 +1,95 @@
+//! The input of the planner.
+
+use problem::Problem;
+
+use crate::messages::{Action, Container, Data, Description, Service, Survey, Work};
+
+/// The user's arguments.
+#[derive(Debug, Clone, Default)]
+pub struct Wishes {
+    /// Empty for all.
+    pub services: Vec<String>,
+    pub recreated: Vec<String>,
+    pub moves_data: bool,
+    pub is_forced: bool,
+    pub skips_jobs: bool,
+}
+
+impl Wishes {
+    pub fn includes(&self, service: &str) -> bool {
+        self.services.is_empty() || has(&self.services, service)
+    }
+}
+
+/// A host of the file, with its answers so far.
+#[derive(Debug, Clone, Default)]
+pub struct Host {
+    pub destination: String,
+    /// Its services in the file.
+    pub listed: Vec<String>,
+    /// Its services at the end of this run.
+    pub choice: Vec<String>,
+    pub description: Description,
+    pub survey: Survey,
+    pub work: Work,
+}
+
+impl Host {
+    /// Marks a problem as one of this host.
+    pub fn own(&self, problem: &Problem) -> Problem {
+        Problem {
+            part: self.destination.clone(),
+            ..problem.clone()
+        }
+    }
+
+    pub fn containers<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Container> {
+        self.description
+            .containers
+            .iter()
+            .filter(move |container| container.project == project)
+    }
+
+    pub fn service(&self, name: &str) -> Option<&Service> {
+        self.survey
+            .services
+            .iter()
+            .find(|service| service.name == name)
+    }
+
+    pub fn action(&self, name: &str) -> Option<Action> {
+        self.work
+            .actions
+            .iter()
+            .find(|(service, _)| service == name)
+            .map(|(_, action)| *action)
+    }
+
+    pub(super) fn data(&self, name: &str) -> Data {
+        self.service(name)
+            .map_or(Data::None, |service| service.data)
+    }
+
+    /// The services that it has now and not at the end. Those that the project no longer has are orphans.
+    pub fn leaving(&self) -> impl Iterator<Item = &String> {
+        self.description
+            .services
+            .iter()
+            .filter(|name| !self.choice.contains(name) && self.service(name).is_some())
+    }
+}
+
+/// Each service once. A host's own override file may add one.
+pub(super) fn services(hosts: &[Host]) -> Vec<&Service> {
+    let mut all = Vec::<&Service>::new();
+    for service in hosts.iter().flat_map(|host| &host.survey.services) {
+        if all.iter().all(|known| known.name != service.name) {
+            all.push(service);
+        }
+    }
+    all
+}
+
+pub(super) fn has(names: &[String], name: &str) -> bool {
+    names.iter().any(|other| other == name)
+}

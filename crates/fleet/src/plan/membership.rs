@@ -1,0 +1,76 @@
+//! The way from the listed hosts to one cluster. Only a host that is alone joins.
+
+use problem::Problem;
+
+use super::facts::Host;
+
+/// Hosts are known by their positions.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Joining {
+    /// `None` if all hosts are in a cluster with a key. An invitation gives a key to a host that is alone.
+    pub inviter: Option<usize>,
+    pub joiners: Vec<usize>,
+}
+
+pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
+    let is_alone = |host: &Host| host.description.members.len() <= 1;
+    // A join restarts the agent, and ends the invitations of its guests.
+    let rank = |host: &Host| {
+        (
+            is_alone(host),
+            !host.description.has_key,
+            host.description.services.is_empty(),
+        )
+    };
+    let Some((position, first)) = hosts.iter().enumerate().min_by_key(|(_, host)| rank(host))
+    else {
+        return Joining::default();
+    };
+    let mut joiners = Vec::new();
+    for (index, host) in hosts.iter().enumerate() {
+        let (own, fail) = (&host.description, |what| {
+            Problem::failed(&host.destination, what)
+        });
+        if is_alone(host) {
+            joiners.extend((index != position).then_some(index));
+        } else if !first.description.members.contains(&own.members[0]) {
+            let problem = fail(format!(
+                "it is in another cluster than {}",
+                first.destination
+            ))
+            .because(format!("its members include {}", own.members[1]));
+            problems.push(
+                problem
+                    .fix("to take it from there, use `sidecar invite` and `sidecar join --force`"),
+            );
+        } else if !own.has_key {
+            let problem = fail("its cluster has no gossip key, which tunnels need".to_owned());
+            problems.push(
+                problem
+                    .fix("start all agents with the line of this command")
+                    .run("sidecar join-token"),
+            );
+        }
+    }
+    let invites = !joiners.is_empty() || !first.description.has_key;
+    Joining {
+        inviter: invites.then_some(position),
+        joiners,
+    }
+}
+
+/// The faults of hosts that have the name of an earlier one.
+pub fn twins(hosts: &[Host]) -> Vec<Problem> {
+    let fault = |(index, host): (usize, &Host)| {
+        let name = &host.description.name;
+        let twin = hosts[..index]
+            .iter()
+            .find(|other| other.description.name == *name)?;
+        let problem = Problem::failed(
+            &host.destination,
+            format!("its name is {name}, like that of {}", twin.destination),
+        );
+        Some(problem.fix("list each machine once, and give each its own host name"))
+    };
+    hosts.iter().enumerate().filter_map(fault).collect()
+}

@@ -1,0 +1,12 @@
+//! The decisions of `sidecar up`, from the facts of all hosts. Pure.
+//!
+//! `membership` finds the hosts that join, `placement` the faults and the moves of data, and `schedule` the order.
+
+mod facts;
+pub mod membership;
+pub mod placement;
+pub mod schedule;
+#[cfg(test)]
+mod tests;
+
+pub use self::facts::{Host, Wishes};

@@ -1,0 +1,330 @@
+//! The rules for the whole project: each service has a host, and its data has one.
+
+use host::text::some_of;
+use problem::Problem;
+
+use super::facts::{Host, Wishes, has, services};
+use crate::{
+    messages::{Data, Extent, Place},
+    project::settings::{Settings, unknown},
+};
+
+const NAMED_MAX: usize = 8;
+
+/// The services whose data goes from one host to another. They stop together, since they may share a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Move {
+    pub from: usize,
+    pub to: usize,
+    pub services: Vec<String>,
+    /// The places on the old host, each with that on the new one.
+    pub places: Vec<(Place, Place)>,
+}
+
+/// Gives each host its choice. A service stays where it is in a run with names, and while all its new hosts are skipped.
+pub fn choose(hosts: &mut [Host], settings: &Settings, wishes: &Wishes) {
+    let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
+    let stays = |name: &&String| {
+        !wishes.services.is_empty() || (settings.places(name) && !reached.contains(name))
+    };
+    for host in hosts {
+        let listed = host.listed.iter().filter(|name| wishes.includes(name));
+        host.choice = listed
+            .chain(host.description.services.iter().filter(stays))
+            .cloned()
+            .collect();
+    }
+}
+
+/// A project that takes its name from a directory would start a second time from a clone with another name, without its data.
+pub fn namesake(hosts: &[Host], project: &str, settings: &Settings) -> Option<Problem> {
+    let containers = || hosts.iter().flat_map(|host| &host.description.containers);
+    if containers().any(|container| container.project == project) {
+        return None;
+    }
+    let is_alike = |other: &&String| {
+        let own = || containers().filter(|container| container.project == **other);
+        2 * own()
+            .filter(|container| settings.places(&container.service))
+            .count()
+            > own().count()
+    };
+    let other = containers()
+        .map(|container| &container.project)
+        .find(is_alike)?;
+    let problem = Problem::failed(
+        "file",
+        format!(
+            "the hosts have such services in the project {other}, but this directory makes it {project}"
+        ),
+    );
+    Some(problem.fix(format!(
+        "add `name: {other}` to {}, or `name: {project}` for a second project",
+        settings.title
+    )))
+}
+
+/// The faults in the names of services.
+pub fn check_names(hosts: &[Host], settings: &Settings, wishes: &Wishes) -> Vec<Problem> {
+    let all = services(hosts);
+    let known: Vec<_> = all.iter().map(|service| service.name.as_str()).collect();
+    if known.is_empty() {
+        return Vec::new();
+    }
+    let mut faults = settings.unknown_services(&known);
+    for name in wishes
+        .services
+        .iter()
+        .chain(&wishes.recreated)
+        .filter(|name| !known.contains(&name.as_str()))
+    {
+        faults.push(Problem::failed("up", unknown("service", name, &known)));
+    }
+    for service in all
+        .iter()
+        .filter(|service| !service.is_job && !settings.places(&service.name))
+    {
+        if service.is_active || wishes.services.contains(&service.name) {
+            let problem =
+                Problem::failed("file", format!("no host has the service {}", service.name));
+            faults.push(problem.fix(format!(
+                "add it to a host in {}, or put it into a profile",
+                settings.title
+            )));
+        }
+    }
+    faults
+}
+
+/// Files that only some hosts have would give one service different settings. Contents may differ on purpose.
+pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (index, host) in hosts.iter().enumerate() {
+        let mut of_others = hosts.iter().flat_map(|other| {
+            other
+                .survey
+                .found_files
+                .iter()
+                .map(move |file| (other, file))
+        });
+        if let Some((other, file)) =
+            of_others.find(|(_, file)| !host.survey.found_files.contains(file))
+        {
+            let problem = Problem::failed(
+                &host.destination,
+                format!(
+                    "it has no {file}, which Compose reads on {}",
+                    other.destination
+                ),
+            );
+            problems.push(problem.fix(format!("copy that file here, and `git add` it unless it is an env file; or put one into {} there", host.description.directory)));
+        }
+        for [path, id, _] in &host.survey.own_files {
+            let differs = |other: &&Host| {
+                other
+                    .survey
+                    .own_files
+                    .iter()
+                    .any(|theirs| theirs[0] == *path && theirs[1] != *id)
+            };
+            problems.extend(hosts[..index].iter().find(differs).map(|other| {
+                Problem::warning(
+                    &host.destination,
+                    format!("its {path} differs from that of {}", other.destination),
+                )
+            }));
+        }
+    }
+    problems
+}
+
+/// Reports the members that run the project, and that this run does not reach.
+pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
+    let mut names = Vec::new();
+    for name in hosts.iter().flat_map(|host| &host.survey.other_hosts) {
+        if !names.contains(&name) && hosts.iter().all(|host| host.description.name != *name) {
+            names.push(name);
+        }
+    }
+    let problem = Problem::warning(
+        "hosts",
+        format!(
+            "{project} also runs on {}, which gets calls but not this release",
+            some_of(&names, NAMED_MAX)
+        ),
+    );
+    (!names.is_empty())
+        .then(|| problem.fix("if it is to lose its services, list the host with [] for one run"))
+}
+
+/// Applies the rule on data to hosts that may not know each other yet. Adds its objections, and those of the hosts that still hold.
+pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> Vec<Move> {
+    let (mut moves, mut judged) = (Vec::<Move>::new(), Vec::new());
+    for name in services(hosts)
+        .into_iter()
+        .map(|service| &service.name)
+        .filter(|name| wishes.includes(name))
+    {
+        let those = |is_meant: &dyn Fn(&Host) -> bool| -> Vec<_> {
+            (0..hosts.len())
+                .filter(|index| is_meant(&hosts[*index]))
+                .collect()
+        };
+        let list = |indices: &[usize]| {
+            some_of(
+                indices.iter().map(|index| &hosts[*index].destination),
+                NAMED_MAX,
+            )
+        };
+        let (holders, targets) = (
+            those(&|host| host.data(name) == Data::Here),
+            those(&|host| has(&host.listed, name)),
+        );
+        if hosts.iter().all(|host| host.data(name) == Data::None)
+            || targets.iter().all(|target| holders.contains(target))
+        {
+            continue;
+        }
+        let otherwise =
+            format!("if that is no data to keep, set `{name}: {{data: false}}` under `services`");
+        match (&holders[..], &targets[..]) {
+            ([], [_]) => continue,
+            ([_], [_]) if wishes.moves_data => {}
+            (_, [_]) => {
+                let problem = Problem::failed(
+                    "data",
+                    format!(
+                        "{name} has its data on {}, and would start on {} without it",
+                        list(&holders),
+                        list(&targets)
+                    ),
+                );
+                let remedy = if holders.len() == 1 {
+                    "if it has moved there, update your sidecar.yaml; to move it, add --move-data, which stops it for the copy"
+                } else {
+                    "first list it on the host with the right data"
+                };
+                objections.push(problem.fix(format!("{remedy}; {otherwise}")));
+            }
+            _ => {
+                let place = hosts
+                    .iter()
+                    .find_map(|host| host.service(name)?.places.first());
+                let problem = Problem::failed(
+                    "data",
+                    format!("{name} would have different data on {}", list(&targets)),
+                )
+                .because(
+                    place
+                        .map(|place| format!("it may write to {}", place.target))
+                        .unwrap_or_default(),
+                );
+                objections.push(problem.fix(format!(
+                    "list it on one host, or mount settings with :ro; {otherwise}"
+                )));
+            }
+        }
+        // A forced move copies nothing, but must not leave two homes either.
+        if let (&[from], &[to]) = (&holders[..], &targets[..]) {
+            match moves
+                .iter_mut()
+                .find(|other| (other.from, other.to) == (from, to))
+            {
+                Some(other) => other.services.push(name.clone()),
+                None => moves.push(Move {
+                    from,
+                    to,
+                    services: vec![name.clone()],
+                    places: Vec::new(),
+                }),
+            }
+        }
+        judged.push(name);
+    }
+    for host in hosts {
+        let open = host
+            .survey
+            .problems
+            .iter()
+            .filter(|problem| !judged.contains(&&problem.subject));
+        objections.extend(open.map(|problem| host.own(problem)));
+    }
+    moves
+}
+
+impl Move {
+    /// Finds the places to copy, and returns the obstacles. `measure` asks a host.
+    pub fn locate<E>(
+        &mut self,
+        hosts: &[Host],
+        measure: &mut dyn FnMut(usize, &Place) -> Result<Extent, E>,
+    ) -> Result<Vec<Problem>, E> {
+        let places = |host: usize| {
+            self.services
+                .iter()
+                .filter_map(move |name| hosts[host].service(name))
+                .flat_map(|service| &service.places)
+        };
+        let (mut obstacles, mut needed) = (Vec::new(), 0);
+        for source in places(self.from) {
+            let fail = |cause| {
+                Problem::failed(
+                    &hosts[self.to].destination,
+                    format!("{} cannot move here", source.service),
+                )
+                .because(cause)
+            };
+            let original = measure(self.from, source)?;
+            if original.is_of_project {
+                continue;
+            }
+            let Some(target) = places(self.to).find(|target| {
+                (&target.service, &target.target) == (&source.service, &source.target)
+            }) else {
+                let problem = fail(format!(
+                    "it would have no named volume without a driver at {}",
+                    source.target
+                ));
+                obstacles.push(problem.fix(
+                    "mount one there, and the move fills it; or set `data: false` for the service",
+                ));
+                continue;
+            };
+            if self
+                .places
+                .iter()
+                .any(|(_, known)| known.source == target.source)
+            {
+                continue;
+            }
+            let room = measure(self.to, target)?;
+            needed += original.used_bytes;
+            if room.has_data {
+                obstacles.push(
+                    fail(format!("{} has other data already", target.source))
+                        .fix("save what you need of it, and remove it"),
+                );
+            } else if room.free_bytes < needed {
+                obstacles.push(fail(format!(
+                    "the copy needs {} MiB, and {} has room for {}",
+                    needed.div_ceil(1 << 20),
+                    target.source,
+                    room.free_bytes >> 20
+                )));
+            }
+            self.places.push((source.clone(), target.clone()));
+        }
+        for name in self
+            .services
+            .iter()
+            .filter(|name| places(self.from).all(|place| place.service != **name))
+        {
+            let problem = Problem::failed("data", format!("{name} cannot move"))
+                .because("its data is in no local volume or directory");
+            obstacles.push(problem.fix(
+                "bring the data to the new host yourself, and use --force in place of --move-data",
+            ));
+        }
+        Ok(obstacles)
+    }
+}

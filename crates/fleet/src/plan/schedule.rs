@@ -1,0 +1,280 @@
+//! The order of a release across hosts.
+//!
+//! A service follows its `depends_on`, and the services that it names unless they need it too. Jobs come as early as that allows.
+//!
+//! What serves is replaced on one host at a time. What runs nowhere starts on all its hosts at once, and its health is awaited as
+//! late as possible, since it may depend on a later start. Nothing is removed before all else has passed.
+
+use super::{
+    facts::{Host, Wishes, has, services},
+    placement::Move,
+};
+use crate::messages::{Action, Data, Order, Service, Stage};
+
+#[derive(Debug)]
+pub enum Step {
+    Move(Move),
+    /// These hosts work at the same time.
+    Release(Vec<(usize, Order)>),
+}
+
+/// An action, and the positions of its service and its host.
+#[derive(Debug, Clone, Copy)]
+struct Task {
+    service: usize,
+    host: usize,
+    action: Action,
+}
+
+/// For each service, whether it leads to each other one, directly or not.
+type Reach = Vec<Vec<bool>>;
+
+struct Scheduler<'a> {
+    hosts: &'a [Host],
+    services: Vec<&'a Service>,
+    /// By `depends_on`.
+    requires: Reach,
+    /// By that, or by a name in its settings.
+    uses: Reach,
+    moves: &'a [Move],
+    open_moves: Vec<&'a Move>,
+    unchecked: Vec<Task>,
+    steps: Vec<Step>,
+}
+
+pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
+    let services = services(hosts);
+    let mut scheduler = Scheduler {
+        hosts,
+        requires: reach(&services, |service, other| has(&service.depends_on, other)),
+        uses: reach(&services, |service, other| {
+            has(&service.depends_on, other) || has(&service.calls, other)
+        }),
+        services,
+        moves,
+        open_moves: moves.iter().collect(),
+        unchecked: Vec::new(),
+        steps: Vec::new(),
+    };
+    let mut open = scheduler.tasks(wishes);
+    while !open.is_empty() {
+        let ready = scheduler.take_ready(&mut open);
+        scheduler.add(ready);
+    }
+    let unchecked = std::mem::take(&mut scheduler.unchecked);
+    scheduler.add_step(Stage::Check, &unchecked);
+    let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
+    if has_changes && wishes.services.is_empty() {
+        let orders =
+            (0..hosts.len()).map(|host| (host, scheduler.order(host, Stage::Remove, Vec::new())));
+        scheduler.steps.push(Step::Release(orders.collect()));
+    }
+    scheduler.steps
+}
+
+fn reach(services: &[&Service], leads_to: fn(&Service, &str) -> bool) -> Reach {
+    let row = |service: &&Service| {
+        services
+            .iter()
+            .map(|other| leads_to(service, &other.name))
+            .collect()
+    };
+    let mut reach: Reach = services.iter().map(row).collect();
+    for between in 0..services.len() {
+        let further = reach[between].clone();
+        for row in reach.iter_mut().filter(|row| row[between]) {
+            row.iter_mut()
+                .zip(&further)
+                .for_each(|(leads, more)| *leads |= more);
+        }
+    }
+    reach
+}
+
+impl Scheduler<'_> {
+    fn tasks(&self, wishes: &Wishes) -> Vec<Task> {
+        let named: Vec<_> = (0..self.services.len())
+            .filter(|service| wishes.includes(&self.services[*service].name))
+            .collect();
+        let mut tasks = Vec::new();
+        for &service in named
+            .iter()
+            .filter(|service| !self.services[**service].is_job)
+        {
+            for (host, facts) in self.hosts.iter().enumerate() {
+                tasks.extend(
+                    facts
+                        .action(&self.services[service].name)
+                        .map(|action| Task {
+                            service,
+                            host,
+                            action,
+                        }),
+                );
+            }
+        }
+        let has_changes = tasks.iter().any(|task| task.action != Action::Check);
+        for (service, job) in self
+            .services
+            .iter()
+            .enumerate()
+            .filter(|(_, job)| job.is_job && !wishes.skips_jobs)
+        {
+            let is_wanted = named
+                .iter()
+                .any(|&other| other == service || self.requires[other][service]);
+            for host in self.hosts_of_job(job) {
+                let is_due = has_changes
+                    || self.hosts[host].action(&job.name).is_some()
+                    || has(&wishes.services, &job.name);
+                tasks.extend((is_wanted && is_due).then_some(Task {
+                    service,
+                    host,
+                    action: Action::Run,
+                }));
+            }
+        }
+        tasks
+    }
+
+    /// A job runs once, unless it prepares files that each host has for itself.
+    fn hosts_of_job(&self, job: &Service) -> Vec<usize> {
+        let able = (0..self.hosts.len()).filter(|host| {
+            self.hosts[*host]
+                .service(&job.name)
+                .is_some_and(|job| job.is_local)
+        });
+        if job.shares.is_empty() {
+            return able
+                .min_by_key(|host| !has(&self.hosts[*host].listed, &job.name))
+                .into_iter()
+                .collect();
+        }
+        able.collect()
+    }
+
+    fn take_ready(&self, open: &mut Vec<Task>) -> Vec<Task> {
+        let all = open.clone();
+        // As on one host, a job does not wait for the replacement of a service that it merely names.
+        let waits_for = |task: &Task, other: &Task| {
+            let (own, theirs) = (task.service, other.service);
+            let is_excused = self.uses[theirs][own]
+                || (task.action == Action::Run && other.action == Action::Replace);
+            (self.requires[own][theirs] && !self.requires[theirs][own])
+                || (self.uses[own][theirs] && !is_excused)
+        };
+        let is_ready = |task: &Task| !all.iter().any(|other| waits_for(task, other));
+        let is_urgent = |task: &Task| {
+            let is_awaited = |job: &Task| {
+                all.iter()
+                    .any(|same| same.service == task.service && waits_for(job, same))
+            };
+            task.action == Action::Run
+                || all
+                    .iter()
+                    .any(|job| job.action == Action::Run && is_awaited(job))
+        };
+        let has_urgent = all.iter().any(|task| is_ready(task) && is_urgent(task));
+        open.extract_if(.., |task| {
+            is_ready(task) && (is_urgent(task) || !has_urgent)
+        })
+        .collect()
+    }
+
+    fn add(&mut self, mut tasks: Vec<Task>) {
+        let is_concerned = |name: &String| {
+            let mut services = tasks.iter().map(|task| self.services[task.service]);
+            services.any(|service| service.name == *name || service.shares.contains(name))
+        };
+        let due = self
+            .open_moves
+            .extract_if(.., |open| open.services.iter().any(is_concerned));
+        self.steps.extend(due.cloned().map(Step::Move));
+
+        let starts: Vec<_> = tasks
+            .extract_if(.., |task| {
+                task.action == Action::Start && !self.serves(task.service)
+            })
+            .collect();
+        self.add_step(Stage::Start, &starts);
+        self.unchecked.extend(starts);
+        self.unchecked
+            .extend(tasks.extract_if(.., |task| task.action == Action::Check));
+
+        // Only a replacement has a way back, so a further host gets a release that has passed.
+        for action in [Action::Run, Action::Replace, Action::Start] {
+            for host in 0..self.hosts.len() {
+                let turn: Vec<_> = tasks
+                    .extract_if(.., |task| (task.host, task.action) == (host, action))
+                    .collect();
+                let is_needed = |other: &mut Task| {
+                    action == Action::Replace
+                        && turn.iter().any(|task| {
+                            task.service == other.service || self.uses[task.service][other.service]
+                        })
+                };
+                let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
+                self.add_step(Stage::Check, &needed);
+                self.add_step(Stage::Release, &turn);
+            }
+        }
+    }
+
+    /// Whether a host has an instance that takes calls until the new ones do.
+    fn serves(&self, service: usize) -> bool {
+        let name = &self.services[service].name;
+        let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
+        let runs = |host: &Host| {
+            host.description.services.contains(name)
+                && matches!(host.action(name), None | Some(Action::Replace))
+        };
+        !is_moved && self.hosts.iter().any(runs)
+    }
+
+    fn add_step(&mut self, stage: Stage, tasks: &[Task]) {
+        let mut orders = Vec::new();
+        for host in 0..self.hosts.len() {
+            let own = tasks.iter().filter(|task| task.host == host);
+            let subjects: Vec<_> = own
+                .map(|task| self.services[task.service].name.clone())
+                .collect();
+            if !subjects.is_empty() {
+                orders.push((host, self.order(host, stage, subjects)));
+            }
+        }
+        self.steps
+            .extend((!orders.is_empty()).then_some(Step::Release(orders)));
+    }
+
+    /// A service stays in the choice of its old host until the end. One with data is only in that of the host which has it.
+    fn order(&self, index: usize, stage: Stage, subjects: Vec<String>) -> Order {
+        let host = &self.hosts[index];
+        let moving: Vec<_> = self
+            .moves
+            .iter()
+            .flat_map(|moved| moved.services.clone())
+            .collect();
+        let mut services = host.choice.clone();
+        if stage != Stage::Remove {
+            services.extend(
+                host.leaving()
+                    .filter(|name| !matches!(host.data(name), Data::Here | Data::HandedOver))
+                    .cloned(),
+            );
+        }
+        for open in &self.open_moves {
+            services.retain(|name| !open.services.contains(name));
+            if open.from == index {
+                services.extend_from_slice(&open.services);
+            }
+        }
+        Order {
+            services,
+            moving,
+            stage,
+            subjects,
+            restarted: host.work.restarted.clone(),
+            ..Order::default()
+        }
+    }
+}

@@ -1,0 +1,233 @@
+use proptest::prelude::*;
+
+use super::{
+    Host, Wishes,
+    membership::{self, Joining},
+    placement,
+    schedule::{self, Step},
+};
+use crate::messages::{Action, Data, Extent, Place, Service, Stage};
+
+const HOSTS: usize = 3;
+const SERVICES: usize = 6;
+
+fn hosts() -> Vec<Host> {
+    let host = |number| {
+        let mut host = Host {
+            destination: format!("h{number}"),
+            ..Host::default()
+        };
+        host.description.members.push(host.destination.clone());
+        host
+    };
+    (0..HOSTS).map(host).collect()
+}
+
+/// Sets are bits.
+#[derive(Debug, Clone)]
+struct Spec {
+    depends_on: u8,
+    calls: u8,
+    is_job: bool,
+    is_changed: bool,
+    before: u8,
+    after: u8,
+}
+
+fn members(set: u8, count: usize) -> impl Iterator<Item = usize> {
+    (0..count).filter(move |number| set >> number & 1 == 1)
+}
+
+prop_compose! {
+    fn spec()(edges: [u8; 4], is_job in prop::bool::weighted(0.2), is_changed: bool, before in 0..8_u8, after in 1..8_u8) -> Spec {
+        Spec { depends_on: edges[0] & edges[1], calls: edges[2] & edges[3], is_job, is_changed, before, after }
+    }
+}
+
+fn hosts_with(specs: &[Spec]) -> Vec<Host> {
+    let mut hosts = hosts();
+    for (index, host) in hosts.iter_mut().enumerate() {
+        for (number, spec) in specs.iter().enumerate() {
+            let names = |set, count| members(set, count).map(|other| other.to_string()).collect();
+            let (name, [was_local, is_local]) = (
+                number.to_string(),
+                [spec.before, spec.after].map(|set| set >> index & 1 == 1),
+            );
+            host.survey.services.push(Service {
+                name: name.clone(),
+                is_job: spec.is_job,
+                is_local,
+                depends_on: names(spec.depends_on, number),
+                calls: names(spec.calls, SERVICES),
+                ..Service::default()
+            });
+            if spec.is_job {
+                continue;
+            }
+            host.description
+                .services
+                .extend(was_local.then(|| name.clone()));
+            host.choice.extend(is_local.then(|| name.clone()));
+            host.work.has_more |= was_local != is_local;
+            if is_local && (spec.is_changed || !was_local) {
+                host.work.actions.push((
+                    name,
+                    if was_local {
+                        Action::Replace
+                    } else {
+                        Action::Start
+                    },
+                ));
+            }
+        }
+    }
+    hosts
+}
+
+proptest! {
+    /// The model carries out the steps, and knows what is open, unchecked and running.
+    #[test]
+    fn schedule_keeps_its_promises(specs in prop::collection::vec(spec(), SERVICES)) {
+        let hosts = hosts_with(&specs);
+        let mut open: Vec<_> = hosts.iter().enumerate().flat_map(|(index, host)| host.work.actions.iter().map(move |(name, _)| (Some(index), name.clone()))).collect();
+        if !open.is_empty() {
+            open.extend((0..SERVICES).filter(|number| specs[*number].is_job).map(|job| (None, job.to_string())));
+        }
+        let (mut unchecked, mut choices) = (Vec::new(), hosts.iter().map(|host| host.description.services.clone()).collect::<Vec<_>>());
+        for step in schedule::steps(&hosts, &[], &Wishes::default()) {
+            let Step::Release(orders) = step else { panic!("nothing moves") };
+            let was_open = open.clone();
+            for (index, order) in &orders {
+                let loses = choices[*index].iter().any(|name| !order.services.contains(name));
+                prop_assert!(!loses || (open.is_empty() && unchecked.is_empty()), "an early removal");
+                choices[*index].clone_from(&order.services);
+                for name in &order.subjects {
+                    let service = hosts[*index].service(name).unwrap();
+                    let task = ((!service.is_job).then_some(*index), name.clone());
+                    let list = if order.stage == Stage::Check { &mut unchecked } else { &mut open };
+                    prop_assert_eq!(list.extract_if(.., |other| *other == task).count(), 1, "each task runs once");
+                    prop_assert!(service.is_local && was_open.iter().all(|(_, other)| !service.depends_on.contains(other)));
+                    if !service.is_job && specs[name.parse::<usize>().unwrap()].before == 0 {
+                        prop_assert_ne!(order.stage, Stage::Release, "a first start waits for no health");
+                    } else {
+                        prop_assert_eq!((order.stage, orders.len()), (Stage::Release, 1), "one host at a time");
+                    }
+                    unchecked.extend((order.stage == Stage::Start).then_some(task));
+                }
+            }
+        }
+        prop_assert!(open.is_empty() && unchecked.is_empty());
+        prop_assert!(hosts.iter().map(|host| &host.choice).eq(&choices));
+    }
+}
+
+/// The first host has the data of `db`.
+fn with_database(listed_on: &[usize]) -> Vec<Host> {
+    let mut hosts = hosts();
+    for (index, host) in hosts.iter_mut().enumerate() {
+        let places = vec![Place {
+            service: "db".into(),
+            target: "/data".into(),
+            source: "rows".into(),
+        }];
+        host.survey.services.push(Service {
+            name: "db".into(),
+            data: if index == 0 {
+                Data::Here
+            } else {
+                Data::Declared
+            },
+            places,
+            ..Service::default()
+        });
+        host.listed
+            .extend(listed_on.contains(&index).then(|| "db".into()));
+    }
+    hosts
+}
+
+#[test]
+fn data_has_one_host_and_moves_only_on_request() {
+    let objections = |listed_on: &[usize], moves_data| {
+        let mut objections = Vec::new();
+        placement::moves(
+            &with_database(listed_on),
+            &Wishes {
+                moves_data,
+                ..Wishes::default()
+            },
+            &mut objections,
+        );
+        objections
+            .into_iter()
+            .map(|objection| objection.what)
+            .collect::<String>()
+    };
+    assert_eq!(objections(&[0], false), "");
+    assert_eq!(objections(&[1], true), "");
+    assert_eq!(
+        objections(&[1], false),
+        "db has its data on h0, and would start on h1 without it"
+    );
+    assert_eq!(
+        objections(&[0, 1], true),
+        "db would have different data on h0, h1"
+    );
+}
+
+#[test]
+fn move_needs_an_empty_place_with_room() {
+    let hosts = with_database(&[1]);
+    let obstacles = |has_data, free_bytes| {
+        let mut moves = placement::moves(&hosts, &Wishes::default(), &mut Vec::new());
+        let extent = Extent {
+            has_data,
+            used_bytes: 3 << 20,
+            free_bytes,
+            ..Extent::default()
+        };
+        let obstacles = moves[0]
+            .locate(&hosts, &mut |_, _| Ok::<_, ()>(extent))
+            .unwrap();
+        obstacles
+            .into_iter()
+            .map(|obstacle| obstacle.cause)
+            .collect::<String>()
+    };
+    assert_eq!(obstacles(false, 3 << 20), "");
+    assert_eq!(
+        obstacles(false, 2 << 20),
+        "the copy needs 3 MiB, and rows has room for 2"
+    );
+    assert_eq!(obstacles(true, 3 << 20), "rows has other data already");
+}
+
+#[test]
+fn only_a_host_that_is_alone_joins() {
+    let (mut hosts, mut problems) = (hosts(), Vec::new());
+    assert_eq!(
+        membership::plan(&hosts, &mut problems),
+        Joining {
+            inviter: Some(0),
+            joiners: vec![1, 2]
+        }
+    );
+    for (host, member) in [(1, "x"), (2, "y")] {
+        hosts[host].description.members.push(member.into());
+        hosts[host].description.has_key = true;
+    }
+    assert_eq!(
+        membership::plan(&hosts, &mut problems),
+        Joining {
+            inviter: Some(1),
+            joiners: vec![0]
+        }
+    );
+    assert_eq!(
+        problems
+            .iter()
+            .map(|problem| [&*problem.part, &problem.what])
+            .collect::<Vec<_>>(),
+        [["h2", "it is in another cluster than h1"]]
+    );
+}

@@ -1,0 +1,247 @@
+//! The directory of `sidecar.yaml`, and the files that are sent from it.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use host::{files::user_file, text::some_of};
+use problem::Problem;
+
+use super::{
+    references::{OVERRIDE_HEAD, References},
+    settings::Settings,
+    yaml::FILE_BYTES_MAX,
+};
+use crate::files::{
+    content::{Content, EXECUTABLE, LINK},
+    git,
+    manifest::{Entry, Manifest},
+    tree::{OWN_DIRECTORY, at, below, walk},
+};
+
+const FILES_MAX: usize = 100_000;
+const NAMED_MAX: usize = 5;
+
+#[derive(Debug)]
+pub struct Checkout {
+    pub root: PathBuf,
+    pub settings: Settings,
+    pub references: References,
+    /// Empty outside a repository.
+    tracked: BTreeSet<String>,
+}
+
+impl Checkout {
+    pub fn open(file: &Path) -> io::Result<Self> {
+        let text = user_file::read(file, FILE_BYTES_MAX).map_err(at(file))?;
+        let settings = Settings::parse(
+            &file.file_name().unwrap_or_default().to_string_lossy(),
+            &text,
+        );
+        let root = file.with_file_name(".").canonicalize()?;
+        let mut tracked = BTreeSet::new();
+        tracked.extend(git::tracked(&root)?);
+        let is_sent = |path: &str| {
+            (tracked.is_empty() || tracked.contains(path))
+                && !settings.exclude.iter().any(|excluded| excluded == path)
+        };
+        let references = match References::find(&root, &settings, &is_sent) {
+            // The faults of the settings are the better explanation.
+            Err(_) if !settings.faults.is_empty() => References::default(),
+            found => found?,
+        };
+        Ok(Self {
+            root,
+            settings,
+            references,
+            tracked,
+        })
+    }
+
+    /// Names this checkout to the hosts.
+    pub fn sender(&self) -> String {
+        format!(
+            "{}:{}",
+            rustix::system::uname().nodename().to_string_lossy(),
+            self.root.display()
+        )
+    }
+
+    pub fn manifest(&self) -> io::Result<Manifest> {
+        let References {
+            name,
+            compose_files,
+            env_files,
+            secrets,
+            ..
+        } = &self.references;
+        let mut manifest = Manifest {
+            project: name.clone(),
+            files: self.settings.files.clone(),
+            env_files: self.settings.env_files.clone(),
+            labels: self.settings.labels.clone(),
+            excluded: self.settings.exclude.clone(),
+            ..Manifest::default()
+        };
+        let mut paths = if self.tracked.is_empty() {
+            self.all_files(&manifest)?
+        } else {
+            self.tracked.clone()
+        };
+        paths.extend(
+            compose_files
+                .iter()
+                .chain(env_files)
+                .chain(secrets)
+                .cloned(),
+        );
+        for path in paths.into_iter().filter(|path| !self.is_own(path)) {
+            let (is_tracked, is_secret) = (self.tracked.contains(&path), self.is_secret(&path));
+            let content = if manifest.excludes(&path) {
+                None
+            } else {
+                Content::of(&self.source(&path)).map_err(with_remedy)?
+            };
+            let Some(mut content) = content else {
+                manifest.absent.extend(is_secret.then_some(path));
+                continue;
+            };
+            if content.mode == LINK {
+                let target = self
+                    .root
+                    .join(&path)
+                    .canonicalize()
+                    .ok()
+                    .and_then(|target| below(&self.root, &target));
+                manifest
+                    .links
+                    .extend(target.map(|target| [path.clone(), target]));
+            }
+            // As in Git, so that the umasks of two users make no release.
+            if is_tracked && content.mode != LINK {
+                content.mode = if content.mode & EXECUTABLE == 0 {
+                    0o644
+                } else {
+                    0o755
+                };
+            }
+            let is_setting = compose_files.contains(&path) || env_files.contains(&path);
+            let sender = is_secret.then(|| self.sender());
+            manifest.entries.push(Entry {
+                path,
+                content,
+                is_declared: is_tracked || is_setting || is_secret,
+                is_setting,
+                sender,
+            });
+        }
+        if manifest.entries.len() > FILES_MAX {
+            return Err(too_many());
+        }
+        Ok(manifest)
+    }
+
+    /// The file to send for a path. A secret is often a link to a place that no host has.
+    pub fn source(&self, path: &str) -> PathBuf {
+        let file = self.root.join(path);
+        if self.is_secret(path) {
+            file.canonicalize().unwrap_or(file)
+        } else {
+            file
+        }
+    }
+
+    /// What the user may expect on the hosts, although it is not sent.
+    pub fn omissions(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
+        let mut problems = Vec::new();
+        let (mut left_out, mut untracked) = if self.tracked.is_empty() {
+            Default::default()
+        } else {
+            (git::left_out(&self.root)?, git::untracked(&self.root)?)
+        };
+        left_out.retain(|path| !manifest.excludes(path));
+        if !left_out.is_empty() {
+            let problem = Problem::failed(
+                "files",
+                format!(
+                    "this clone lacks the content of {}",
+                    some_of(&left_out, NAMED_MAX)
+                ),
+            );
+            problems.push(problem.fix("check it out, as by `git submodule update --init --recursive` or `git lfs pull`, or list it under `exclude`"));
+        }
+        untracked.retain(|path| {
+            manifest.entry(path).is_none() && !manifest.excludes(path) && !self.is_own(path)
+        });
+        if !untracked.is_empty() {
+            let problem = Problem::warning(
+                "files",
+                format!(
+                    "not sent, since Git does not track them: {}",
+                    some_of(&untracked, NAMED_MAX)
+                ),
+            );
+            problems.push(problem.fix("use `git add`, or .gitignore"));
+        }
+        let variables = &self.references.shell_variables;
+        if !variables.is_empty() {
+            let problem = Problem::warning(
+                "files",
+                format!(
+                    "the hosts do not get {} from this shell",
+                    some_of(variables, NAMED_MAX)
+                ),
+            );
+            problems.push(problem.fix("put variables into .env, or into a file under `env_files`"));
+        }
+        Ok(problems)
+    }
+
+    fn is_secret(&self, path: &str) -> bool {
+        (self.references.env_files.contains(path) || self.references.secrets.contains(path))
+            && !self.tracked.contains(path)
+    }
+
+    /// The settings would make a new image of each move. An override file is that of this machine, if it is a host or a guest.
+    fn is_own(&self, path: &str) -> bool {
+        let is_override = || {
+            fs::read_to_string(self.root.join(path))
+                .is_ok_and(|text| text.starts_with(OVERRIDE_HEAD))
+        };
+        path == self.settings.title || (path.contains("compose.") && is_override())
+    }
+
+    fn all_files(&self, manifest: &Manifest) -> io::Result<BTreeSet<String>> {
+        let mut paths = BTreeSet::new();
+        let outcome = walk(&self.root, &mut |file, metadata| {
+            let path = below(&self.root, file)
+                .ok_or_else(|| at(file)(io::Error::other("its name is not UTF-8")))?;
+            let is_wanted = !manifest.excludes(&path)
+                && !file.ends_with(OWN_DIRECTORY)
+                && !file.ends_with(".git");
+            if is_wanted && !metadata.is_dir() {
+                paths.insert(path);
+            }
+            Ok(is_wanted && paths.len() <= FILES_MAX)
+        });
+        outcome.map_err(with_remedy)?;
+        if paths.len() > FILES_MAX {
+            return Err(too_many());
+        }
+        Ok(paths)
+    }
+}
+
+fn too_many() -> io::Error {
+    with_remedy(io::Error::other(format!(
+        "the project has more than {FILES_MAX} files"
+    )))
+}
+
+fn with_remedy(error: io::Error) -> io::Error {
+    io::Error::other(format!(
+        "{error}; list what the hosts do not need under `exclude` in sidecar.yaml"
+    ))
+}

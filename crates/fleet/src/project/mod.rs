@@ -1,0 +1,10 @@
+//! The project on the user's machine, read without Docker: its `settings`, the `references` of its Compose files with their
+//! `variables`, and the `checkout` with the files to send.
+
+pub mod checkout;
+pub mod references;
+pub mod settings;
+#[cfg(test)]
+mod tests;
+pub mod variables;
+mod yaml;

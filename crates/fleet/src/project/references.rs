@@ -1,0 +1,248 @@
+//! What has to be known of the Compose files before a host can read them: the project's name, and the files that they name.
+//!
+//! All else is left to Compose on the hosts, and so are the mistakes in these files.
+
+use std::{collections::BTreeSet, env, io, path::Path};
+
+use host::files::user_file;
+
+use super::{
+    settings::{Settings, project_name},
+    variables::{self, interpolate, value_in},
+    yaml::{self, FILE_BYTES_MAX, Value, inside, items, pairs},
+};
+
+/// Files that Compose reads by default: the first that exists of each list.
+pub const MAIN_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
+pub const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+/// The beginning of a host's override file.
+pub const OVERRIDE_HEAD: &str = "# Written by `sidecar compose`";
+/// Variables of every login, for which nobody expects the values of another machine.
+const LOGIN_VARIABLES: [&str; 8] = [
+    "HOME", "HOSTNAME", "LANG", "PATH", "PWD", "SHELL", "TERM", "USER",
+];
+
+/// Paths are below the project's directory.
+#[derive(Debug, Default)]
+pub struct References {
+    pub name: String,
+    /// Whether the name is merely that of the directory.
+    pub is_name_implied: bool,
+    /// The directory of the first Compose file.
+    pub base: String,
+    /// The services outside of profiles, without jobs.
+    pub services: Vec<String>,
+    /// Variables that the files use, and that only this process has with their present value.
+    pub shell_variables: BTreeSet<String>,
+    pub(super) compose_files: BTreeSet<String>,
+    pub(super) env_files: BTreeSet<String>,
+    /// The files of secrets and configs.
+    pub(super) secrets: BTreeSet<String>,
+}
+
+struct Reader<'a> {
+    root: &'a Path,
+    /// The text of the env files.
+    variables: String,
+    jobs: Vec<String>,
+    found: References,
+}
+
+impl References {
+    /// `is_sent` says whether the hosts get an override file with a default name.
+    pub fn find(
+        root: &Path,
+        settings: &Settings,
+        is_sent: &dyn Fn(&str) -> bool,
+    ) -> io::Result<Self> {
+        let mut reader = Reader {
+            root,
+            variables: String::new(),
+            jobs: Vec::new(),
+            found: Self::default(),
+        };
+        reader.read_variables(settings);
+        let files = reader.files(settings, is_sent);
+        let Some(first) = files.first().filter(|first| root.join(first).is_file()) else {
+            let first = files.first().map_or(MAIN_NAMES[0], String::as_str);
+            return Err(io::Error::other(format!(
+                "{} has no {first}; name the Compose files under `files` in sidecar.yaml",
+                root.display()
+            )));
+        };
+        let base = directory_of(first);
+        let in_files = files
+            .iter()
+            .fold(None, |name, file| reader.read(file, &base).or(name));
+        let stated = settings
+            .name
+            .clone()
+            .or_else(|| reader.variable("COMPOSE_PROJECT_NAME"))
+            .or(in_files);
+        let name = match &stated {
+            Some(name) => interpolate(name, &reader.variables).unwrap_or_default(),
+            None => root
+                .join(&base)
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned(),
+        };
+        let name = project_name(&name);
+        if name.is_empty() {
+            return Err(io::Error::other(
+                "cannot tell the name of the project; set `name` in sidecar.yaml",
+            ));
+        }
+        for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_PROJECT_NAME"] {
+            reader.note_variable(name);
+        }
+        reader
+            .found
+            .services
+            .retain(|name| !reader.jobs.contains(name));
+        Ok(Self {
+            name,
+            is_name_implied: stated.is_none(),
+            base,
+            ..reader.found
+        })
+    }
+}
+
+impl Reader<'_> {
+    fn read_variables(&mut self, settings: &Settings) {
+        let mut paths = settings.env_files.clone();
+        if paths.is_empty() {
+            let base = settings
+                .files
+                .first()
+                .map(|first| directory_of(first))
+                .unwrap_or_default();
+            paths.extend(inside(&base, ".env"));
+        }
+        for path in paths.into_iter().filter(|path| !path.starts_with('/')) {
+            if !settings.exclude.contains(&path) {
+                self.variables += &format!("{}\n", self.text(&path));
+            }
+            self.found.env_files.insert(path);
+        }
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        value_in(&self.variables, name).filter(|value| !value.is_empty())
+    }
+
+    fn files(&self, settings: &Settings, is_sent: &dyn Fn(&str) -> bool) -> Vec<String> {
+        if !settings.files.is_empty() {
+            return settings.files.clone();
+        }
+        if let Some(listed) = self.variable("COMPOSE_FILE") {
+            let separator = self.variable("COMPOSE_PATH_SEPARATOR");
+            return listed
+                .split(separator.as_deref().unwrap_or(":"))
+                .filter_map(|path| inside("", path))
+                .collect();
+        }
+        let exists = |name: &&str| self.root.join(name).is_file();
+        let main = MAIN_NAMES.into_iter().find(exists);
+        let second = OVERRIDE_NAMES
+            .into_iter()
+            .filter(exists)
+            .find(|name| is_sent(name));
+        main.into_iter()
+            .chain(main.and(second))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Empty for a file that only the hosts have.
+    fn text(&self, path: &str) -> String {
+        user_file::read(&self.root.join(path), FILE_BYTES_MAX)
+            .map(|text| text.to_string())
+            .unwrap_or_default()
+    }
+
+    /// Reads a Compose file whose paths begin at `base`, and returns its `name`.
+    fn read(&mut self, path: &str, base: &str) -> Option<String> {
+        let text = self.text(path);
+        if text.starts_with(OVERRIDE_HEAD) || !self.found.compose_files.insert(path.to_owned()) {
+            return None;
+        }
+        let document = yaml::parse(&text).ok()?;
+        for (name, service) in pairs(&document["services"]) {
+            if service["profiles"].is_null() && !self.found.services.contains(&name) {
+                self.found.services.push(name);
+            }
+        }
+        for (_, secret) in pairs(&document["secrets"]).chain(pairs(&document["configs"])) {
+            self.found.secrets.extend(self.paths(&secret["file"], base));
+        }
+        for included in self.paths(&document["include"], base) {
+            let base = directory_of(&included);
+            self.found.env_files.extend(inside(&base, ".env"));
+            self.read(&included, &base);
+        }
+        self.search(&document, base);
+        document["name"].as_str().map(str::to_owned)
+    }
+
+    /// Looks at all depths, since anchors may stand anywhere. The parser limits the depth.
+    fn search(&mut self, value: &Value, base: &str) {
+        variables::names(value.as_str().unwrap_or_default())
+            .for_each(|name| self.note_variable(name));
+        value
+            .as_sequence()
+            .into_iter()
+            .flatten()
+            .for_each(|item| self.search(item, base));
+        for (key, value) in pairs(value) {
+            if key == "env_file" {
+                self.found.env_files.extend(self.paths(value, base));
+            } else if key == "extends" {
+                let own = self.found.services.len();
+                for extended in self.paths(&value["file"], base) {
+                    self.read(&extended, &directory_of(&extended));
+                }
+                self.found.services.truncate(own);
+            } else if value["condition"].as_str() == Some("service_completed_successfully") {
+                self.jobs.push(key);
+            }
+            self.search(value, base);
+        }
+    }
+
+    fn note_variable(&mut self, name: &str) {
+        let own = env::var(name).ok();
+        if own.is_some()
+            && own != value_in(&self.variables, name)
+            && !LOGIN_VARIABLES.contains(&name)
+        {
+            self.found.shell_variables.insert(name.to_owned());
+        }
+    }
+
+    /// The paths in a text, a list, or a list of `path:`.
+    fn paths(&self, value: &Value, base: &str) -> Vec<String> {
+        let texts = items(value)
+            .iter()
+            .flat_map(|item| items(item.get("path").unwrap_or(item)));
+        texts
+            .filter_map(|text| inside(base, &interpolate(text.as_str()?, &self.variables)?))
+            .collect()
+    }
+}
+
+fn directory_of(path: &str) -> String {
+    path.rsplit_once('/').unwrap_or_default().0.to_owned()
+}

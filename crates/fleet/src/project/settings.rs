@@ -1,0 +1,252 @@
+//! `sidecar.yaml`. Pure.
+
+use host::text::suggest::similar;
+use problem::Problem;
+
+use super::yaml::{self, Value, inside, items, pairs, word};
+
+const KEYS: [&str; 7] = [
+    "hosts",
+    "services",
+    "name",
+    "files",
+    "env_files",
+    "profiles",
+    "exclude",
+];
+/// The keys of a service, each with its label and the values for `false` and `true`.
+const LABELS: [(&str, &str, [&str; 2]); 3] = [
+    ("http", "ProxyMode", ["tcp", "http"]),
+    ("ingress", "SidecarIngress", ["false", "true"]),
+    ("data", "SidecarData", ["false", "true"]),
+];
+/// Each host takes a process, three pipes and two threads.
+const HOSTS_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub struct Settings {
+    /// Destinations of `ssh`, each with its services.
+    pub hosts: Vec<(String, Vec<String>)>,
+    /// A service, a label and its value.
+    pub labels: Vec<[String; 3]>,
+    pub name: Option<String>,
+    pub files: Vec<String>,
+    pub env_files: Vec<String>,
+    pub profiles: Vec<String>,
+    pub exclude: Vec<String>,
+    /// The settings above are those that could be read in spite of these.
+    pub faults: Vec<Problem>,
+    /// The file's name, for messages.
+    pub title: String,
+    text: String,
+}
+
+impl Settings {
+    pub fn parse(title: &str, text: &str) -> Self {
+        let mut settings = Self {
+            title: title.to_owned(),
+            text: text.to_owned(),
+            ..Self::default()
+        };
+        match yaml::parse(text) {
+            Ok(document) => settings.read(&document),
+            Err(cause) => settings.reject(&[], &cause),
+        }
+        settings
+    }
+
+    fn read(&mut self, document: &Value) {
+        for (key, value) in pairs(document) {
+            match &*key {
+                "hosts" => pairs(value).for_each(|(host, services)| self.read_host(host, services)),
+                "services" => self.read_services(value),
+                "name" => self.read_name(value),
+                "files" => self.files = self.paths(&key, value),
+                "env_files" => self.env_files = self.paths(&key, value),
+                "exclude" => self.exclude = self.paths(&key, value),
+                "profiles" => self.profiles = self.words(&[&key], value),
+                // As in a Compose file, these hold anchors.
+                _ if key.starts_with("x-") => {}
+                _ => self.faults.push(self.unknown("key", &[&key], &KEYS)),
+            }
+        }
+        if self.hosts.is_empty() || self.hosts.len() > HOSTS_MAX {
+            self.hosts.clear();
+            self.reject(
+                &["hosts"],
+                &format!(
+                    "expected `hosts:` with 1 to {HOSTS_MAX} lines such as `web-01: [web, db]`"
+                ),
+            );
+        }
+    }
+
+    fn read_host(&mut self, host: String, services: &Value) {
+        let services = self.words(&["hosts", &host], services);
+        if host.is_empty()
+            || host.starts_with('-')
+            || host.contains(|char: char| char.is_whitespace() || char.is_control())
+        {
+            return self.reject(
+                &["hosts", &host],
+                &format!("{host:?} is no destination of ssh, such as deploy@203.0.113.7"),
+            );
+        }
+        self.hosts.push((host, services));
+    }
+
+    fn read_services(&mut self, services: &Value) {
+        for (service, keys) in self.mapping(&["services"], services, "web: {http: true}") {
+            for (key, value) in self.mapping(&["services", &service], keys, "http: true") {
+                let place = ["services", &service, &key];
+                match (
+                    LABELS.iter().find(|(known, ..)| *known == key),
+                    value.as_bool(),
+                ) {
+                    (None, _) => {
+                        self.faults
+                            .push(self.unknown("key", &place, &LABELS.map(|(key, ..)| key)));
+                    }
+                    (_, None) => self.reject(
+                        &place,
+                        &format!(
+                            "{key} of {service} is {:?}, expected true or false",
+                            word(value).unwrap_or_default()
+                        ),
+                    ),
+                    (Some((_, label, values)), Some(is_set)) => self
+                        .labels
+                        .push([&service, *label, values[usize::from(is_set)]].map(str::to_owned)),
+                }
+            }
+        }
+    }
+
+    fn read_name(&mut self, value: &Value) {
+        let name = word(value).unwrap_or_default();
+        if name.is_empty() || name != project_name(&name) {
+            return self.reject(&["name"], &format!("the name is {name:?}, expected small letters and digits, with - or _ between them"));
+        }
+        self.name = Some(name);
+    }
+
+    fn mapping<'a>(
+        &mut self,
+        place: &[&str],
+        value: &'a Value,
+        example: &str,
+    ) -> Vec<(String, &'a Value)> {
+        if !value.is_mapping() && !value.is_null() {
+            self.reject(
+                place,
+                &format!(
+                    "expected keys below {}, such as `{example}`",
+                    place.join(".")
+                ),
+            );
+        }
+        pairs(value).collect()
+    }
+
+    fn words(&mut self, place: &[&str], value: &Value) -> Vec<String> {
+        let words: Vec<_> = items(value).iter().filter_map(word).collect();
+        if words.len() < items(value).len() {
+            self.reject(
+                place,
+                &format!("expected a list of names for {}", place.join(".")),
+            );
+        }
+        words
+    }
+
+    fn paths(&mut self, key: &str, value: &Value) -> Vec<String> {
+        let mut paths = Vec::new();
+        for path in self.words(&[key], value) {
+            match inside("", &path).filter(|path| !path.is_empty() && !path.contains('*')) {
+                Some(path) => paths.push(path),
+                // Such a file is on the hosts.
+                None if key == "env_files" && path.starts_with('/') => paths.push(path),
+                None => self.reject(&[key, &path], &format!("{key} has {path:?}, expected a path below the directory of this file, without wildcards")),
+            }
+        }
+        paths
+    }
+
+    /// The faults for the names that the Compose file lacks.
+    pub fn unknown_services(&self, known: &[&str]) -> Vec<Problem> {
+        let mut faults = Vec::new();
+        for (host, services) in &self.hosts {
+            let unknown = services
+                .iter()
+                .filter(|name| !known.contains(&name.as_str()));
+            faults
+                .extend(unknown.map(|name| self.unknown("service", &["hosts", host, name], known)));
+        }
+        let unknown = self
+            .labels
+            .iter()
+            .filter(|[name, ..]| !known.contains(&name.as_str()));
+        faults
+            .extend(unknown.map(|[name, ..]| self.unknown("service", &["services", name], known)));
+        faults
+    }
+
+    pub fn places(&self, service: &str) -> bool {
+        self.hosts
+            .iter()
+            .flat_map(|(_, services)| services)
+            .any(|name| name == service)
+    }
+
+    fn unknown(&self, kind: &str, place: &[&str], known: &[&str]) -> Problem {
+        self.fault(place, &unknown(kind, place.last().unwrap_or(&""), known))
+    }
+
+    fn reject(&mut self, place: &[&str], text: &str) {
+        self.faults.push(self.fault(place, text));
+    }
+
+    fn fault(&self, place: &[&str], text: &str) -> Problem {
+        let line = self
+            .line_of(place)
+            .map(|line| format!(", line {line}"))
+            .unwrap_or_default();
+        Problem::failed("file", format!("{}{line}: {text}", self.title))
+    }
+
+    /// The parser keeps no positions, so this finds each key of a place after the one before.
+    fn line_of(&self, place: &[&str]) -> Option<usize> {
+        let is_in_word = |char: char| char.is_alphanumeric() || "-_.@/".contains(char);
+        let mut found = None;
+        for key in place {
+            let mut lines = self.text.lines().enumerate().skip(found.unwrap_or(0));
+            let (number, _) = lines.find(|(_, line)| {
+                let code = line.split('#').next().unwrap_or_default();
+                code.match_indices(key).any(|(at, _)| {
+                    !code[..at].ends_with(is_in_word)
+                        && !code[at + key.len()..].starts_with(is_in_word)
+                })
+            })?;
+            found = Some(number);
+        }
+        Some(found? + 1)
+    }
+}
+
+/// Names an unknown word, and the one that may be meant.
+pub fn unknown(kind: &str, word: &str, known: &[&str]) -> String {
+    match similar(word, known).first() {
+        Some(meant) => format!("unknown {kind} {word:?}; did you mean {meant}?"),
+        None => format!(
+            "unknown {kind} {word:?}, expected one of: {}",
+            known.join(", ")
+        ),
+    }
+}
+
+/// The name that Compose makes of a text.
+pub(super) fn project_name(text: &str) -> String {
+    let mut name = text.to_lowercase();
+    name.retain(|char| char.is_ascii_alphanumeric() || "-_".contains(char));
+    name.trim_start_matches(['-', '_']).to_owned()
+}

@@ -1,0 +1,154 @@
+use std::{fs, path::Path, process::Command};
+
+use super::{checkout::Checkout, settings::Settings, variables::interpolate};
+
+const HOSTS: &str = "hosts:\n  web-01: [web, db]\n";
+
+fn write(root: &Path, files: &[(&str, &str)]) {
+    for (path, text) in files {
+        fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+        fs::write(root.join(path), text).unwrap();
+    }
+}
+
+fn open(root: &Path) -> Checkout {
+    Checkout::open(&root.join("sidecar.yaml")).unwrap()
+}
+
+fn sent(root: &Path) -> String {
+    let entries = open(root).manifest().unwrap().entries;
+    entries
+        .into_iter()
+        .map(|entry| entry.path)
+        .collect::<Vec<_>>()
+        .join(" ")
+}
+
+#[test]
+fn file_is_read_as_editors_save_it() {
+    let root = tempfile::tempdir().unwrap();
+    for text in [
+        HOSTS,
+        "\u{feff}hosts:\r\n  web-01:\r\n  - web  # public\r\n  - 'db'",
+        "x-all: &all [web, db]\nhosts: {web-01: *all}",
+    ] {
+        write(
+            root.path(),
+            &[
+                ("sidecar.yaml", text),
+                ("compose.yaml", "\u{feff}name: shop\r\n"),
+            ],
+        );
+        let Checkout {
+            settings,
+            references,
+            ..
+        } = open(root.path());
+        assert_eq!(settings.faults, []);
+        assert_eq!(
+            settings.hosts,
+            [("web-01".into(), vec!["web".into(), "db".into()])]
+        );
+        assert_eq!(references.name, "shop");
+    }
+}
+
+#[test]
+fn all_faults_are_reported_with_their_lines() {
+    let text = "# wbe\nhosts:\n  -oProxyCommand=x: []\n  one:\n    - wbe\nservices:\n  web: {htpp: true, data: maybe}\nfile: a\nexclude: [../b]\nname: My Shop";
+    let settings = Settings::parse("f", text);
+    let faults = [settings.faults.clone(), settings.unknown_services(&["web"])].concat();
+    let expected = [
+        "f, line 3: \"-oProxyCommand=x\" is no destination",
+        "f, line 7: unknown key \"htpp\"; did you mean http?",
+        "f, line 7: data of web is \"maybe\", expected true or false",
+        "f, line 8: unknown key \"file\"; did you mean files?",
+        "f, line 9: exclude has \"../b\"",
+        "f, line 10: the name is \"My Shop\"",
+        "f, line 5: unknown service \"wbe\"; did you mean web?",
+    ];
+    assert_eq!(faults.len(), expected.len(), "{faults:?}");
+    for (fault, start) in faults.iter().zip(expected) {
+        assert!(fault.what.starts_with(start), "{fault}");
+    }
+    for text in ["", "hosts: [a]", "hosts: {a: [], a: []}", "hosts:\n\ta: []"] {
+        assert_ne!(Settings::parse("f", text).faults, [], "{text}");
+    }
+}
+
+#[test]
+fn repository_sends_what_git_tracks_and_what_compose_names() {
+    let root = tempfile::tempdir().unwrap();
+    let compose = "include: [sub/more.yaml]
+x-app: &app {env_file: ['${STAGE:-dev}.env', {path: only-on-hosts.env}]}
+secrets: {key: {file: ./keys/../key}}
+services: {web: {<<: *app, ports: !reset []}}";
+    let more = "services: {db: {env_file: db.env}}";
+    write(
+        root.path(),
+        &[
+            ("sidecar.yaml", HOSTS),
+            ("compose.yaml", compose),
+            ("sub/more.yaml", more),
+            (".env", "STAGE=prod"),
+        ],
+    );
+    write(
+        root.path(),
+        &[
+            "app",
+            "dev.env",
+            "prod.env",
+            "key",
+            "sub/db.env",
+            "compose.override.yaml",
+        ]
+        .map(|path| (path, "")),
+    );
+    assert_eq!(
+        sent(root.path()),
+        ".env app compose.override.yaml compose.yaml dev.env key prod.env sub/db.env sub/more.yaml"
+    );
+
+    for line in ["init -q", "add app compose.yaml sidecar.yaml"] {
+        assert!(
+            Command::new("git")
+                .args(line.split(' '))
+                .current_dir(&root)
+                .status()
+                .expect("apt-get install git")
+                .success()
+        );
+    }
+    assert_eq!(
+        sent(root.path()),
+        ".env app compose.yaml key prod.env sub/db.env sub/more.yaml"
+    );
+    assert_eq!(
+        open(root.path()).manifest().unwrap().absent,
+        ["only-on-hosts.env", "sub/.env"]
+    );
+
+    let submodule = format!("160000,{},theme", "1".repeat(40));
+    Command::new("git")
+        .args(["update-index", "--add", "--cacheinfo", &submodule])
+        .current_dir(&root)
+        .status()
+        .unwrap();
+    let checkout = open(root.path());
+    let omissions = checkout.omissions(&checkout.manifest().unwrap()).unwrap();
+    assert_eq!(omissions[0].what, "this clone lacks the content of theme");
+}
+
+#[test]
+fn variables_are_replaced_as_by_compose() {
+    let result = |text| interpolate(text, "A=1\nEMPTY=\nexport A='2' # last");
+    assert_eq!(
+        result("$A/${A}$$A${B:-3}${EMPTY:-4}${EMPTY-5}").unwrap(),
+        "2/2$A34"
+    );
+    assert_eq!(
+        ["$B", "${A", "${B:-$A}", "${A:+x}"].map(result),
+        [None, None, None, None]
+    );
+}

@@ -1,0 +1,60 @@
+//! The variables of env files, as far as they decide the name of a project and the paths of its files. Pure.
+
+/// Returns the last value of a variable in the text of an `.env` file.
+pub fn value_in(text: &str, name: &str) -> Option<String> {
+    text.lines().rev().find_map(|line| {
+        let line = line.trim_start().trim_start_matches("export ");
+        let value = line
+            .strip_prefix(name)?
+            .trim_start()
+            .strip_prefix(['=', ':'])?;
+        let value = value.split(" #").next()?.trim();
+        Some(value.trim_matches(['"', '\'']).to_owned())
+    })
+}
+
+/// Replaces `$NAME`, `${NAME}` and `${NAME:-default}`. Returns `None` if only a host can know the result.
+pub(super) fn interpolate(text: &str, variables: &str) -> Option<String> {
+    let Some((before, rest)) = text.split_once('$') else {
+        return Some(text.to_owned());
+    };
+    let (value, rest) = if let Some(rest) = rest.strip_prefix('$') {
+        ("$".to_owned(), rest)
+    } else {
+        let (expression, rest) = match rest.strip_prefix('{') {
+            Some(braced) => braced.split_once('}')?,
+            None => split_name(rest),
+        };
+        (
+            evaluate(expression, variables).filter(|value| !value.contains('$'))?,
+            rest,
+        )
+    };
+    Some(format!("{before}{value}{}", interpolate(rest, variables)?))
+}
+
+fn evaluate(expression: &str, variables: &str) -> Option<String> {
+    let (name, modifier) = split_name(expression);
+    let value =
+        value_in(variables, name).filter(|value| !(value.is_empty() && modifier.starts_with(':')));
+    match modifier.trim_start_matches(':').split_at_checked(1) {
+        _ if name == "PWD" => Some(".".to_owned()),
+        Some(("-", default)) => value.or_else(|| Some(default.to_owned())),
+        Some(("?", _)) | None => value,
+        Some(_) => None,
+    }
+}
+
+/// The names of the variables in a text.
+pub(super) fn names(text: &str) -> impl Iterator<Item = &str> {
+    let uses = text.split("$$").flat_map(|part| part.split('$').skip(1));
+    uses.map(|rest| split_name(rest.trim_start_matches('{')).0)
+        .filter(|name| !name.is_empty())
+}
+
+fn split_name(text: &str) -> (&str, &str) {
+    text.split_at(
+        text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_')
+            .unwrap_or(text.len()),
+    )
+}

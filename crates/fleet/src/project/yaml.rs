@@ -1,0 +1,51 @@
+//! Loosely typed YAML, and the paths in it.
+
+use std::path::{Component, Path, PathBuf};
+
+use host::files::user_file;
+pub(super) use yaml_serde::Value;
+
+pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;
+
+pub(super) fn parse(text: &str) -> Result<Value, String> {
+    yaml_serde::from_str(text).map_err(|error| user_file::without_value(&error.to_string()))
+}
+
+/// A text, or a number that is meant as a name.
+pub(super) fn word(value: &Value) -> Option<String> {
+    value
+        .as_str()
+        .map(str::to_owned)
+        .or_else(|| Some(value.as_u64()?.to_string()))
+}
+
+/// The items of a list. A single value is a list too.
+pub(super) fn items(value: &Value) -> &[Value] {
+    match value.as_sequence() {
+        Some(items) => items,
+        None if value.is_null() => &[],
+        None => std::slice::from_ref(value),
+    }
+}
+
+pub(super) fn pairs(value: &Value) -> impl Iterator<Item = (String, &Value)> {
+    value
+        .as_mapping()
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| (word(key).unwrap_or_default(), value))
+}
+
+/// Resolves a path from a directory of the project; `None` if it leads outside.
+pub(super) fn inside(directory: &str, path: &str) -> Option<String> {
+    let mut resolved = PathBuf::from(directory);
+    for part in Path::new(path).components() {
+        match part {
+            Component::Normal(name) if name != "~" => resolved.push(name),
+            Component::CurDir => {}
+            Component::ParentDir if resolved.pop() => {}
+            _ => return None,
+        }
+    }
+    Some(resolved.to_str()?.to_owned())
+}

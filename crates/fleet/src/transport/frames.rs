@@ -1,0 +1,164 @@
+//! Messages and streams on a pipe. A frame is a kind, a length of four bytes, and the content.
+
+use std::{
+    io::{self, ErrorKind, Read, Write},
+    time::Duration,
+};
+
+use data_encoding::BASE64URL_NOPAD;
+use host::json;
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::messages::{Fault, Opening};
+
+/// The line before a session's first frame. The login shell may print others before it.
+pub const GREETING: &str = "sidecar session ";
+/// Follows the greeting. It changes when the messages of two versions no longer fit.
+pub const PROTOCOL: &str = "1";
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+const FRAME_BYTES_MAX: usize = 64 << 20;
+const CHUNK_BYTES: usize = 64 << 10;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Frame {
+    Message(String),
+    Fault(String),
+    /// A piece of a stream. An empty one ends it.
+    Chunk(Vec<u8>),
+    Heartbeat,
+}
+
+impl Frame {
+    pub fn of(message: &impl Serialize) -> Self {
+        Self::Message(json::encode_text(message))
+    }
+
+    pub fn of_fault(fault: &Fault) -> Self {
+        Self::Fault(json::encode_text(fault))
+    }
+
+    pub fn write(&self, pipe: &mut dyn Write) -> io::Result<()> {
+        let (kind, content) = match self {
+            Self::Message(text) => (b'M', text.as_bytes()),
+            Self::Fault(text) => (b'F', text.as_bytes()),
+            Self::Chunk(bytes) => (b'C', &bytes[..]),
+            Self::Heartbeat => (b'H', &[][..]),
+        };
+        let length = u32::try_from(content.len()).map_err(io::Error::other)?;
+        pipe.write_all(&[&[kind][..], &length.to_be_bytes(), content].concat())?;
+        pipe.flush()
+    }
+
+    pub fn read(pipe: &mut dyn Read) -> io::Result<Self> {
+        let mut head = [0; 5];
+        pipe.read_exact(&mut head)?;
+        let [kind, length @ ..] = head;
+        let length = u32::from_be_bytes(length) as usize;
+        if length > FRAME_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "a message has {length} bytes, expected at most {FRAME_BYTES_MAX}"
+            )));
+        }
+        let mut content = vec![0; length];
+        pipe.read_exact(&mut content)?;
+        let text = |content| String::from_utf8(content).map_err(io::Error::other);
+        match kind {
+            b'M' => text(content).map(Self::Message),
+            b'F' => text(content).map(Self::Fault),
+            b'C' => Ok(Self::Chunk(content)),
+            b'H' => Ok(Self::Heartbeat),
+            _ => Err(unexpected()),
+        }
+    }
+
+    pub fn message<T: DeserializeOwned>(self) -> Result<T, Fault> {
+        match self {
+            Self::Message(text) => json::decode(&text).map_err(|_| unexpected().into()),
+            other => Err(other.fault()),
+        }
+    }
+
+    pub fn chunk(self) -> Result<Vec<u8>, Fault> {
+        match self {
+            Self::Chunk(bytes) => Ok(bytes),
+            other => Err(other.fault()),
+        }
+    }
+
+    fn fault(self) -> Fault {
+        if let Self::Fault(text) = self
+            && let Ok(fault) = json::decode(&text)
+        {
+            return fault;
+        }
+        unexpected().into()
+    }
+}
+
+/// Reads the next piece of a stream.
+pub fn next_chunk(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    source.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+    Ok(chunk)
+}
+
+/// Passes on pieces, including the empty one at the end.
+pub fn stream(
+    next: &mut dyn FnMut() -> Result<Vec<u8>, Fault>,
+    send: &mut dyn FnMut(&Frame) -> Result<(), Fault>,
+) -> Result<(), Fault> {
+    loop {
+        let chunk = next()?;
+        let is_last = chunk.is_empty();
+        send(&Frame::Chunk(chunk))?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+impl Opening {
+    pub fn encode(&self) -> String {
+        BASE64URL_NOPAD.encode(json::encode_text(self).as_bytes())
+    }
+
+    pub fn decode(word: &str) -> Result<Self, Fault> {
+        let bytes = BASE64URL_NOPAD
+            .decode(word.as_bytes())
+            .map_err(|_| unexpected())?;
+        Frame::Message(String::from_utf8_lossy(&bytes).into_owned()).message()
+    }
+}
+
+/// Does not quote the message, which may be a join line.
+fn unexpected() -> io::Error {
+    io::Error::new(
+        ErrorKind::InvalidData,
+        "unexpected message; install the same version of sidecar here and on all hosts",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn opening_is_one_plain_word_for_any_shell(docker: Vec<String>) {
+            let word = Opening { docker: docker.clone(), ..Opening::default() }.encode();
+            prop_assert_eq!(&problem::shell_word(&word), &word);
+            prop_assert!(!word.starts_with('-'));
+            prop_assert_eq!(Opening::decode(&word).unwrap().docker, docker);
+        }
+
+        #[test]
+        fn frame_that_breaks_off_is_an_error(bytes: Vec<u8>) {
+            let (frame, mut pipe) = (Frame::Chunk(bytes), Vec::new());
+            frame.write(&mut pipe).unwrap();
+            prop_assert_eq!(Frame::read(&mut &pipe[..]).unwrap(), frame);
+            prop_assert!(Frame::read(&mut &pipe[..pipe.len() - 1]).is_err());
+        }
+    }
+}

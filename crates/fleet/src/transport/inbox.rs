@@ -1,0 +1,128 @@
+//! The host's end of a session. The end of the input, or a minute of silence, interrupts the program that works for it.
+
+use std::{
+    io::{self, ErrorKind, Read, Write},
+    process::{Child, ExitStatus},
+    sync::{
+        Arc, Mutex,
+        mpsc::{Receiver, SyncSender, sync_channel},
+    },
+    thread,
+};
+
+use host::lock;
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid},
+};
+
+use super::frames::Frame;
+use crate::messages::Fault;
+
+/// A laptop that falls asleep closes no connection, and must not keep other runs waiting.
+const SILENCE_MAX: Timespec = Timespec {
+    tv_sec: 60,
+    tv_nsec: 0,
+};
+const QUEUE_FRAMES: usize = 16;
+
+#[derive(Debug)]
+pub struct Inbox {
+    frames: Receiver<Frame>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_closed: bool,
+    /// It has not been waited for, so the number is still its own.
+    child: Option<Pid>,
+}
+
+impl State {
+    fn interrupt_if_closed(&self) {
+        if let Some(child) = self.child.filter(|_| self.is_closed) {
+            // It may have ended.
+            let _ = kill_process(child, Signal::TERM);
+        }
+    }
+}
+
+impl Inbox {
+    pub fn of_stdin() -> Self {
+        let (sender, frames) = sync_channel(QUEUE_FRAMES);
+        let state = Arc::<Mutex<State>>::default();
+        let shared = Arc::clone(&state);
+        thread::spawn(move || {
+            forward(&sender);
+            let mut state = lock(&shared);
+            state.is_closed = true;
+            state.interrupt_if_closed();
+        });
+        Self { frames, state }
+    }
+
+    pub fn is_closed(&self) -> bool {
+        lock(&self.state).is_closed
+    }
+
+    /// Returns `None` at the end of the session.
+    pub fn next(&self) -> Option<Frame> {
+        self.frames.recv().ok()
+    }
+
+    /// Writes one stream.
+    pub fn receive(&self, sink: &mut dyn Write) -> Result<(), Fault> {
+        loop {
+            let frame = self
+                .next()
+                .ok_or_else(|| io::Error::from(ErrorKind::UnexpectedEof))?;
+            let chunk = frame.chunk()?;
+            if chunk.is_empty() {
+                return Ok(());
+            }
+            sink.write_all(&chunk)?;
+        }
+    }
+
+    /// Has a program interrupted at the end of the session. It has to be passed to [`Inbox::wait`].
+    pub fn supervise(&self, child: &Child) {
+        let mut state = lock(&self.state);
+        state.child = Some(Pid::from_child(child));
+        state.interrupt_if_closed();
+    }
+
+    pub fn wait(&self, mut child: Child) -> io::Result<ExitStatus> {
+        drop(child.stdin.take());
+        waitid(
+            WaitId::Pid(Pid::from_child(&child)),
+            WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
+        )?;
+        lock(&self.state).child = None;
+        child.wait()
+    }
+}
+
+fn forward(sender: &SyncSender<Frame>) {
+    while let Ok(frame) = Frame::read(&mut TimedInput) {
+        if frame != Frame::Heartbeat && sender.send(frame).is_err() {
+            return;
+        }
+    }
+}
+
+struct TimedInput;
+
+impl Read for TimedInput {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let input = rustix::stdio::stdin();
+        if poll(
+            &mut [PollFd::new(&input, PollFlags::IN)],
+            Some(&SILENCE_MAX),
+        )? == 0
+        {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        Ok(rustix::io::read(input, buffer)?)
+    }
+}

@@ -1,0 +1,7 @@
+//! The way to a host: the system's `ssh`, and frames on its standard input and output. All functions block.
+//!
+//! No text of the user reaches a shell. The remote command is `sidecar session` with one word in Base64.
+
+pub mod frames;
+pub mod inbox;
+pub mod ssh;

@@ -1,0 +1,236 @@
+//! The user's end of a session.
+
+use std::{
+    io::{self, BufRead, BufReader, IsTerminal as _, Read as _},
+    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    sync::{Arc, Mutex},
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use host::lock;
+use problem::Problem;
+use serde::de::DeserializeOwned;
+
+use super::frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL};
+use crate::messages::{Fault, Opening, Request};
+
+/// Without these, a dead host takes minutes to notice.
+const TIMEOUTS: [&str; 2] = ["-oConnectTimeout=15", "-oServerAliveInterval=15"];
+/// Longer lines are divided.
+const LINE_BYTES_MAX: u64 = 64 << 10;
+/// Number of lines that a login may print.
+const LOGIN_LINES_MAX: usize = 1000;
+/// The wait for the last lines of a host. A `ControlPersist` or a `ProxyCommand` may keep the pipe open.
+const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
+/// Number of logins at a time. A jump host drops some from the tenth on.
+const LOGINS_MAX: usize = 8;
+
+/// Shows a line of a host.
+pub type Printer = fn(host: &str, line: &str);
+
+#[derive(Debug)]
+pub struct Session {
+    /// As `sidecar.yaml` has it.
+    pub destination: String,
+    ssh: Child,
+    /// `None` once it is closed.
+    input: Arc<Mutex<Option<ChildStdin>>>,
+    output: BufReader<ChildStdout>,
+    /// The lines before the greeting, which matter only if that does not come. `None` afterwards.
+    login_lines: Arc<Mutex<Option<Vec<String>>>>,
+    printing: JoinHandle<()>,
+}
+
+/// The command that opens a session.
+pub fn command(destination: &str, flags: &[&str], opening: &Opening) -> Command {
+    let mut ssh = Command::new("ssh");
+    ssh.args(TIMEOUTS).args(flags);
+    ssh.args(["--", destination, "sidecar", "session", &opening.encode()]);
+    ssh
+}
+
+/// Logs in to several hosts at once. Those that have a question for the user, such as a password, follow one by one.
+pub fn open_all(
+    destinations: &[&str],
+    opening: &Opening,
+    print: Printer,
+) -> Vec<Result<Session, Fault>> {
+    let start = |destination, flags: &[&str]| {
+        Session::start(destination, command(destination, flags, opening), print)
+    };
+    let mut sessions = Vec::new();
+    for batch in destinations.chunks(LOGINS_MAX) {
+        let started: Vec<_> = batch
+            .iter()
+            .map(|destination| start(destination, &["-T", "-oBatchMode=yes"]))
+            .collect();
+        sessions.extend(started.into_iter().map(|session| session?.greeted()));
+    }
+    for (session, destination) in sessions.iter_mut().zip(destinations) {
+        if session.is_err() && io::stdin().is_terminal() {
+            *session = start(destination, &["-T"]).and_then(Session::greeted);
+        }
+    }
+    sessions
+}
+
+impl Session {
+    fn start(destination: &str, mut ssh: Command, print: Printer) -> Result<Self, Fault> {
+        ssh.stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut ssh = ssh.spawn().map_err(|error| {
+            Problem::failed(destination, "cannot run ssh")
+                .because(error)
+                .fix("install the client of OpenSSH")
+        })?;
+        let input = Arc::new(Mutex::new(ssh.stdin.take()));
+        let output = BufReader::new(ssh.stdout.take().expect("it is piped"));
+        let mut messages = BufReader::new(ssh.stderr.take().expect("it is piped"));
+        let login_lines = Arc::new(Mutex::new(Some(Vec::new())));
+
+        let (host, kept) = (destination.to_owned(), Arc::clone(&login_lines));
+        let printing = thread::spawn(move || {
+            while let Some(line) = next_line(&mut messages) {
+                match &mut *lock(&kept) {
+                    Some(kept) if kept.len() < LOGIN_LINES_MAX => kept.push(line),
+                    _ => print(&host, &line),
+                }
+            }
+        });
+        let shared = Arc::clone(&input);
+        thread::spawn(move || {
+            while write(&shared, &Frame::Heartbeat).is_ok() {
+                thread::sleep(HEARTBEAT_INTERVAL);
+            }
+        });
+        Ok(Self {
+            destination: destination.to_owned(),
+            ssh,
+            input,
+            output,
+            login_lines,
+            printing,
+        })
+    }
+
+    fn greeted(mut self) -> Result<Self, Fault> {
+        let mut lines = std::iter::from_fn(|| next_line(&mut self.output)).take(LOGIN_LINES_MAX);
+        match lines.find_map(|line| Some(line.strip_prefix(GREETING)?.to_owned())) {
+            None => Err(self.failed_login().into()),
+            Some(protocol) if protocol != PROTOCOL => {
+                let problem =
+                    Problem::failed(&self.destination, "its sidecar does not fit this one")
+                        .because(format!(
+                            "its sessions have version {protocol}, expected {PROTOCOL}"
+                        ));
+                Err(problem
+                    .fix("install the same version here and there")
+                    .into())
+            }
+            Some(_) => {
+                *lock(&self.login_lines) = None;
+                Ok(self)
+            }
+        }
+    }
+
+    fn failed_login(&mut self) -> Problem {
+        let (what, remedy) = match self.wait() {
+            Some(255) | None => (
+                "cannot log in",
+                format!("if the host is dead, add --skip {}", self.destination),
+            ),
+            Some(126 | 127) => (
+                "sidecar is not installed",
+                "install its package there".to_owned(),
+            ),
+            Some(_) => (
+                "its sidecar opens no session",
+                "install version 0.6.0 or later there".to_owned(),
+            ),
+        };
+        let lines = lock(&self.login_lines).take().unwrap_or_default();
+        Problem::failed(&self.destination, what)
+            .because(lines.join(" "))
+            .fix(remedy)
+    }
+
+    /// A broken connection shows in the next answer.
+    pub fn request(&self, request: &Request) {
+        let _ = write(&self.input, &Frame::of(request));
+    }
+
+    pub fn send(&mut self, frame: &Frame) -> Result<(), Fault> {
+        // A host that has stopped reading may have given its reason.
+        write(&self.input, frame).or_else(|_| self.chunk().map(drop))
+    }
+
+    pub fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Fault> {
+        self.frame()?.message().map_err(|fault| self.own(fault))
+    }
+
+    pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Fault> {
+        self.request(request);
+        self.answer()
+    }
+
+    pub fn chunk(&mut self) -> Result<Vec<u8>, Fault> {
+        self.frame()?.chunk().map_err(|fault| self.own(fault))
+    }
+
+    fn frame(&mut self) -> Result<Frame, Fault> {
+        Frame::read(&mut self.output).map_err(|_| {
+            let problem = Problem::failed(&self.destination, "the connection has ended");
+            problem
+                .fix("repeat the command, which repairs an unfinished release")
+                .into()
+        })
+    }
+
+    fn own(&self, mut fault: Fault) -> Fault {
+        fault.problem.part.clone_from(&self.destination);
+        fault
+    }
+
+    /// Ends the session. The host undoes an unfinished step.
+    pub fn close(&self) {
+        *lock(&self.input) = None;
+    }
+
+    /// Returns the exit code.
+    fn wait(&mut self) -> Option<i32> {
+        self.close();
+        // A host that is sending must not wait for a reader.
+        let _ = io::copy(&mut self.output, &mut io::sink());
+        let status = self.ssh.wait();
+        let mut last_print = Instant::now();
+        while !self.printing.is_finished() && last_print.elapsed() < LAST_LINES_TIMEOUT {
+            // The thread has the lock while it prints, which takes any time with a pager.
+            if self.login_lines.try_lock().is_err() {
+                last_print = Instant::now();
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        status.ok()?.code()
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.wait();
+    }
+}
+
+fn write(input: &Mutex<Option<ChildStdin>>, frame: &Frame) -> io::Result<()> {
+    frame.write(lock(input).as_mut().ok_or(io::ErrorKind::BrokenPipe)?)
+}
+
+fn next_line(pipe: &mut dyn BufRead) -> Option<String> {
+    let mut line = Vec::new();
+    pipe.take(LINE_BYTES_MAX)
+        .read_until(b'\n', &mut line)
+        .ok()?;
+    (!line.is_empty()).then(|| String::from_utf8_lossy(&line).trim_end().to_owned())
+}
