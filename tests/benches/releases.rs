@@ -1,4 +1,4 @@
-//! `sidecar deploy` compared with `docker compose up -d --build`: `cargo bench -p blackbox --bench releases`.
+//! `sidecar up` compared with `docker compose up -d --build`: `cargo bench -p blackbox --bench releases`.
 //!
 //! nginx, gunicorn, a worker, a migration and PostgreSQL on three hosts take 20 releases under POSTs, five of them broken. That is
 //! done in mode `http`, in mode `tcp`, and with plain Compose. Then the bench prints the command's own time. It takes half an
@@ -28,7 +28,10 @@ fn main() {
                 "http" => series::run(series::Way::Http),
                 "tcp" => series::run(series::Way::Tcp),
                 "plain" => series::run(series::Way::Plain),
-                "times" => times::run(),
+                "times" => {
+                    times::run();
+                    times::run_up();
+                }
                 other => panic!("RELEASES_PARTS has {other:?}, expected http, tcp, plain or times"),
             }
         }

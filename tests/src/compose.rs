@@ -9,16 +9,16 @@ use std::{
 use crate::{Engine, Host, Lab, engine::newest_programs, sidecar, tools};
 
 /// The directory with the `docker-compose` of all tests of projects.
-pub(crate) fn plugins() -> PathBuf {
+pub fn plugins() -> PathBuf {
     std::env::var_os("LAB_COMPOSE").map_or_else(|| newest_programs().join("compose"), PathBuf::from)
 }
 
 /// A project on one host.
 #[derive(Debug)]
 pub struct ProjectDirectory<'lab> {
-    host: &'lab Host,
-    path: PathBuf,
-    variables: Vec<String>,
+    pub(crate) host: &'lab Host,
+    pub(crate) path: PathBuf,
+    pub(crate) variables: Vec<String>,
 }
 
 impl<'lab> ProjectDirectory<'lab> {

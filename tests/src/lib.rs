@@ -32,6 +32,7 @@ mod image;
 mod json;
 mod kubernetes;
 mod lab;
+mod laptop;
 mod leftovers;
 mod legacy;
 mod load;
@@ -57,7 +58,7 @@ mod wait;
 pub use agent::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Instance, PROXY_IP, Route, Status};
 pub use binary::{builds, sidecar, stripped};
 pub use browser::{Browser, Key};
-pub use compose::ProjectDirectory;
+pub use compose::{ProjectDirectory, plugins};
 pub use deploys::{Deploys, Round};
 pub use documentation::{Block, Note, Page, project};
 pub use echo::{echo, upgrade, websocket_echo};
@@ -73,6 +74,7 @@ pub use image::Image;
 pub use json::Json;
 pub use kubernetes::{Backup, Cut, Fault, KubeApi, KubePod, manifest};
 pub use lab::Lab;
+pub use laptop::Laptop;
 pub use legacy::{
     Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, Timing,
 };

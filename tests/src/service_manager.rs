@@ -21,6 +21,7 @@ mount -t tmpfs tmpfs changes
 mkdir -m 755 changes/upper changes/work
 mount -t overlay overlay -o "lowerdir=$2,upperdir=$PWD/changes/upper,workdir=$PWD/changes/work" root
 mount --bind . root/mnt
+[ "$2" != / ] || { mkdir -p "root$PWD" && mount --bind . "root$PWD"; }
 cd root
 mount -t proc proc proc
 mount -t sysfs sysfs sys
@@ -111,6 +112,12 @@ impl ServiceManager {
         let installer = project().join("tests/scripts/debian-root");
         tools::run(&[&installer.display().to_string(), &root]);
         Self::boot(lab, host, DEBIAN, &root)
+    }
+
+    /// The same with the programs of this machine, in a system that has the lab's directory at its own path too.
+    pub fn copy_of_this_machine(lab: &Lab, host: usize) -> Self {
+        tools::require("systemctl");
+        Self::boot(lab, host, DEBIAN, "/")
     }
 
     /// Runs a script that prepares the files, with its argument, and then systemd.

@@ -2,7 +2,7 @@
 
 use std::{thread, time::Instant};
 
-use blackbox::{Lab, PROXY_IP, ProjectDirectory, Traffic};
+use blackbox::{Lab, Laptop, PROXY_IP, ProjectDirectory, Traffic};
 
 use crate::site;
 
@@ -119,10 +119,25 @@ pub(crate) fn run(way: Way) {
     let (engines, _agents) = site::start(&lab);
     site::import_images(&lab, &engines);
     let projects = [0, 1, 2].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
-    let mode = if way == Way::Tcp { "" } else { "web,api" };
-    for (project, choice) in projects.iter().zip(CHOICES) {
-        check_out(project, 0, "");
-        project.types(&format!("sidecar deploy {choice} --http={mode} --watch 0s"));
+    let mut laptop = Laptop::new(&lab, "shop");
+    if way == Way::Plain {
+        for (project, choice) in projects.iter().zip(CHOICES) {
+            check_out(project, 0, "");
+            project.types(&format!(
+                "sidecar deploy {choice} --http=web,api --watch 0s"
+            ));
+        }
+    } else {
+        projects
+            .iter()
+            .for_each(|project| laptop.gets_login(project));
+        let ([one, two, three], is_http) = (
+            CHOICES.map(|choice| choice.replace(' ', ", ")),
+            way == Way::Http,
+        );
+        laptop.project.write("sidecar.yaml", &format!("hosts: {{one: [{one}], two: [{two}], three: [{three}]}}\nservices: {{web: &mode {{http: {is_http}}}, api: *mode}}"));
+        check_out(&laptop.project, 0, "");
+        laptop.project.types("sidecar up --watch 0s");
     }
     let database = || engines[0].inspect("shop-db-1")["State"]["StartedAt"].clone();
     let (database_before, began) = (database(), Instant::now());
@@ -134,7 +149,16 @@ pub(crate) fn run(way: Way) {
             .find(|(broken, _)| *broken == release)
             .map_or("", |(_, fault)| fault);
         starts.push(Instant::now());
-        match roll_out(way, &projects, release, fault) {
+        let outcome = if way == Way::Plain {
+            roll_out_by_compose(&projects, release, fault)
+        } else {
+            check_out(&laptop.project, release, fault);
+            laptop
+                .project
+                .attempts("sidecar up --timeout 20s --watch 3s")
+                .map(drop)
+        };
+        match outcome {
             Err(_) if !fault.is_empty() => broken_reported += 1,
             Err(output) => {
                 sound_failed += 1;
@@ -175,16 +199,12 @@ pub(crate) fn run(way: Way) {
 }
 
 /// Some releases go from host to host, and end at the first that fails. The others go to all at once.
-fn roll_out(
-    way: Way,
+fn roll_out_by_compose(
     projects: &[ProjectDirectory<'_>],
     release: usize,
     fault: &str,
 ) -> Result<(), String> {
-    let script = match way {
-        Way::Plain => "sidecar compose && docker compose up -d --build --wait",
-        Way::Http | Way::Tcp => "sidecar deploy --timeout 20s --watch 3s",
-    };
+    let script = "sidecar compose && docker compose up -d --build --wait";
     let deploy = |project: &ProjectDirectory<'_>| {
         check_out(project, release, fault);
         project.attempts(script).map(drop)

@@ -4,7 +4,7 @@ use blackbox::{Image, Page, require};
 
 use super::*;
 
-const SHOP: &str = "volumes: { orders: {} }
+pub(super) const SHOP: &str = "volumes: { orders: {} }
 services:
   web:
     image: postgres
@@ -21,7 +21,7 @@ services:
 ";
 
 /// Sends a statement to `server` from a container of this host.
-fn sql(
+pub(super) fn sql(
     project: &ProjectDirectory<'_>,
     container: &str,
     server: &str,

@@ -94,7 +94,7 @@ fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
     });
 }
 
-fn order(host: &Host, port: u16) -> Check<String> {
+pub(super) fn order(host: &Host, port: u16) -> Check<String> {
     let response = host
         .get_patiently((host.ip, port).into(), "/cgi-bin/order", SETTLED)
         .map_err(describe)?;

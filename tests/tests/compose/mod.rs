@@ -15,6 +15,7 @@ mod shutdown;
 mod splits;
 mod spread;
 mod tutorial;
+mod up;
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -201,3 +201,35 @@ fn other_project_is_named_and_an_empty_volume_is_no_copy() {
     assert!(!output.contains("cannot look"), "{output}");
     assert_eq!(front.types("docker ps -aq -f volume=shop_rows"), "");
 }
+
+#[test]
+fn advice_repeats_the_flags_and_misses_no_service_that_may_have_finished() {
+    let lab = Lab::new(&["front", "back"]);
+    let engines = engines(&lab);
+    let agents = agents(&lab, &engines);
+    wait("the hosts have met", || {
+        agents[0].expect_members(&["back", "front"])
+    });
+    let [front, back] =
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    for project in [&front, &back] {
+        project.write("compose.yaml", &shop(""));
+        project.write("prod.yaml", &shop(&format!("  seed: {{ image: {IMAGE} }}")));
+        project.write("my env", "");
+    }
+    let flags = "-p live --env-file 'my env' -f prod.yaml --profile=full";
+    assert_says(
+        &back.types(&format!("sidecar compose {flags} seed")),
+        &[
+            "docker compose -p live --env-file 'my env' -f prod.yaml -f compose.sidecar.yaml --profile=full up -d",
+        ],
+    );
+    wait("only the database is missing", || {
+        let output = front.attempts(&format!("sidecar deploy --dry-run {flags} web"))?;
+        contains(output, &format!("sidecar deploy {flags} web db\n"))
+    });
+    assert_says(
+        &back.types("sidecar deploy -p live --dry-run"),
+        &["this call reads compose.yaml, but the last one read prod.yaml and my env"],
+    );
+}

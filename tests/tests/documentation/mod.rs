@@ -86,6 +86,11 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
     ),
     (
+        "docs/up.md",
+        "sidecar up --skip web-02 --force db",
+        "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
+    ),
+    (
         "docs/data.md",
         "docker compose exec -T db pg_dump -U postgres > backup.sql",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",

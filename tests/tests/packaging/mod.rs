@@ -1,5 +1,5 @@
 //! The package, the images and the systemd unit.
 
 mod images;
-mod package;
+pub(crate) mod package;
 mod systemd;

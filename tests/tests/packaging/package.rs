@@ -29,6 +29,28 @@ const SETTINGS: &str = "/etc/default/sidecar";
 const PACKAGE: &str = "/mnt/current.deb";
 const EARLIER_PACKAGE: &str = "/mnt/earlier.deb";
 
+/// Writes the package under test to `current.deb` in the lab's directory.
+pub(crate) fn pack(lab: &Lab) {
+    /// Content of the package, which is the same for all tests.
+    static PACKED: OnceLock<Vec<u8>> = OnceLock::new();
+    let package = PACKED.get_or_init(|| {
+        require("readelf");
+        let program = format!("SIDECAR_BIN={}", stripped(lab, &sidecar()));
+        let directory = format!("DIST={}", lab.dir().display());
+        let pack = project().join("packaging/pack").display().to_string();
+        let command = [
+            "env",
+            &program,
+            &directory,
+            "COMPRESSION=none",
+            &pack,
+            "deb",
+        ];
+        fs::read(lab.host(0).output(&command).trim_end()).expect("it prints the file")
+    });
+    fs::write(lab.dir().join("current.deb"), package).expect("the directory is writable");
+}
+
 /// A Debian system on a host of a lab, by default the first. It has the lab's directory at `/mnt`, with the package under test.
 struct System<'lab> {
     lab: &'lab Lab,
@@ -43,24 +65,7 @@ impl<'lab> System<'lab> {
     }
 
     fn on(lab: &'lab Lab, host: usize) -> Self {
-        /// Content of the package, which is the same for all tests.
-        static PACKED: OnceLock<Vec<u8>> = OnceLock::new();
-        let package = PACKED.get_or_init(|| {
-            require("readelf");
-            let program = format!("SIDECAR_BIN={}", stripped(lab, &sidecar()));
-            let directory = format!("DIST={}", lab.dir().display());
-            let pack = project().join("packaging/pack").display().to_string();
-            let command = [
-                "env",
-                &program,
-                &directory,
-                "COMPRESSION=none",
-                &pack,
-                "deb",
-            ];
-            fs::read(lab.host(0).output(&command).trim_end()).expect("it prints the file")
-        });
-        fs::write(lab.dir().join("current.deb"), package).expect("the directory is writable");
+        pack(lab);
         let mut system = Self {
             lab,
             manager: ServiceManager::debian(lab, host),

@@ -1,0 +1,123 @@
+//! A project of plain Compose gets two more hosts, and its PostgreSQL moves under writes.
+
+use std::time::Duration;
+
+use blackbox::{Image, Page};
+
+use super::*;
+use crate::compose::database::{SHOP, sql};
+
+/// Kills the command when it prints a text.
+fn kill_at(shop: &ProjectDirectory<'_>, text: &str) {
+    shop.types(&format!(
+        "rm -f ../lines; mkfifo ../lines; sidecar up --move-data --watch 0s >../lines &
+        sed '/{text}/q' ../lines | tee ../seen; kill -KILL $! || true; grep -q '{text}' ../seen"
+    ));
+}
+
+#[test]
+fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
+    let lab = Lab::new(&["one", "web-02", "three", "laptop"]);
+    let engines = [0, 1, 2].map(|host| Engine::launch(&lab, lab.host(host), &[]));
+    let postgres = Image::of_postgres(&lab);
+    for engine in &engines {
+        engine.wait();
+        engine.import(&postgres, "postgres", &["ENV PGHOST=127.0.0.1"]);
+    }
+    let agents = lone_agents(&lab, &engines);
+    let (laptop, [one, two, three]) = with_logins(&lab, &engines);
+    let shop = &laptop.project;
+    for (project, stage) in [(&one, "production"), (shop, "laptop")] {
+        project.write("compose.yaml", SHOP);
+        project.write(".env", &format!("STAGE={stage}"));
+    }
+    one.types("docker compose up -d");
+    wait("the table exists", || {
+        sql(
+            &one,
+            "web",
+            "db",
+            "create table if not exists orders (number int)",
+        )
+    });
+
+    let moved = "hosts: {one: [], web-02: [db], three: [web]}";
+    shop.write("sidecar.yaml", moved);
+    assert_says(
+        &shop.attempts("sidecar up").unwrap_err(),
+        &[
+            ".env would be replaced",
+            "db has its data on one",
+            "nothing was changed",
+        ],
+    );
+    assert_eq!(
+        one.types("ls -A | xargs; cat .env"),
+        ".env compose.yaml\nSTAGE=production"
+    );
+    shop.write(".env", "STAGE=production");
+    shop.write(
+        "sidecar.yaml",
+        "hosts: {one: [db], web-02: [], three: [web]}",
+    );
+    shop.types("sidecar up --watch 0s");
+
+    let (mut number, mut acknowledged) = (0, Vec::new());
+    let insert = |number: u32| {
+        sql(
+            &three,
+            "web",
+            "db",
+            &format!("insert into orders values ({number})"),
+        )
+    };
+    let write = || {
+        number += 1;
+        acknowledged.extend(insert(number).ok().map(|_| number.to_string()));
+    };
+    shop.write("sidecar.yaml", moved);
+    while_probing(Duration::from_millis(300), write, || {
+        kill_at(shop, "stop for the move");
+        wait("the old copy serves again", || insert(0));
+        // A kill may come too late for its step, and then the next run begins with a later one.
+        for text in [
+            r"compare the checksums\|db.*: start",
+            r"move the home\|db.*: start\|db: wait",
+            r"db.*: start\|db: wait\|SERVICE",
+        ] {
+            kill_at(shop, text);
+        }
+        shop.types("sidecar up --move-data --watch 0s");
+        insert(0).unwrap();
+    });
+    let stored = sql(&two, "db", "127.0.0.1", "select number from orders").unwrap();
+    assert!(!acknowledged.is_empty());
+    acknowledged.retain(|number| !stored.lines().any(|line| line == number));
+    assert_eq!(acknowledged, [""; 0], "these writes are lost");
+
+    shop.write(
+        "sidecar.yaml",
+        "hosts: {one: [db], web-02: [], three: [web]}",
+    );
+    assert_says(
+        &shop.attempts("sidecar up --move-data").unwrap_err(),
+        &["shop_orders has other data already"],
+    );
+
+    shop.types("sidecar exec db pg_dump -U postgres >backup.sql </dev/null");
+    lab.cable(1, false);
+    for agent in [&agents[0], &agents[2]] {
+        wait("the home is dead", || {
+            agent.expect_members(&["one", "three"])
+        });
+    }
+    shop.write(
+        "sidecar.yaml",
+        "hosts: {one: [], web-02: [], three: [web, db]}",
+    );
+    shop.types(&Page::read("docs/up.md").part("## Moving a service")[0].text);
+    assert_eq!(
+        sql(&three, "web", "db", "select number from orders").unwrap(),
+        stored
+    );
+}

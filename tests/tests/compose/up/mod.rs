@@ -1,0 +1,28 @@
+//! `sidecar up`, `ps`, `logs` and `exec`, through real OpenSSH servers.
+
+mod database;
+mod order;
+mod shop;
+
+use blackbox::Laptop;
+
+use super::*;
+
+/// Agents as the package starts them: each is alone, and has no key.
+fn lone_agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
+    let start =
+        |(host, engine): (usize, &Engine)| engine.agent(lab, host).without("SIDECAR_SEEDS").start();
+    let agents: Vec<_> = engines.iter().enumerate().map(start).collect();
+    agents.iter().for_each(wait_ready);
+    agents
+}
+
+fn with_logins<'lab>(
+    lab: &'lab Lab,
+    engines: &[Engine; 3],
+) -> (Laptop<'lab>, [ProjectDirectory<'lab>; 3]) {
+    let mut laptop = Laptop::new(lab, "shop");
+    let hosts = [0, 1, 2].map(|host| ProjectDirectory::new(lab, host, &engines[host], "shop"));
+    hosts.iter().for_each(|host| laptop.gets_login(host));
+    (laptop, hosts)
+}
