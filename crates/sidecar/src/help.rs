@@ -12,12 +12,11 @@ const GROUPS: [(&str, &str); 4] = [
         "Run services",
         "up ps logs exec compose deploy wait drain undrain connect",
     ),
-    ("Add and remove hosts", "invite join join-token expel"),
+    ("Add and remove hosts", "invite join expel"),
 ];
 /// Commands of which only the names are listed.
-const OTHERS: &str =
-    "home services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
-const OTHERS_PER_LINE: usize = 5;
+const OTHERS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
+const OTHERS_PER_LINE: usize = 6;
 const NAME_COLUMNS: usize = 10;
 
 /// Replaces the plain list of commands in the help of the program.
