@@ -130,8 +130,13 @@ impl Upload {
         {
             self.scratch.show(&root.join(path), None)?;
         }
-        for entry in self.lacking() {
-            let file = self.scratch.file(&entry.path);
+        // An unchanged link may lead to a changed file.
+        let links = self
+            .entries()
+            .map(|(entry, _)| entry)
+            .filter(|entry| entry.content.mode == content::LINK);
+        for entry in links.chain(self.lacking()) {
+            let file = self.source(&entry.path);
             self.scratch.show(
                 &root.join(&entry.path),
                 Some(&fs::read_link(&file).unwrap_or(file)),
@@ -233,33 +238,50 @@ impl Upload {
             if found.is_none() && after.is_some() {
                 conflicts.extend(self.obstacle(path));
             }
-            let before = self
-                .unfinished(path)
-                .map_or(found, |change| &change.before)
-                .clone();
-            let mut services: Vec<_> = users().map(|mount| mount.service.clone()).collect();
-            services.retain(|name| running.contains(&&**name) || chosen.contains(&&**name));
-            if before == after || !services.iter().any(|name| running.contains(&&**name)) {
-                services.clear();
-            }
-            // Compose has to find its settings, and a missing mount would look like a directory of data.
-            let is_needed = case.new.is_some_and(|new| new.is_setting)
-                || users().any(|mount| !self.directory.root.join(&mount.path).exists());
-            let waits = !services.is_empty() && !is_needed;
-            self.changes.push((
-                Change {
-                    path: path.clone(),
-                    before,
-                    found: found.clone(),
-                    after,
-                    services,
-                },
-                waits,
-            ));
+            let users: Vec<_> = users().collect();
+            let change = self.change(&case, after, &users, chosen, running);
+            let waits = !change.services.is_empty() && !self.is_needed_at_once(&case, &users);
+            self.changes.push((change, waits));
         }
         self.manifest = manifest;
         conflicts.dedup_by(|one, other| one.problem == other.problem);
         conflicts
+    }
+
+    /// A change needs a way back only if a running service mounts the file.
+    fn change(
+        &self,
+        case: &Case<'_>,
+        after: Option<Content>,
+        users: &[&Mount],
+        chosen: &[&str],
+        running: &[&str],
+    ) -> Change {
+        let found = case.found.cloned();
+        let before = self
+            .unfinished(case.path)
+            .map_or(&found, |change| &change.before)
+            .clone();
+        let mut services: Vec<_> = users.iter().map(|mount| mount.service.clone()).collect();
+        services.retain(|name| running.contains(&&**name) || chosen.contains(&&**name));
+        if before == after || !services.iter().any(|name| running.contains(&&**name)) {
+            services.clear();
+        }
+        Change {
+            path: case.path.to_owned(),
+            before,
+            found,
+            after,
+            services,
+        }
+    }
+
+    /// Compose has to find its settings, and a missing mount would look like a directory of data.
+    fn is_needed_at_once(&self, case: &Case<'_>, users: &[&Mount]) -> bool {
+        case.new.is_some_and(|new| new.is_setting)
+            || users
+                .iter()
+                .any(|mount| !self.directory.root.join(&mount.path).exists())
     }
 
     fn unfinished(&self, path: &str) -> Option<&Change> {

@@ -61,6 +61,10 @@ pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
         let ready = scheduler.take_ready(&mut open);
         scheduler.add(ready);
     }
+    // A forced move back to a copy that still runs has no task.
+    scheduler
+        .steps
+        .extend(scheduler.open_moves.drain(..).cloned().map(Step::Move));
     let unchecked = std::mem::take(&mut scheduler.unchecked);
     scheduler.add_step(Stage::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);

@@ -231,3 +231,13 @@ fn only_a_host_that_is_alone_joins() {
         [["h2", "it is in another cluster than h1"]]
     );
 }
+
+#[test]
+fn home_moves_also_to_a_copy_that_needs_no_start() {
+    let (hosts, wishes) = (with_database(&[1]), Wishes::default());
+    let moves = placement::moves(&hosts, &wishes, &mut Vec::new());
+    assert!(matches!(
+        schedule::steps(&hosts, &moves, &wishes)[..],
+        [Step::Move(_), Step::Release(_)]
+    ));
+}

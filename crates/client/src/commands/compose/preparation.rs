@@ -78,18 +78,18 @@ pub(in crate::commands) struct Facts {
 impl Source {
     pub(in crate::commands) async fn find(options: &ProjectOptions) -> Result<Self, Failure> {
         // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
-        let mut of_up = Directory::open(Path::new("."))
-            .map_err(Fault::from)?
-            .record
-            .manifest;
-        if !options.file.is_empty()
-            || options
-                .project_name
-                .as_ref()
-                .is_some_and(|name| *name != of_up.project)
-        {
-            of_up = Manifest::default();
-        }
+        let here = Directory::around(Path::new(".")).map_err(Fault::from)?;
+        let is_meant = |sent: &Manifest| {
+            options.file.is_empty()
+                && options
+                    .project_name
+                    .as_ref()
+                    .is_none_or(|name| *name == sent.project)
+        };
+        let of_up = here
+            .map(|here| here.record.manifest)
+            .filter(is_meant)
+            .unwrap_or_default();
         let or_of_up = |flagged: &[PathBuf], recorded: &[String]| {
             if flagged.is_empty() {
                 recorded.iter().map(PathBuf::from).collect()
