@@ -1,5 +1,5 @@
 # An agent on every node: it announces the pods of its node, and leads the node's pods to every service of the
-# agents' cluster. Needs rbac.yaml, and the Secret `sidecar` that docs/kubernetes.md creates.
+# agents' cluster. Needs rbac.yaml, and the Secret `sidecar` that docs/integrations/kubernetes.md creates.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -20,7 +20,7 @@ spec:
         - operator: Exists
       containers:
         - name: sidecar
-          # An image with the program in it; see docs/kubernetes.md.
+          # An image with the program in it; see docs/integrations/kubernetes.md.
           image: registry.example.com/sidecar:0.6.0
           env:
             # The line of `sidecar join-token`. For a cluster in plain text, set SIDECAR_SEEDS instead.

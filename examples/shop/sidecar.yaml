@@ -1,4 +1,4 @@
-# `sidecar up` releases the shop on these hosts, which are destinations of ssh. See docs/up.md.
+# `sidecar up` releases the shop on these hosts, which are destinations of ssh. See docs/guides/your-project.md.
 hosts:
   web-01: [web, api, worker]
   web-02: [api, db, redis]

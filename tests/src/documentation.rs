@@ -26,7 +26,7 @@ pub fn project() -> PathBuf {
 /// One Markdown file.
 #[derive(Debug)]
 pub struct Page {
-    /// Its path in the project, such as `docs/tutorial.md`.
+    /// Its path in the project, such as `docs/start/tutorial.md`.
     pub name: String,
     /// Its content.
     pub text: String,

@@ -365,7 +365,7 @@ fn enclosed(before: &str, text: &str, after: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the tables of `docs/configuration.md`, in the groups of the help.
+    /// Returns the tables of `docs/reference/settings.md`, in the groups of the help.
     fn markdown_tables() -> String {
         let head = |heading: &str| {
             format!(
@@ -407,7 +407,10 @@ mod tests {
     /// Compares the table in the page; `UPDATE_EXPECT=1 cargo test` updates it.
     #[test]
     fn documentation_lists_every_setting() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/reference/settings.md"
+        );
         let page = std::fs::read_to_string(path).unwrap();
         let begin = page.find("<!-- settings:").unwrap();
         let begin = begin + page[begin..].find("-->\n").unwrap() + "-->\n".len();

@@ -1,4 +1,4 @@
-//! Checks that `docs/troubleshooting.md` lists symptoms, and repeats no text of a problem or a log line: those would
+//! Checks that `docs/guides/troubleshooting.md` lists symptoms, and repeats no text of a problem or a log line: those would
 //! differ after the next change of the program.
 
 use std::{
@@ -122,7 +122,7 @@ fn page_repeats_no_message() {
         .flat_map(|code| calls.into_iter().flat_map(|call| messages(code, call)));
     let texts: BTreeSet<String> = texts.map(|text| beginning(&text)).collect();
     assert!(texts.len() > 50, "too few messages are found: {texts:#?}");
-    let page = read(&crates().join("../docs/troubleshooting.md"));
+    let page = read(&crates().join("../docs/guides/troubleshooting.md"));
     let is_repeated = |text: &&String| text.split(' ').count() > 2 && page.contains(*text);
     assert_eq!(Vec::from_iter(texts.iter().filter(is_repeated)), [""; 0]);
 }

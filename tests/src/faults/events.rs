@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{Engine, eventually, sidecar};
 
-/// Time that an agent has for its restart: "the suspicion timeout" in `docs/operation.md`.
+/// Time that an agent has for its restart: "the suspicion timeout" in `docs/guides/production.md`.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time in which the routes lead to reused addresses, so that clients meet them.
 const STALE_FOR: Duration = Duration::from_secs(3);
@@ -342,12 +342,12 @@ impl<'lab> Cluster<'lab> {
             HOSTS[host]
         ));
         if away > SUSPICION_TIMEOUT {
-            // "Hosts that die meanwhile are not awaited" (`docs/deploys.md`), so this one may have had old routes.
+            // "Hosts that die meanwhile are not awaited" (`docs/without-compose/drains.md`), so this one may have had old routes.
             lock(&self.journal).span(stopped, now(), Condition::Interrupted(host));
         }
     }
 
-    /// Follows "Switching" in `docs/proxies.md`. A host that has the data plane gets the next one.
+    /// Follows "Switching" in `docs/reference/proxy.md`. A host that has the data plane gets the next one.
     fn switch(&self, host: usize, node: &mut Node<'_>, plane: Plane) {
         let old = node.plane;
         let planes = Plane::ALL.into_iter().cycle();

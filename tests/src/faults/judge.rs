@@ -117,7 +117,7 @@ pub(super) enum Condition {
     OldProxy(usize),
     /// The clients of this host have no promise. Each event that sets it quotes the manual.
     Interrupted(usize),
-    /// This host has HAProxy in classic mode, whose reloads close idle HTTP connections (`docs/haproxy.md`).
+    /// This host has HAProxy in classic mode, whose reloads close idle HTTP connections (`docs/integrations/haproxy-and-envoy.md`).
     Reloading(usize),
     /// This instance is being stopped. Its TCP connections and UDP sessions end with it.
     Ending(String),

@@ -73,7 +73,7 @@ impl Service {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ports {
     /// By `-P`. Only one service does that: "a starting engine assigns new ports, which may lead to other containers"
-    /// (`docs/docker.md`), and a host whose agent is away keeps its routes to the old numbers.
+    /// (`docs/reference/docker.md`), and a host whose agent is away keeps its routes to the old numbers.
     Assigned,
     /// By `-p`, with a number for each container.
     Fixed,

@@ -12,7 +12,7 @@ use super::{
     schedule::Event,
 };
 
-/// The longest "short outage" of `docs/sessions.md`.
+/// The longest "short outage" of `docs/without-compose/failover.md`.
 const OUTAGE_MAX: Duration = Duration::from_secs(8);
 
 impl Cluster<'_> {

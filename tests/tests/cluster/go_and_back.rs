@@ -1,4 +1,4 @@
-//! Migration of a host from Go Sidecar to an agent and back, as in `docs/migration.md`. Clients on this host and on
+//! Migration of a host from Go Sidecar to an agent and back, as in `docs/integrations/migration.md`. Clients on this host and on
 //! another one send requests all the time.
 
 use blackbox::{

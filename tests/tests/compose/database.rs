@@ -1,4 +1,4 @@
-//! The commands of `docs/data.md`, with this machine's PostgreSQL.
+//! The commands of `docs/guides/databases.md`, with this machine's PostgreSQL.
 
 use blackbox::{Image, Page, require};
 
@@ -69,7 +69,7 @@ fn postgres_is_moved_and_restored_as_the_manual_says() {
     let create = "create table if not exists orders (number int primary key)";
     wait("the table exists", || sql(third, "web", "db", create));
     order(third, 1);
-    let manual = Page::read("docs/data.md");
+    let manual = Page::read("docs/guides/databases.md");
 
     let steps = manual.part("## Moving a database");
     let ssh = format!(

@@ -332,7 +332,7 @@ fn project_of_plain_compose_keeps_its_data_through_each_change() {
         "another engine",
     );
 
-    let steps = Page::read("docs/data.md").part("## A project that already runs");
+    let steps = Page::read("docs/guides/databases.md").part("## A project that already runs");
     old.types(&steps[0].text);
     new.types(&steps[1].text);
     wait_reads(&new, "orders");

@@ -1,4 +1,4 @@
-//! The commands of `docs/tutorial.md`, typed from the page and compared with the output that it shows.
+//! The commands of `docs/start/tutorial.md`, typed from the page and compared with the output that it shows.
 
 use blackbox::{Page, Reader, require};
 
@@ -25,7 +25,7 @@ fn commands_print_what_the_tutorial_shows() {
     });
     agents.iter().for_each(wait_ready);
 
-    let page = Page::read("docs/tutorial.md");
+    let page = Page::read("docs/start/tutorial.md");
     let after_loss = page.part("## 6. Lose a host")[0].line;
     let mut blocks = page.blocks();
     blocks.retain(|block| block.language == "console");

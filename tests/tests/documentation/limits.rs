@@ -1,4 +1,4 @@
-//! Checks that `docs/limits.md` has the values of the source.
+//! Checks that `docs/reference/limits.md` has the values of the source.
 
 use std::{collections::BTreeSet, fs};
 
@@ -14,7 +14,7 @@ open invitations | keys/src/roster.rs INVITATIONS_MAX
 invited guests | keys/src/roster.rs GUESTS_MAX
 guests at one member | guest/src/server.rs CONNECTIONS_MAX
 expulsions | keys/src/roster.rs EXPULSIONS_MAX
-services with a [home](data.md) | catalog/src/homes.rs HOMES_MAX
+services with a [home](../guides/databases.md) | catalog/src/homes.rs HOMES_MAX
 record timestamp ahead of cluster time | catalog/src/state.rs FUTURE_STAMP_MAX
 age of a Go Sidecar's record | catalog/src/entry.rs LIFESPAN
 the same while draining | catalog/src/entry.rs DRAINING_LIFESPAN
@@ -157,7 +157,7 @@ fn notations(bound: Bound, name: &str) -> Vec<String> {
 
 #[test]
 fn documented_limits_match_source() {
-    let page = Page::read("docs/limits.md");
+    let page = Page::read("docs/reference/limits.md");
     let rows = page.text.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| ")?.split(" | ");
         Some((cells.next()?, cells.next()?)).filter(|(subject, _)| *subject != "what")

@@ -56,117 +56,117 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "compose/tutorial.rs::commands_print_what_the_tutorial_shows",
     ),
     (
-        "docs/tutorial.md",
+        "docs/start/tutorial.md",
         "sudo apt-get purge sidecar",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
-        "docs/install.md",
+        "docs/start/install.md",
         "sudo apt-get install ./sidecar_0.6.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
-        "docs/install.md",
+        "docs/start/install.md",
         "cargo install --locked --path crates/sidecar",
         "it builds the program once more",
     ),
     (
-        "docs/install.md",
+        "docs/start/install.md",
         "sudo apt-get purge sidecar",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
-        "docs/compose.md",
+        "docs/reference/compose.md",
         "sidecar compose db redis && docker compose up -d",
         "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
     ),
     (
-        "docs/compose.md",
+        "docs/reference/compose.md",
         "sidecar compose web api worker && docker compose up -d",
         "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
     ),
     (
-        "docs/up.md",
+        "docs/guides/your-project.md",
         "sidecar up --skip web-02 --force db",
         "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
     ),
     (
-        "docs/data.md",
+        "docs/guides/databases.md",
         "docker compose exec -T db pg_dump -U postgres > backup.sql",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
     ),
     (
-        "docs/data.md",
+        "docs/guides/databases.md",
         "docker compose stop db",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
     ),
     (
-        "docs/data.md",
+        "docs/guides/databases.md",
         "sidecar compose web db && docker compose up -d",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
     ),
     (
-        "docs/data.md",
+        "docs/guides/databases.md",
         "sidecar compose web && docker compose up -d",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
     ),
     (
-        "docs/data.md",
+        "docs/guides/databases.md",
         "sidecar compose --force web db && docker compose up -d db",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
     ),
     (
-        "docs/data.md",
+        "docs/guides/databases.md",
         "sidecar home shop/db db-02",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
     ),
     (
-        "docs/kubernetes.md",
+        "docs/integrations/kubernetes.md",
         "kubectl apply -f docs/kubernetes/rbac.yaml",
         "there is no Kubernetes to apply them to",
     ),
     (
-        "docs/kubernetes.md",
+        "docs/integrations/kubernetes.md",
         "curl http://192.168.168.168:10020/",
         "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
     ),
     (
-        "docs/kubernetes.md",
+        "docs/integrations/kubernetes.md",
         "psql -h 192.168.168.168 -p 10432",
         "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
     ),
     (
-        "docs/deploys.md",
+        "docs/without-compose/drains.md",
         "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
         "deploys/schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
     ),
     (
-        "docs/releases.md",
+        "docs/guides/releases.md",
         "git pull && sidecar deploy",
         "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
     ),
     (
-        "docs/releases.md",
+        "docs/guides/releases.md",
         "for host in db-01 web-01 web-02; do",
         "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
     ),
     (
-        "docs/deploys.md",
+        "docs/without-compose/drains.md",
         "deploy.sh nginx:1.28",
         "deploys/schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
     ),
     (
-        "docs/hosts.md",
+        "docs/guides/hosts.md",
         "sidecar drain --host",
         "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
     (
-        "docs/hosts.md",
+        "docs/guides/hosts.md",
         "sidecar undrain --host",
         "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
     (
-        "docs/hosts.md",
+        "docs/guides/hosts.md",
         "sudo sidecar expel web-02",
         "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
@@ -244,20 +244,24 @@ fn docker_pages_work_as_shown() {
     let files = [(Path::new(&program), "usr/local/bin/sidecar")];
     engines[1].import_files(&lab, "sidecar", &files, &changes);
     for part in ["## Firewall", "## Other distributions", "## Containers"] {
-        reader.follows_part("docs/install.md", part);
+        reader.follows_part("docs/start/install.md", part);
     }
     reader.follows_part("README.md", "## Without Compose");
     // The invitation is used up.
     let printed = reader.types(0, "sidecar join-token", 0);
     printed.expect("the line is printed");
-    for page in ["docs/labels.md", "docs/docker.md", "docs/operation.md"] {
+    for page in [
+        "docs/without-compose/labels.md",
+        "docs/reference/docker.md",
+        "docs/guides/production.md",
+    ] {
         follow(&mut reader, page);
     }
     for part in [
         "## From Registrator and Consul",
         "## From one Traefik per host",
     ] {
-        reader.follows_part("docs/migration.md", part);
+        reader.follows_part("docs/integrations/migration.md", part);
     }
     replace_agent_by_compose(&reader);
 }
@@ -265,7 +269,7 @@ fn docker_pages_work_as_shown() {
 /// Replaces the second host's agent with that of the annotated Compose file, whose service the first host then reaches.
 fn replace_agent_by_compose(reader: &Reader<'_>) {
     require("docker-compose");
-    let blocks = Page::read("docs/install.md").part("## The agent in a Compose file");
+    let blocks = Page::read("docs/start/install.md").part("## The agent in a Compose file");
     let [file, commands, ..] = &blocks[..] else {
         panic!("{blocks:#?}");
     };
@@ -298,18 +302,18 @@ fn operation_pages_work_as_shown() {
     let list = "curl -f localhost:7777/ready && sidecar services web";
     await_output(&reader, 0, list, " Alive ", 2);
     for page in [
-        "docs/command-line.md",
-        "docs/deploys.md",
-        "docs/security.md",
-        "docs/troubleshooting.md",
-        "docs/watching.md",
-        "docs/api.md",
+        "docs/reference/commands.md",
+        "docs/without-compose/drains.md",
+        "docs/reference/security.md",
+        "docs/guides/troubleshooting.md",
+        "docs/guides/monitoring.md",
+        "docs/reference/api.md",
         "docs/metrics.md",
-        "docs/configuration.md",
+        "docs/reference/settings.md",
         "docs/static-file.md",
-        "docs/measured.md",
+        "docs/reference/measurements.md",
         "docs/private-traffic.md",
-        "docs/hosts.md",
+        "docs/guides/hosts.md",
         "docs/keys.md",
     ] {
         follow(&mut reader, page);
@@ -325,7 +329,7 @@ fn reboot_and_retirement_work_as_shown() {
         agent(&mut reader, host, &[service("web", "web:1.2", 10080)], "");
     }
     await_output(&reader, 1, "sidecar services web", " Alive ", 2);
-    let page = Page::read("docs/hosts.md");
+    let page = Page::read("docs/guides/hosts.md");
     let [drain, undrain] = &page.part("## Rebooting a host")[..] else {
         panic!("expected two blocks");
     };
@@ -365,7 +369,7 @@ fn laptop_page_works_as_shown() {
         "SIDECAR_DISCOVERY=docker,static",
     );
     await_output(&reader, 0, "sidecar services shop/db", " Alive ", 1);
-    follow(&mut reader, "docs/laptop.md");
+    follow(&mut reader, "docs/guides/laptops.md");
     await_output(&reader, 1, "curl -sf 127.0.0.1:10025", "web-01", 1);
     await_output(&reader, 0, "sidecar expel guest-ana", "is expelled", 1);
 }
@@ -382,7 +386,7 @@ fn dns_page_works_as_shown() {
     agent(&mut reader, 1, &[service], "");
     // The page queries the host's resolver before it describes its configuration.
     reader.puts(0, "/etc/resolv.conf", "nameserver 192.168.168.168\n");
-    follow(&mut reader, "docs/dns.md");
+    follow(&mut reader, "docs/without-compose/dns.md");
 }
 
 #[test]
@@ -402,7 +406,7 @@ fn kernel_and_haproxy_pages_work_as_shown() {
     }
     let lab = hosts(&["web-01", "web-02", "web-03"]);
     let mut reader = private_cluster(&lab);
-    for page in ["docs/kernel.md", "docs/haproxy.md"] {
+    for page in ["docs/kernel.md", "docs/integrations/haproxy-and-envoy.md"] {
         follow(&mut reader, page);
     }
     await_output(&reader, 0, "sidecar members", " alive ", 2);
@@ -423,7 +427,7 @@ fn migration_from_go_sidecar_works_as_shown() {
     let leave = "ip address add 192.168.168.168/32 dev lo\n\
                  haproxy -D -f /etc/haproxy.cfg -p /var/run/haproxy.pid";
     reader.types(1, leave, 0).expect("HAProxy starts");
-    reader.follows_part("docs/migration.md", "## From Go Sidecar");
+    reader.follows_part("docs/integrations/migration.md", "## From Go Sidecar");
     // The agent's own proxy adds this field.
     let request = "curl -i http://192.168.168.168:10080/ | tr A-Z a-z";
     await_output(&reader, 1, request, "\nvia: ", 1);
@@ -439,7 +443,7 @@ fn readme_sets_up_private_cluster_in_four_commands() {
     let closed = "iptables -A INPUT -i lo -j ACCEPT\n\
                   iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT\n\
                   iptables -A INPUT -j DROP";
-    let opened = &Page::read("docs/install.md").part("## Firewall")[0].text;
+    let opened = &Page::read("docs/start/install.md").part("## Firewall")[0].text;
     for host in 0..2 {
         for rules in [closed, opened.as_str()] {
             reader.types(host, rules, 0).expect("the rules are valid");

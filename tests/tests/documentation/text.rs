@@ -32,7 +32,11 @@ const PREFIXES: &[&str] = &[
 ];
 
 /// Pages that a new operator reads first, and their words as `wc -w` counts them.
-const FIRST_PAGES: [&str; 3] = ["docs/tutorial.md", "docs/install.md", "docs/concepts.md"];
+const FIRST_PAGES: [&str; 3] = [
+    "docs/start/tutorial.md",
+    "docs/start/install.md",
+    "docs/start/concepts.md",
+];
 const FIRST_WORDS_MAX: usize = 4_000;
 
 #[test]
@@ -44,8 +48,8 @@ fn first_pages_stay_short() {
 
 #[test]
 fn quoted_figures_are_those_of_the_measurements() {
-    let measured = Page::read("docs/measured.md").text;
-    for name in ["README.md", "docs/operation.md"] {
+    let measured = Page::read("docs/reference/measurements.md").text;
+    for name in ["README.md", "docs/guides/production.md"] {
         let page = Page::read(name);
         let rows = page
             .text
@@ -92,7 +96,7 @@ fn agents_are_started_with_the_join_line() {
             for line in script.lines().filter(is_start) {
                 starts += 1;
                 // Go Sidecar cannot be a member of a private cluster.
-                let is_beside_go = page.name == "docs/migration.md";
+                let is_beside_go = page.name == "docs/integrations/migration.md";
                 assert!(
                     is_beside_go || line.contains("SIDECAR_JOIN=…"),
                     "{}: {line}",

@@ -14,7 +14,7 @@ use crate::fixtures::{check::*, plane::*};
 const ORIGIN: u16 = 8300;
 const PORT: u16 = 10_001;
 
-/// Differences by their reason in `docs/haproxy.md`, with the affected cases.
+/// Differences by their reason in `docs/integrations/haproxy-and-envoy.md`, with the affected cases.
 const REASONS: &[(&str, &[&str])] = &[
     (
         "HTTP/1.0 is passed on as HTTP/1.1",
@@ -107,15 +107,21 @@ fn built_in_proxy_differs_from_haproxy_only_as_documented() {
             differences.insert(name.as_str(), [built_in, haproxy]);
         }
     }
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/haproxy.md");
+    let manual = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/integrations/haproxy-and-envoy.md"
+    );
     let manual = fs::read_to_string(manual).unwrap();
     for (reason, names) in REASONS {
-        assert!(manual.contains(reason), "docs/haproxy.md lacks {reason:?}");
+        assert!(
+            manual.contains(reason),
+            "docs/integrations/haproxy-and-envoy.md lacks {reason:?}"
+        );
         for name in *names {
             let differs = differences.remove(name).is_some();
             assert!(
                 differs,
-                "{name} is the same now; check {reason:?} in docs/haproxy.md"
+                "{name} is the same now; check {reason:?} in docs/integrations/haproxy-and-envoy.md"
             );
         }
     }

@@ -204,7 +204,7 @@ impl Access {
             reporter.set([
                 Problem::warning("api", "the clients of a reverse proxy count as local, and need no token")
                     .because("a request of the last hour came from this host, with Forwarded or X-Forwarded-For")
-                    .fix("give that proxy a password, or point it at an address that is never local: see docs/security.md"),
+                    .fix("give that proxy a password, or point it at an address that is never local: see docs/reference/security.md"),
             ]);
         }
     }

@@ -174,7 +174,7 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
         .iter()
         .any(|record| record.traits.has_data() && services.contains(record.name.as_str()));
     let remedy = if has_data {
-        "move the services with data as docs/data.md shows"
+        "move the services with data as docs/guides/databases.md shows"
     } else {
         "start one there that is reachable and has the same ServicePorts"
     };

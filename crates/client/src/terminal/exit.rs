@@ -5,7 +5,7 @@ use problem::{Code, Problem};
 
 use super::text::printable_message;
 
-/// Exit codes of the operator's commands. They are part of the interface; `docs/command-line.md` and
+/// Exit codes of the operator's commands. They are part of the interface; `docs/reference/commands.md` and
 /// `--help` show them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn help_and_docs_list_every_exit_code() {
-        let docs = include_str!("../../../../docs/command-line.md");
+        let docs = include_str!("../../../../docs/reference/commands.md");
         for code in Exit::Ok as u8..=Exit::Unrouted as u8 {
             assert!(EXIT_CODES_HELP.contains(&format!("  {code}  ")), "{code}");
             assert!(docs.contains(&format!("\n| {code} | ")), "{code}");

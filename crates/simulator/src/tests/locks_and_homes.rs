@@ -1,5 +1,5 @@
 //! The state machines of locks and homes on 2 to 5 hosts, through partitions, lost questions and answers, crashes, leaves and
-//! power cuts. Two hosts run one job only in the cases that `docs/compose.md` names. After the repair each waiting job runs, no
+//! power cuts. Two hosts run one job only in the cases that `docs/reference/compose.md` names. After the repair each waiting job runs, no
 //! lock is left, and all hosts agree on each home. `STORY_SEEDS` and `STORY_FIRST` select the runs.
 
 mod homes;

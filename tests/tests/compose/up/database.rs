@@ -115,7 +115,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         "sidecar.yaml",
         "hosts: {one: [], web-02: [], three: [web, db]}",
     );
-    shop.types(&Page::read("docs/up.md").part("## Moving a service")[0].text);
+    shop.types(&Page::read("docs/guides/your-project.md").part("## Moving a service")[0].text);
     assert_eq!(
         sql(&three, "web", "db", "select number from orders").unwrap(),
         stored

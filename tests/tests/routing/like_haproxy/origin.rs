@@ -11,7 +11,7 @@ use blackbox::Host;
 use super::message::Head;
 use crate::fixtures::plane::any;
 
-/// Headers that proxies add or rewrite, as listed in `docs/proxies.md`.
+/// Headers that proxies add or rewrite, as listed in `docs/reference/proxy.md`.
 const OF_PROXIES: [&str; 2] = ["x-forwarded-for", "x-forwarded-proto"];
 
 /// Serves until the test ends.

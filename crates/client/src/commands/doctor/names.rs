@@ -111,7 +111,7 @@ async fn remedied(
     if lookup.is_agent_silent {
         return problem
             .because(format!("{name} gets no answer from {agent}"))
-            .fix("let the firewall pass the packets of containers (docs/docker.md)");
+            .fix("let the firewall pass the packets of containers (docs/reference/docker.md)");
     }
     let problem = problem.because(match lookup.answers.first() {
         Some(LookupOutcome::Found) => {
@@ -121,7 +121,9 @@ async fn remedied(
     });
     let others = other_servers(&lookup.servers, agent);
     if !is_usable(server) || others.is_empty() {
-        return problem.fix("give containers a name server that forwards the zone (docs/dns.md)");
+        return problem.fix(
+            "give containers a name server that forwards the zone (docs/without-compose/dns.md)",
+        );
     }
     let servers = [agent].into_iter().chain(others).take(SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();

@@ -217,7 +217,7 @@ impl PrivatePorts {
             Some(obstacle) => problem
                 .because(format!("{cause}, and the agent cannot enter the container's network namespace: {obstacle}"))
                 .fix(format!(
-                    "give the agent CAP_SYS_ADMIN, CAP_SYS_PTRACE and the host's PID namespace (docs/security.md), or {direct}"
+                    "give the agent CAP_SYS_ADMIN, CAP_SYS_PTRACE and the host's PID namespace (docs/reference/security.md), or {direct}"
                 )),
             None => problem.because(cause).fix(direct),
         };
