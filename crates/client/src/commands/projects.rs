@@ -81,7 +81,7 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
             format!("HTTP errors of {listed} ({project}) are not measured"),
         )
         .fix(format!(
-            "to measure them, add `--http {argument}` to your deploy on {hosts}"
+            "to measure them, set `http: true` in sidecar.yaml, or add `--http {argument}` to your deploy on {hosts}"
         ))
     });
     hints.collect()
@@ -135,8 +135,8 @@ mod tests {
     fn hint_leaves_out_databases_and_labelled_services() {
         let hints = http_hints(&services(), &|_| true);
         expect_test::expect![[r#"
-            HTTP errors of web (blog) are not measured; to measure them, add `--http web` to your deploy on each of its hosts
-            HTTP errors of api, web (shop) are not measured; to measure them, add `--http SERVICE` to your deploy on each of its hosts"#]]
+            HTTP errors of web (blog) are not measured; to measure them, set `http: true` in sidecar.yaml, or add `--http web` to your deploy on each of its hosts
+            HTTP errors of api, web (shop) are not measured; to measure them, set `http: true` in sidecar.yaml, or add `--http SERVICE` to your deploy on each of its hosts"#]]
         .assert_eq(&Vec::from_iter(hints.iter().map(Problem::to_string)).join("\n"));
     }
 

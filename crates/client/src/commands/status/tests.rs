@@ -85,8 +85,8 @@ async fn causes_come_before_their_effects() {
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy …
         → `sidecar members`
-        HTTP errors of api (shop0) are not measured; to measure them, add `--http api`
-          to your deploy on each of its hosts
+        HTTP errors of api (shop0) are not measured; to measure them, set `http: true`
+          in sidecar.yaml, or add `--http api` to your deploy on each of its hosts
     "#]]
     .assert_eq(&printed(script(1), false).await);
 }
