@@ -273,8 +273,8 @@ impl Block {
     /// count, and neither do the values that differ between runs: IDs, fingerprints, times of day and durations.
     pub fn shows(&self, output: &str) -> bool {
         let printed = self.text.lines().filter(|line| !line.starts_with("$ "));
-        // `sidecar deploy` adds such a line for each step that is slow.
-        let real = output.lines().filter(|line| !line.starts_with("… "));
+        // A release adds such a line for each step that is slow, after the name of the host.
+        let real = output.lines().filter(|line| !line.contains("  … "));
         lines_match(
             &Vec::from_iter(printed.map(with_wildcards)),
             &Vec::from_iter(real.map(with_wildcards)),

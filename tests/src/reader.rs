@@ -1,25 +1,21 @@
 //! Runs the commands of the documentation on hosts of the lab, and checks the documented results.
 //!
 //! Each host has its own `/etc`, `/run` and `/var/lib`, so that the paths in the pages work. The hosts share the
-//! working directory, unless they have a copy of the shop.
+//! working directory.
 
-use std::{
-    cell::RefCell, fs, ops::Range, os::unix::fs::symlink, path::PathBuf, thread, time::Instant,
-};
+use std::{cell::RefCell, fs, ops::Range, os::unix::fs::symlink, path::PathBuf};
 
 use rustix::process::Signal;
 
 use crate::{
-    Engine, Exit, Lab, Process, SETTLED, binary, compose,
+    Engine, Exit, Lab, Process, SETTLED, binary,
     documentation::{Block, Page, project, words},
     tools,
-    wait::{eventually, pause},
+    wait::eventually,
 };
 
 /// Timeout after which a command is killed. Its output is kept.
 const ENDS_SECONDS: u32 = 45;
-/// The same for a command that runs only once, and may start a whole project.
-const ENDS_ONCE_SECONDS: u32 = 300;
 /// Stands for the join line that was printed last.
 const JOIN_PLACEHOLDER: &str = "SIDECAR_JOIN=…";
 /// Directories that each host has for itself.
@@ -41,8 +37,6 @@ pub struct Reader<'lab> {
     lab: &'lab Lab,
     home: PathBuf,
     running: Vec<Running>,
-    /// For each host, the last `cd` of the compared blocks.
-    last_cd: Vec<String>,
     /// The join line that was printed last.
     join_line: RefCell<Option<String>>,
 }
@@ -76,7 +70,6 @@ impl<'lab> Reader<'lab> {
             lab,
             home,
             running: Vec::new(),
-            last_cd: vec![String::new(); lab.hosts().len()],
             join_line: RefCell::default(),
         };
         let hosts = lab.hosts().iter();
@@ -127,19 +120,6 @@ impl<'lab> Reader<'lab> {
         symlink(engine.socket(), at).expect("the lab's directory is writable");
     }
 
-    /// Gives a host a home directory of its own, with `~/shop` and `docker compose`.
-    ///
-    /// # Panics
-    /// When writing fails.
-    pub fn has_shop(&self, host: usize) {
-        let home = self.own(host).join("home");
-        fs::create_dir_all(home.join(".docker"))
-            .and_then(|()| symlink(compose::plugins(), home.join(".docker/cli-plugins")))
-            .expect("the lab's directory is writable");
-        let shop = project().join("examples/shop").display().to_string();
-        tools::run(&["cp", "-r", &shop, &home.display().to_string()]);
-    }
-
     /// The command that runs a script on a host.
     fn command(&self, host: usize, script: &str, wrap: &str) -> Vec<String> {
         let program = binary::sidecar();
@@ -150,13 +130,7 @@ impl<'lab> Reader<'lab> {
             programs.display(),
             tools::search_path()
         );
-        let own_home = self.own(host).join("home");
-        let home = if own_home.exists() {
-            &own_home
-        } else {
-            &self.home
-        };
-        let home = format!("HOME={}", home.display());
+        let home = format!("HOME={}", self.home.display());
         let own = self.own(host).display().to_string();
         let env = ["env", "-i", &path, &home, "LC_ALL=C.UTF-8"];
         let shell = ["unshare", "--mount", "sh", "-c", TYPE, "sh"];
@@ -225,21 +199,11 @@ impl<'lab> Reader<'lab> {
     /// # Errors
     /// With its output, for any other exit code.
     pub fn types(&self, host: usize, script: &str, ends: i32) -> Result<String, String> {
-        self.types_within(host, script, ends, ENDS_SECONDS)
-    }
-
-    fn types_within(
-        &self,
-        host: usize,
-        script: &str,
-        ends: i32,
-        seconds: u32,
-    ) -> Result<String, String> {
         let script = self.with_join_line(script);
         let name = &self.lab.host(host).name;
         // `hostname` must return the name of the host.
         let named = format!("echo {name} > /proc/sys/kernel/hostname\n{script}");
-        let limit = format!("timeout -k 1 {seconds}");
+        let limit = format!("timeout -k 1 {ENDS_SECONDS}");
         let command = self.command(host, &named, &limit);
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
         let output = self
@@ -304,45 +268,6 @@ impl<'lab> Reader<'lab> {
             _ if block.note.everywhere => 0..hosts.len(),
             Some(host) => host..host + 1,
             None => 0..1,
-        }
-    }
-
-    /// Runs the commands of a `console` block, and compares all their output with the page. A `cd` also applies to the later
-    /// blocks of its host. Returns a report with the real output for each host on which it differs.
-    ///
-    /// # Panics
-    /// When the block has no commands, or names an unknown host.
-    pub fn compares_block(&mut self, page: &Page, block: &Block) -> Vec<String> {
-        let typed = block.script().expect("the block has commands");
-        let mut reports = Vec::new();
-        for host in self.hosts_of(page, block) {
-            let script = format!("exec 2>&1\n{}\n{typed}", self.last_cd[host]);
-            if let Some(line) = typed.lines().rfind(|line| line.starts_with("cd ")) {
-                line.clone_into(&mut self.last_cd[host]);
-            }
-            if let Err(real) = self.await_shown_output(host, &script, block) {
-                let name = &self.lab.host(host).name;
-                reports.push(format!(
-                    "{}:{} shows:\n{}but {name} gives:\n{real}",
-                    page.name, block.line, block.text
-                ));
-            }
-        }
-        reports
-    }
-
-    /// The error is the output of the last attempt.
-    fn await_shown_output(&self, host: usize, script: &str, block: &Block) -> Result<(), String> {
-        let start = Instant::now();
-        loop {
-            let real = match self.types_within(host, script, block.note.ends, ENDS_ONCE_SECONDS) {
-                Ok(output) if block.shows(&output) => return Ok(()),
-                Ok(output) | Err(output) => output,
-            };
-            if !block.note.repeats || start.elapsed() > 2 * SETTLED {
-                return Err(real);
-            }
-            thread::sleep(pause(start));
         }
     }
 

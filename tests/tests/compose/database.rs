@@ -1,4 +1,4 @@
-//! The commands of `docs/guides/databases.md`, with this machine's PostgreSQL.
+//! The commands for one host that move and restore a database, with this machine's PostgreSQL.
 
 use blackbox::{Image, Page, require};
 
@@ -69,9 +69,9 @@ fn postgres_is_moved_and_restored_as_the_manual_says() {
     let create = "create table if not exists orders (number int primary key)";
     wait("the table exists", || sql(third, "web", "db", create));
     order(third, 1);
-    let manual = Page::read("docs/guides/databases.md");
+    let manual = Page::read("docs/reference/compose.md");
 
-    let steps = manual.part("## Moving a database");
+    let steps = manual.part("### Moving data by hand");
     let ssh = format!(
         "ssh() {{ shift; DOCKER_HOST={} \"$@\"; }}",
         engines[1].url()
@@ -81,7 +81,7 @@ fn postgres_is_moved_and_restored_as_the_manual_says() {
     first.types(&steps[2].text);
     order(third, 2);
     assert_eq!(orders(second), "1 2");
-    second.types(&manual.part("## Backing up a database")[0].text);
+    second.types("docker compose exec -T db pg_dump -U postgres > backup.sql");
     let backup = second.types("cat backup.sql");
     third.write("backup.sql", &backup);
 
@@ -89,7 +89,7 @@ fn postgres_is_moved_and_restored_as_the_manual_says() {
     wait("the home is dead", || {
         agents[2].expect_members(&["db-01", "db-03"])
     });
-    third.types(&manual.part("## Restoring a database")[0].text);
+    third.types(&manual.part("### Restoring data by hand")[0].text);
     order(first, 3);
     lab.cable(1, true);
     wait("the former home knows the new one", || {
@@ -106,7 +106,8 @@ fn postgres_is_moved_and_restored_as_the_manual_says() {
     }
     assert_eq!([orders(second), orders(third)], ["1 2", "1 2 3 4 5 6"]);
 
-    let undo = first.types(&manual.part("## Two copies")[0].text);
+    let guide = Page::read("docs/guides/databases.md");
+    let undo = first.types(&guide.part("## Two copies")[0].text);
     assert_says(&undo, &["The home of shop/db is db-02"]);
     wait("the callers are back", || {
         equals(sql(third, "web", "db", "select count(*) from orders")?, "2")

@@ -21,8 +21,7 @@ fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
             directory
         })
     });
-    let commands =
-        Page::read("docs/reference/compose.md").part("# One Compose file, several hosts");
+    let commands = Page::read("docs/reference/compose.md").part("## Commands for one host");
     shop[0].types(&commands[0].text);
     for directory in &shop[1..] {
         assert_says(&directory.types(&commands[1].text), &["migrate is a job"]);

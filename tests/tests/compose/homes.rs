@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use blackbox::{AgentBuilder, Page, Release, Status};
+use blackbox::{AgentBuilder, Release, Status};
 
 use super::*;
 use crate::fixtures::{
@@ -332,9 +332,8 @@ fn project_of_plain_compose_keeps_its_data_through_each_change() {
         "another engine",
     );
 
-    let steps = Page::read("docs/guides/databases.md").part("## A project that already runs");
-    old.types(&steps[0].text);
-    new.types(&steps[1].text);
+    old.types("sidecar compose web db && docker compose up -d");
+    new.types("sidecar compose web && docker compose up -d");
     wait_reads(&new, "orders");
     for place in ["other", "./data"] {
         refuses(

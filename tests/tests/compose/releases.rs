@@ -132,8 +132,7 @@ fn releases_lose_no_request_and_failed_ones_leave_the_old_containers() {
 
     let traffic = Traffic::start(lab.host(1), (PROXY_IP, SERVICE_PORT).into(), 20);
     let pulls = "git() { echo API=2 >.env; }";
-    let release =
-        &Page::read("docs/guides/releases.md").part("# Releases of a Compose project")[0].text;
+    let release = &Page::read("docs/reference/compose.md").part("### Releasing one host")[0].text;
     thread::scope(|scope| {
         for project in [&one, &two] {
             scope.spawn(|| {
@@ -175,7 +174,7 @@ fn releases_lose_no_request_and_failed_ones_leave_the_old_containers() {
     assert_eq!(replicas(&one, "api"), serving);
 
     // The loop of the manual, which ends at the host that fails.
-    let hosts = &Page::read("docs/guides/releases.md").part("## Several hosts")[0].text;
+    let hosts = &Page::read("docs/reference/compose.md").part("### Releasing one host")[1].text;
     let ssh = "git() { :; }; ssh() { echo on $1; [ $1 = db-01 ] && (cd ..; eval \"$2\"); }";
     let output = one.types(&format!("{ssh}; {hosts}"));
     assert_says(&output, &["up to date on one", "on web-01"]);

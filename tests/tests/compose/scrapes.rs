@@ -37,7 +37,7 @@ services:
 
 /// The configuration in the manual, with shorter intervals.
 fn config() -> String {
-    let page = fs::read_to_string(project().join("docs/metrics.md")).unwrap();
+    let page = fs::read_to_string(project().join("docs/guides/monitoring.md")).unwrap();
     let (_, part) = page.split_once("## Scraping the instances").unwrap();
     let (_, block) = part.split_once("```yaml\n").unwrap();
     let (block, _) = block.split_once("```").unwrap();

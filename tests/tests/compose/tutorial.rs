@@ -1,42 +1,54 @@
 //! The commands of `docs/start/tutorial.md`, typed from the page and compared with the output that it shows.
 
-use blackbox::{Page, Reader, require};
+use blackbox::{Block, Laptop, Page, eventually, project, require};
 
-use super::{example::engines, *};
+use super::{example::engines, up::lone_agents, *};
 
 const WEB_02: usize = 1;
 
-/// The last block, which removes the package, is no `console` block: `package::` tests that. The undoing runs only on the host
-/// that is left.
+/// The blocks that copy the shop and remove the package are no `console` blocks: the test makes the copies, and `package::` tests
+/// the removal.
 #[test]
 fn commands_print_what_the_tutorial_shows() {
-    for program in ["curl", "psql"] {
-        require(program);
-    }
+    require("curl");
     let lab = Lab::in_subnet([10, 0, 0], &["web-01", "web-02", "laptop"]);
     let mut engines: [Engine; 2] = engines(&lab);
-    let mut reader = Reader::new(&lab);
-    // As after the installation of the package, each agent is alone and has no key.
-    let agents = [0, WEB_02].map(|host| {
-        reader.has_engine(host, &engines[host]);
-        reader.has_shop(host);
-        let agent = engines[host].agent(&lab, host).without("SIDECAR_SEEDS");
-        agent.without("SIDECAR_CLUSTER_NAME").start()
-    });
-    agents.iter().for_each(wait_ready);
+    let _agents = lone_agents(&lab, &engines);
+    let mut laptop = Laptop::new(&lab, "shop");
+    let hosts = [0, WEB_02].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    hosts.iter().for_each(|host| laptop.gets_login(host));
+    let shop = &laptop.project;
+    for directory in [shop, &hosts[0]] {
+        directory.types(&format!("cp -r {}/examples/shop/. .", project().display()));
+    }
 
     let page = Page::read("docs/start/tutorial.md");
-    let after_loss = page.part("## 6. Lose a host")[0].line;
-    let mut blocks = page.blocks();
-    blocks.retain(|block| block.language == "console");
-    let mut differences = Vec::new();
-    for block in &blocks {
+    let after_loss = page.part("## 5. Lose a host")[0].line;
+    for block in page.blocks() {
         if block.line == after_loss {
             lab.cut_power(WEB_02);
             engines[WEB_02].kill();
         }
-        differences.extend(reader.compares_block(&page, block));
+        if let Some(file) = &block.note.file {
+            shop.write(file, &block.text);
+        } else if block.note.repeats {
+            eventually("the output is that of the page", 2 * SETTLED, || {
+                compare(shop, &block)
+            });
+        } else if block.language == "console" {
+            compare(shop, &block).unwrap_or_else(|difference| panic!("{difference}"));
+        }
     }
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
     assert_eq!(engines[0].containers(true), [""; 0]);
+}
+
+/// Types the commands of a block once.
+fn compare(shop: &ProjectDirectory<'_>, block: &Block) -> Check {
+    match shop.attempts(&block.script().expect("the block has commands")) {
+        Ok(output) if block.shows(&output) => Ok(()),
+        Ok(output) | Err(output) => Err(format!(
+            "line {} shows:\n{}but the commands give:\n{output}",
+            block.line, block.text
+        )),
+    }
 }

@@ -47,17 +47,27 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "README.md",
-        "curl -s http://192.168.168.168:9500/ http://192.168.168.168:9500/ | grep Hostname",
+        "echo 192.168.168.168 services | sudo tee -a /etc/hosts",
         "documentation/mod.rs::readme_sets_up_private_cluster_in_four_commands",
     ),
     (
         "README.md",
-        "SIDECAR_JOIN=… sidecar connect 15432:shop/db:5432",
-        "compose/tutorial.rs::commands_print_what_the_tutorial_shows",
+        "curl -s http://services:9500/ http://services:9500/ | grep Hostname",
+        "documentation/mod.rs::readme_sets_up_private_cluster_in_four_commands",
+    ),
+    (
+        "README.md",
+        "cd examples/shop",
+        "compose/up/shop.rs::one_command_leads_to_an_order",
     ),
     (
         "docs/start/tutorial.md",
-        "sudo apt-get purge sidecar",
+        "cp -r examples/shop ~ && cd ~/shop",
+        "the test copies the shop",
+    ),
+    (
+        "docs/start/tutorial.md",
+        "ssh web-01 apt-get purge -y sidecar",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
@@ -76,84 +86,54 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
-        "docs/reference/compose.md",
-        "sidecar compose db redis && docker compose up -d",
-        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
-    ),
-    (
-        "docs/reference/compose.md",
-        "sidecar compose web api worker && docker compose up -d",
-        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+        "docs/guides/your-project.md",
+        "ssh web-01 sudo -n sidecar --version",
+        "compose/up/shop.rs::one_command_leads_to_an_order",
     ),
     (
         "docs/guides/your-project.md",
+        "sidecar up --dry-run",
+        "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
+    ),
+    (
+        "docs/guides/your-project.md",
+        "sidecar ps",
+        "compose/tutorial.rs::commands_print_what_the_tutorial_shows",
+    ),
+    (
+        "docs/guides/your-project.md",
+        "sidecar up --move-data",
+        "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
+    ),
+    (
+        "docs/guides/your-project.md",
+        "sudo sidecar compose --off",
+        "it runs Compose as before the guide",
+    ),
+    (
+        "docs/guides/releases.md",
+        "sidecar up",
+        "compose/tutorial.rs::commands_print_what_the_tutorial_shows",
+    ),
+    (
+        "docs/guides/databases.md",
+        "sidecar exec db pg_dump -U postgres > backup.sql",
+        "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
+    ),
+    (
+        "docs/guides/databases.md",
+        "sidecar up --move-data",
+        "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
+    ),
+    (
+        "docs/guides/databases.md",
         "sidecar up --skip web-02 --force db",
         "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
     ),
     (
         "docs/guides/databases.md",
-        "docker compose exec -T db pg_dump -U postgres > backup.sql",
-        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
-    ),
-    (
-        "docs/guides/databases.md",
-        "docker compose stop db",
-        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
-    ),
-    (
-        "docs/guides/databases.md",
-        "sidecar compose web db && docker compose up -d",
-        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
-    ),
-    (
-        "docs/guides/databases.md",
-        "sidecar compose web && docker compose up -d",
-        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
-    ),
-    (
-        "docs/guides/databases.md",
-        "sidecar compose --force web db && docker compose up -d db",
-        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
-    ),
-    (
-        "docs/guides/databases.md",
         "sidecar home shop/db db-02",
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
-    ),
-    (
-        "docs/integrations/kubernetes.md",
-        "kubectl apply -f docs/kubernetes/rbac.yaml",
-        "there is no Kubernetes to apply them to",
-    ),
-    (
-        "docs/integrations/kubernetes.md",
-        "curl http://192.168.168.168:10020/",
-        "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
-    ),
-    (
-        "docs/integrations/kubernetes.md",
-        "psql -h 192.168.168.168 -p 10432",
-        "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
-    ),
-    (
-        "docs/without-compose/drains.md",
-        "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
-        "deploys/schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
-    ),
-    (
-        "docs/guides/releases.md",
-        "git pull && sidecar deploy",
-        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
-    ),
-    (
-        "docs/guides/releases.md",
-        "for host in db-01 web-01 web-02; do",
-        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
-    ),
-    (
-        "docs/without-compose/drains.md",
-        "deploy.sh nginx:1.28",
-        "deploys/schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
     ),
     (
         "docs/guides/hosts.md",
@@ -171,9 +151,74 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
     (
-        "docs/metrics.md",
+        "docs/without-compose/drains.md",
+        "deploy.sh nginx:1.28",
+        "deploys/schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
+    ),
+    (
+        "docs/without-compose/drains.md",
+        "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
+        "deploys/schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
+    ),
+    (
+        "docs/reference/compose.md",
+        "sidecar compose db redis && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
+    (
+        "docs/reference/compose.md",
+        "sidecar compose web api worker && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
+    (
+        "docs/reference/compose.md",
+        "git pull && sidecar deploy",
+        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
+    ),
+    (
+        "docs/reference/compose.md",
+        "for host in db-01 web-01 web-02; do",
+        "compose/releases.rs::releases_lose_no_request_and_failed_ones_leave_the_old_containers",
+    ),
+    (
+        "docs/reference/compose.md",
+        "docker compose stop db",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/reference/compose.md",
+        "sidecar compose web db && docker compose up -d",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/reference/compose.md",
+        "sidecar compose web && docker compose up -d",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/reference/compose.md",
+        "sidecar compose --force web db && docker compose up -d db",
+        "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
+    ),
+    (
+        "docs/reference/api.md",
         "go tool pprof -top cpu.pb.gz",
         "it takes Go",
+    ),
+    (
+        "docs/integrations/kubernetes.md",
+        "kubectl apply -f docs/kubernetes/rbac.yaml",
+        "there is no Kubernetes to apply them to",
+    ),
+    (
+        "docs/integrations/kubernetes.md",
+        "curl http://192.168.168.168:10020/",
+        "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
+    ),
+    (
+        "docs/integrations/kubernetes.md",
+        "psql -h 192.168.168.168 -p 10432",
+        "discovery/kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
     ),
 ];
 
@@ -246,7 +291,7 @@ fn docker_pages_work_as_shown() {
     for part in ["## Firewall", "## Other distributions", "## Containers"] {
         reader.follows_part("docs/start/install.md", part);
     }
-    reader.follows_part("README.md", "## Without Compose");
+    reader.follows_part("README.md", "## Labels and a static file");
     // The invitation is used up.
     let printed = reader.types(0, "sidecar join-token", 0);
     printed.expect("the line is printed");
@@ -304,20 +349,19 @@ fn operation_pages_work_as_shown() {
     for page in [
         "docs/reference/commands.md",
         "docs/without-compose/drains.md",
-        "docs/reference/security.md",
         "docs/guides/troubleshooting.md",
         "docs/guides/monitoring.md",
         "docs/reference/api.md",
-        "docs/metrics.md",
         "docs/reference/settings.md",
-        "docs/static-file.md",
         "docs/reference/measurements.md",
-        "docs/private-traffic.md",
-        "docs/guides/hosts.md",
-        "docs/keys.md",
     ] {
         follow(&mut reader, page);
     }
+    // These drain an instance and change the keys, so they come last.
+    reader.follows_part("docs/reference/security.md", "## The API");
+    reader.follows_part("docs/reference/proxy.md", "## Tunnels");
+    follow(&mut reader, "docs/guides/hosts.md");
+    reader.follows_part("docs/reference/security.md", "## Gossip keys");
 }
 
 #[test]
@@ -396,7 +440,7 @@ fn envoy_page_works_as_shown() {
     let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
     agent(&mut reader, 1, &[service("web", "web:1.2", 10080)], "");
-    follow(&mut reader, "docs/envoy.md");
+    reader.follows_part("docs/integrations/haproxy-and-envoy.md", "## Envoy");
 }
 
 #[test]
@@ -406,9 +450,8 @@ fn kernel_and_haproxy_pages_work_as_shown() {
     }
     let lab = hosts(&["web-01", "web-02", "web-03"]);
     let mut reader = private_cluster(&lab);
-    for page in ["docs/kernel.md", "docs/integrations/haproxy-and-envoy.md"] {
-        follow(&mut reader, page);
-    }
+    reader.follows_part("docs/reference/proxy.md", "## The kernel as data plane");
+    reader.follows_part("docs/integrations/haproxy-and-envoy.md", "## HAProxy");
     await_output(&reader, 0, "sidecar members", " alive ", 2);
 }
 
@@ -433,7 +476,7 @@ fn migration_from_go_sidecar_works_as_shown() {
     await_output(&reader, 1, request, "\nvia: ", 1);
 }
 
-/// The README leads from two hosts with Docker to balanced answers with at most four commands in a minute.
+/// The README leads from two hosts with Docker to balanced answers with at most four commands in a minute. A fifth gives the address its name.
 #[test]
 fn readme_sets_up_private_cluster_in_four_commands() {
     let lab = hosts(&["web-01", "web-02"]);
@@ -450,10 +493,10 @@ fn readme_sets_up_private_cluster_in_four_commands() {
         }
     }
     let page = Page::read("README.md");
-    let parts = ["## Join two hosts", "## Without Compose"];
+    let parts = ["## Join two hosts", "## Labels and a static file"];
     let blocks = parts.into_iter().flat_map(|part| page.part(part));
     let commands: Vec<String> = blocks.filter_map(|block| block.script()).collect();
-    let [invite, join, _members, container, requests] = &commands[..] else {
+    let [invite, join, container, name, requests] = &commands[..] else {
         panic!("{commands:#?}");
     };
     let begun = Instant::now();
@@ -467,6 +510,7 @@ fn readme_sets_up_private_cluster_in_four_commands() {
         reader
             .types(host, container, 0)
             .expect("the container starts");
+        reader.types(host, name, 0).expect("the name is added");
     }
     for host in 0..2 {
         eventually("both containers answer", SETTLED, || {

@@ -49,21 +49,35 @@ fn first_pages_stay_short() {
 #[test]
 fn quoted_figures_are_those_of_the_measurements() {
     let measured = Page::read("docs/reference/measurements.md").text;
-    for name in ["README.md", "docs/guides/production.md"] {
-        let page = Page::read(name);
-        let rows = page
-            .text
-            .lines()
-            .filter(|line| line.starts_with(['|', '-']));
-        let words = rows.flat_map(str::split_whitespace);
-        let words = Vec::from_iter(words.map(|word| word.trim_end_matches(['.', ','])));
-        let is_figure = |pair: &&[&str]| ["MB", "MiB", "ms", "%", "B/s", "kB/s"].contains(&pair[1]);
-        let figures: Vec<&[&str]> = words.windows(2).filter(is_figure).collect();
-        assert!(!figures.is_empty(), "{name} quotes no figure");
-        for figure in figures {
-            let figure = figure.join(" ");
-            assert!(measured.contains(&format!(" {figure}")), "{name}: {figure}");
-        }
+    let page = Page::read("README.md");
+    let rows = page
+        .text
+        .lines()
+        .filter(|line| line.starts_with(['|', '-']));
+    let words = rows.flat_map(str::split_whitespace);
+    let words = Vec::from_iter(words.map(|word| word.trim_end_matches(['.', ','])));
+    let is_figure = |pair: &&[&str]| ["MB", "MiB", "ms", "%", "B/s", "kB/s"].contains(&pair[1]);
+    let figures: Vec<&[&str]> = words.windows(2).filter(is_figure).collect();
+    assert!(!figures.is_empty(), "the README quotes no figure");
+    for figure in figures {
+        let figure = figure.join(" ");
+        assert!(measured.contains(&format!(" {figure}")), "{figure}");
+    }
+}
+
+#[test]
+fn pages_are_named_after_their_titles() {
+    for page in Page::all().iter().filter(|page| page.name != "README.md") {
+        let title = page.text.lines().next().unwrap_or_default();
+        let name = title
+            .trim_start_matches("# ")
+            .to_lowercase()
+            .replace(' ', "-");
+        assert!(
+            page.name.ends_with(&format!("/{name}.md")),
+            "{}: {title}",
+            page.name
+        );
     }
 }
 

@@ -93,14 +93,15 @@ impl<'lab> Cluster<'lab> {
         }
     }
 
-    /// Runs the commands of "Join two hosts" and "Without Compose" as printed.
+    /// Runs the commands of "Join two hosts" and "Labels and a static file" as printed.
     fn follow_readme(&mut self) {
         let page = Page::read("README.md");
-        let parts = ["## Join two hosts", "## Without Compose"].map(|part| page.part(part));
+        let parts =
+            ["## Join two hosts", "## Labels and a static file"].map(|part| page.part(part));
         let scripts: Vec<String> = parts.iter().flatten().filter_map(Block::script).collect();
-        let [invite, join, _members, container, requests] = &scripts[..] else {
+        let [invite, join, container, name, requests] = &scripts[..] else {
             panic!(
-                "expected five blocks (invite, join, members, container, requests), got {scripts:?}"
+                "expected five blocks (invite, join, container, name, requests), got {scripts:?}"
             );
         };
         for host in 0..HOSTS.len() {
@@ -118,6 +119,7 @@ impl<'lab> Cluster<'lab> {
         assert!(!joined.contains("warning"), "{joined}");
         for host in 0..HOSTS.len() {
             self.types(host, container);
+            self.types(host, name);
         }
         eventually("both services are balanced on both hosts", SETTLED, || {
             self.check_balance()

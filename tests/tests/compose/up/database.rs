@@ -104,7 +104,9 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         &["shop_orders has other data already"],
     );
 
-    shop.types("sidecar exec db pg_dump -U postgres >backup.sql </dev/null");
+    let manual = Page::read("docs/guides/databases.md");
+    let backup = &manual.part("## Backing up a database")[0].text;
+    shop.types(&format!("exec </dev/null; {backup}"));
     lab.cable(1, false);
     for agent in [&agents[0], &agents[2]] {
         wait("the home is dead", || {
@@ -115,7 +117,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         "sidecar.yaml",
         "hosts: {one: [], web-02: [], three: [web, db]}",
     );
-    shop.types(&Page::read("docs/guides/your-project.md").part("## Moving a service")[0].text);
+    shop.types(&manual.part("## Restoring a database")[0].text);
     assert_eq!(
         sql(&three, "web", "db", "select number from orders").unwrap(),
         stored

@@ -9,7 +9,7 @@ use blackbox::Laptop;
 use super::*;
 
 /// Agents as the package starts them: each is alone, and has no key.
-fn lone_agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
+pub(super) fn lone_agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
     let start =
         |(host, engine): (usize, &Engine)| engine.agent(lab, host).without("SIDECAR_SEEDS").start();
     let agents: Vec<_> = engines.iter().enumerate().map(start).collect();

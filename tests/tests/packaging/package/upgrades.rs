@@ -122,7 +122,7 @@ fn two_commands_join_two_packages_and_a_downgrade_keeps_the_cluster() {
         &["(/var/lib/sidecar/join-line.json)"],
     );
 
-    // Older releases need the steps in `docs/guides/production.md` first.
+    // Older releases need the steps in `CHANGELOG.md` first.
     let release = Release::up_to("0.4.0");
     if !release.is_before("0.4.0") {
         pack_earlier(&lab, release.commit, release);

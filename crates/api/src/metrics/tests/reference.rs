@@ -1,4 +1,4 @@
-//! Tests that `docs/metrics.md` lists exactly the metrics that an agent exports, and that those of every released version
+//! Tests that `docs/reference/api.md` lists exactly the metrics that an agent exports, and that those of every released version
 //! are among them.
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
@@ -18,7 +18,7 @@ use proxy::{
     plane::{Detail, Report, Reports},
 };
 
-const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/api.md");
 
 /// The status of a host on which every part runs.
 fn status() -> LocalStatus {
@@ -96,9 +96,9 @@ fn plane() -> PlaneStatus {
     }
 }
 
-/// Returns one row for each family: name with labels, type, help text.
+/// Returns one row for each family: name with labels, and type.
 fn table(text: &str) -> String {
-    let mut table = String::from("| name | type | meaning |\n|---|---|---|\n");
+    let mut table = String::from("| name | type |\n|---|---|\n");
     let mut families: Vec<(&str, &str, &str)> = Vec::new();
     for line in text.lines() {
         if let Some(line) = line.strip_prefix("# HELP ") {
@@ -131,7 +131,7 @@ fn table(text: &str) -> String {
             [] => String::new(),
             labels => format!("{{{}}}", labels.join(",")),
         };
-        writeln!(table, "| `{name}{labels}` | {kind} | {help} |").unwrap();
+        writeln!(table, "| `{name}{labels}` | {kind} |").unwrap();
     }
     table
 }
