@@ -287,6 +287,8 @@ fn inline_commands_are_valid() {
         command.args((!own.starts_with("sidecar help")).then_some("--help"));
         let output = command.output().expect("the program starts");
         let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{line:?}: {error}");
+        // `sidecar exec` takes `--help` as a part of its command, and goes on to look for the project.
+        let is_parsed = output.status.success() || error.contains("there is no sidecar.yaml");
+        assert!(is_parsed, "{line:?}: {error}");
     }
 }
