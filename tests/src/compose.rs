@@ -79,10 +79,19 @@ impl<'lab> ProjectDirectory<'lab> {
     /// # Errors
     /// The same, when it fails or takes more than five minutes.
     pub fn attempts(&self, script: &str) -> Result<String, String> {
+        self.attempts_within(300, script)
+    }
+
+    /// The same with another limit.
+    ///
+    /// # Errors
+    /// All its output, when it fails or takes longer.
+    pub fn attempts_within(&self, seconds: u32, script: &str) -> Result<String, String> {
+        let seconds = seconds.to_string();
         let script = format!("exec 2>&1; cd {}; {script}", self.path.display());
         let mut command = vec!["env"];
         command.extend(self.variables.iter().map(String::as_str));
-        command.extend(["timeout", "300", "sh", "-ec", &script]);
+        command.extend(["timeout", &seconds, "sh", "-ec", &script]);
         let output = self.host.run(&command);
         let text = String::from_utf8_lossy(&output.stdout)
             .trim_end()

@@ -5,6 +5,8 @@ use blackbox::{Block, Laptop, Page, eventually, project, require};
 use super::{example::engines, up::lone_agents, *};
 
 const WEB_02: usize = 1;
+/// Ends a block that hangs. The first release replaces all containers in turn, which takes minutes on a busy machine.
+const BLOCK_SECONDS_MAX: u32 = 600;
 
 /// The blocks that copy the shop and remove the package are no `console` blocks: the test makes the copies, and `package::` tests
 /// the removal.
@@ -44,7 +46,8 @@ fn commands_print_what_the_tutorial_shows() {
 
 /// Types the commands of a block once.
 fn compare(shop: &ProjectDirectory<'_>, block: &Block) -> Check {
-    match shop.attempts(&block.script().expect("the block has commands")) {
+    let script = block.script().expect("the block has commands");
+    match shop.attempts_within(BLOCK_SECONDS_MAX, &script) {
         Ok(output) if block.shows(&output) => Ok(()),
         Ok(output) | Err(output) => Err(format!(
             "line {} shows:\n{}but the commands give:\n{output}",
