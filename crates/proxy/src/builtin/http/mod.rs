@@ -29,14 +29,7 @@ mod non_http;
 mod retry;
 mod upload;
 
-use std::{
-    future::poll_fn,
-    net::Shutdown,
-    pin::{Pin, pin},
-    sync::Arc,
-    task::Poll,
-    time::Duration,
-};
+use std::{future::pending, net::Shutdown, pin::Pin, sync::Arc, time::Duration};
 
 use socket2::SockRef;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
@@ -67,26 +60,17 @@ pub(super) async fn serve(
     meter: &Arc<Meter>,
     shared: Arc<Shared>,
 ) {
-    let mut work = pin!(serve_connection(client, caller, &port, meter, &shared));
-    let mut cut_off = pin!(shared.cut_off.cancelled());
-    let mut closing = pin!(shared.closing.cancelled());
-    let mut is_registered = false;
-    poll_fn(|cx| {
-        // The wakers are registered only once; after that, checking the flags is cheaper.
-        if !is_registered {
-            is_registered = true;
-            // Registers the waker only. The wait for a request checks the flag.
-            let _ = closing.as_mut().poll(cx);
-            if cut_off.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(());
-            }
-        }
-        if shared.cut_off.is_cancelled() {
-            return Poll::Ready(());
-        }
-        work.as_mut().poll(cx)
-    })
-    .await;
+    // It only wakes the task. The wait for a request checks the flag.
+    let closing = async {
+        shared.closing.cancelled().await;
+        pending().await
+    };
+    tokio::select! {
+        biased;
+        () = shared.cut_off.cancelled() => {}
+        () = closing => {}
+        () = serve_connection(client, caller, &port, meter, &shared) => {}
+    }
 }
 
 async fn serve_connection(
