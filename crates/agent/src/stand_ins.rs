@@ -1,4 +1,5 @@
-//! The problem of stand-ins that have callers and do not run, or that are not connected to the proxy of this agent.
+//! The problems of calls by name that only the caller's host can see: a stand-in that does not run or is not connected to the proxy
+//! of this agent, and a service with the label `SidecarDirect` that does not run here or is a second copy.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -6,6 +7,7 @@ use catalog::{LocalHost, LocalProjects};
 use host::text::some_of;
 use problem::{Problem, Reporter};
 use proxy::plane::Planes;
+use routes::ExclusionReason;
 use tokio::{sync::watch, time::sleep};
 
 /// Interval of the comparisons. A stand-in connects within a second, and has to be missing in two of them.
@@ -19,11 +21,17 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
     let mut before = BTreeSet::new();
     loop {
         let projects = host_rx.borrow_and_update().projects.clone();
-        let is_idle = projects.stand_ins.is_empty() && projects.absent_stand_ins.is_empty();
-        let missing = out_of_order(projects, &planes);
-        let lasting = Vec::from_iter(missing.iter().filter(|name| before.contains(*name)));
-        reporter.set((!lasting.is_empty()).then(|| problem(&some_of(&lasting, SERVICES_MAX))));
-        before = missing;
+        let is_idle = projects.stand_ins.is_empty()
+            && projects.absent_stand_ins.is_empty()
+            && projects.direct.is_empty();
+        let faults = faults(&projects, &planes);
+        reporter.set(Fault::ALL.into_iter().filter_map(|kind| {
+            let lasting = faults.intersection(&before);
+            let services = lasting.filter_map(|(fault, name)| (*fault == kind).then_some(name));
+            let services = Vec::from_iter(services);
+            (!services.is_empty()).then(|| kind.problem(&some_of(&services, SERVICES_MAX)))
+        }));
+        before = faults;
         if !is_idle {
             sleep(INTERVAL).await;
         } else if host_rx.changed().await.is_err() {
@@ -32,30 +40,71 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
     }
 }
 
-fn out_of_order(projects: LocalProjects, planes: &Planes) -> BTreeSet<String> {
-    let mut services = projects.stand_ins;
+fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(Fault, String)> {
+    let mut unconnected = projects.stand_ins.clone();
     let status = planes.reports.builtin();
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
-        services.remove(&connected.service);
+        unconnected.remove(&connected.service);
     }
     // A service of another host has two, and the wrong one may be connected.
-    services.extend(projects.absent_stand_ins);
-    // The proxy may start only with its first route. Other stand-ins may also be those of a guest of another cluster.
+    let stand_ins = unconnected.union(&projects.absent_stand_ins);
+    let mut faults = BTreeSet::from_iter(stand_ins.map(|name| (Fault::StandIn, name.clone())));
+
     let view = planes.views_rx.borrow().clone();
-    services.retain(|name| view.is_routing && view.routes.named.contains_key(name));
-    services
+    // The proxy may start only with its first route. Other stand-ins may also be those of a guest of another cluster.
+    let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
+    for (name, ids) in &projects.direct {
+        if ids.is_empty() {
+            faults.insert((Fault::DirectServiceStopped, name.clone()));
+        }
+    }
+    faults.retain(|(_, name)| is_routed(name));
+    for excluded in &view.routes.excluded {
+        let ids = projects.direct.get(&excluded.service);
+        if matches!(excluded.reason, ExclusionReason::SecondCopy(_))
+            && ids.is_some_and(|ids| ids.contains(&excluded.id))
+        {
+            faults.insert((Fault::DirectSecondCopy, excluded.service.clone()));
+        }
+    }
+    faults
 }
 
-fn problem(services: &str) -> Problem {
-    Problem::failed(
-        "compose",
-        "a stand-in has no proxy or does not run, so its callers fail",
-    )
-    .because(format!(
-        "that for {services} is not connected; if it runs, its log has the reason"
-    ))
-    .fix(format!(
-        "if it was stopped or never started, or the agent's state directory has moved, {}",
-        routes::REDEPLOY
-    ))
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    StandIn,
+    DirectServiceStopped,
+    DirectSecondCopy,
+}
+
+impl Fault {
+    const ALL: [Self; 3] = [
+        Self::StandIn,
+        Self::DirectServiceStopped,
+        Self::DirectSecondCopy,
+    ];
+
+    fn problem(self, services: &str) -> Problem {
+        let (what, cause, remedy) = match self {
+            Self::StandIn => (
+                "a stand-in has no proxy or does not run, so its callers fail".to_owned(),
+                format!("that for {services} is not connected; if it runs, its log has the reason"),
+                "if it was stopped or never started, or the agent's state directory has moved,",
+            ),
+            Self::DirectServiceStopped => (
+                format!("{services} does not run on this host, so its callers here fail"),
+                "with the label SidecarDirect, they reach no other host".to_owned(),
+                "start it; or leave it out on this host, and",
+            ),
+            Self::DirectSecondCopy => (
+                format!("the containers of this host call a second copy of {services}"),
+                "with the label SidecarDirect, they do not reach its home on another host"
+                    .to_owned(),
+                "stop that copy and export their writes; then leave it out on this host, and",
+            ),
+        };
+        Problem::failed("compose", what)
+            .because(cause)
+            .fix(format!("{remedy} {}", routes::REDEPLOY))
+    }
 }

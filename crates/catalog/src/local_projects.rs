@@ -15,6 +15,8 @@ pub struct LocalProjects {
     pub stand_ins: BTreeSet<String>,
     /// Services with a running caller, whose stand-in for such callers is stopped or missing.
     pub absent_stand_ins: BTreeSet<String>,
+    /// Services with the label `SidecarDirect` and a running caller, each with the short IDs of its running containers.
+    pub direct: BTreeMap<String, Vec<String>>,
 }
 
 /// A container that this host's choice does not cover.

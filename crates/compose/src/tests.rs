@@ -4,6 +4,7 @@ mod coverage;
 mod data;
 mod data_model;
 mod deploy;
+mod direct;
 mod engine_kind;
 mod homes;
 mod ingress;

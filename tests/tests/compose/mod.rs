@@ -2,6 +2,7 @@
 
 mod commands;
 mod database;
+mod direct;
 mod example;
 mod files;
 mod guest;

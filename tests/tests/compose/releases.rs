@@ -49,7 +49,7 @@ volumes: {{ rows: {{}} }}
     )
 }
 
-fn engines(lab: &Lab) -> [Engine; 2] {
+pub(super) fn engines(lab: &Lab) -> [Engine; 2] {
     let engines = [
         Engine::start(lab, lab.host(0), "one"),
         Engine::start_newest(lab, lab.host(1), "two"),
@@ -84,7 +84,7 @@ fn projects<'lab>(lab: &'lab Lab, engines: &[Engine]) -> [ProjectDirectory<'lab>
 
 /// Runs a script that has to end with this code, and returns its output.
 #[track_caller]
-fn ends(project: &ProjectDirectory<'_>, script: &str, code: u8) -> String {
+pub(super) fn ends(project: &ProjectDirectory<'_>, script: &str, code: u8) -> String {
     let output = project.types(&format!("sh -c '{script}' || echo \"exit $?\""));
     assert!(output.ends_with(&format!("exit {code}")), "{output}");
     output

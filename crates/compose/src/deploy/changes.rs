@@ -42,11 +42,13 @@ pub(crate) struct Memory {
     pub(crate) used: HashMap<String, u64>,
 }
 
-/// A container outside the project that can call a service directly. It may resolve the name only once, as nginx does.
+/// A container that can call a service without a stand-in. It may resolve the name only once, as nginx does.
 #[derive(Debug)]
 pub(crate) struct Neighbour {
     pub(crate) name: String,
     pub(crate) service: String,
+    /// The shared network, if the engine gives each container the lowest free address there.
+    pub(crate) bridge: Option<String>,
     /// Those of the service in the shared network.
     pub(crate) addresses: Vec<IpAddr>,
 }

@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
@@ -19,6 +19,9 @@ use crate::{
 
 /// The containers of one project on this host.
 pub trait Engine {
+    /// A container that does nothing but occupy addresses. It ends with this command at the latest.
+    type Placeholder;
+
     /// The containers of a service, running or not.
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure>;
     /// The present state of a container.
@@ -48,6 +51,9 @@ pub trait Engine {
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, Failure>;
     async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure>;
+    /// Starts a placeholder in a network, and returns it with its addresses.
+    async fn occupy(&self, network: &str) -> Result<(Self::Placeholder, Vec<IpAddr>), Failure>;
+    async fn vacate(&self, placeholder: Self::Placeholder);
     async fn store(&self, record: &Record) -> Result<(), Failure>;
     /// Changes the files that `sidecar up` has sent for these services.
     fn change_files(&self, services: &[&str], event: Event) -> Result<(), Failure>;

@@ -3,7 +3,11 @@
 //! Compose creates and starts each container, since it also copies secrets into it and runs its hooks. No action is cut
 //! short by Ctrl-C, so the caller knows the state that it has to undo.
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
 
 use discovery::docker::compose::SERVICE;
 use docker::DockerClient;
@@ -17,7 +21,7 @@ use super::{
 };
 use crate::{
     Failure,
-    engine::{self, store::Store},
+    engine::{self, placeholder::Placeholder, store::Store},
     failure::{engine_failure, failure},
     programs::{Compose, process::run_to_end},
     project::{ComposeService, container::LocalContainer},
@@ -85,6 +89,8 @@ impl DockerEngine {
 }
 
 impl Engine for DockerEngine {
+    type Placeholder = Placeholder;
+
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure> {
         engine::containers_with_label(&self.docker, &self.project, &format!("{SERVICE}={service}"))
             .await
@@ -187,6 +193,18 @@ impl Engine for DockerEngine {
                 &error,
             )
         })
+    }
+
+    async fn occupy(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Failure> {
+        let started = Placeholder::start(network).await;
+        let what = || format!("cannot occupy a free address in {network}");
+        let placeholder = started.map_err(|cause| failure(&what(), &cause))?;
+        let addresses = self.inspect(&placeholder.id).await?.addresses;
+        Ok((placeholder, addresses))
+    }
+
+    async fn vacate(&self, placeholder: Placeholder) {
+        placeholder.end().await;
     }
 
     fn change_files(&self, services: &[&str], event: Event) -> Result<(), Failure> {

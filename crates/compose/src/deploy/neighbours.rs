@@ -1,6 +1,7 @@
-//! The containers outside the project that share a network with its services.
+//! The containers that share a network with a service, and call it without a stand-in: those outside the project, and with the
+//! label `SidecarDirect` also those inside.
 
-use discovery::docker::project::STAND_IN;
+use discovery::docker::{compose::SERVICE, project::STAND_IN};
 use docker::{Description, DockerClient, EngineError, Filter};
 
 use super::{changes::Neighbour, release::Release};
@@ -11,19 +12,16 @@ pub(super) async fn find(
 ) -> Result<Vec<Neighbour>, EngineError> {
     let mut neighbours = Vec::new();
     for network in release.project.networks.values() {
-        let in_network: Vec<_> = match docker.network(&network.name).await {
+        let described = match docker.network(&network.name).await {
             Err(EngineError::NotFound { .. }) => continue,
-            described => described?.used_addresses().collect(),
+            described => described?,
         };
-        let mut others = docker
+        let in_network: Vec<_> = described.used_addresses().collect();
+        let bridge = (described.driver == "bridge").then_some(&network.name);
+        let others = docker
             .describe_all(&[Filter::Running, Filter::Network(&network.name)])
             .await?;
-        others.retain(|other| may_keep_addresses(other, &release.project.name));
-        // A reverse proxy that reads the settings of containers follows their changes.
-        for service in release
-            .services()
-            .filter(|name| !release.service(name).has_proxy_settings())
-        {
+        for service in release.services() {
             let all = release
                 .containers(service)
                 .flat_map(|container| &container.addresses);
@@ -34,9 +32,13 @@ pub(super) async fn find(
             if addresses.is_empty() {
                 continue;
             }
-            neighbours.extend(others.iter().map(|other| Neighbour {
+            let callers = others
+                .iter()
+                .filter(|other| may_keep_address(release, other, service));
+            neighbours.extend(callers.map(|other| Neighbour {
                 name: other.name().to_owned(),
                 service: service.to_owned(),
+                bridge: bridge.cloned(),
                 addresses: addresses.clone(),
             }));
         }
@@ -44,8 +46,14 @@ pub(super) async fn find(
     Ok(neighbours)
 }
 
-/// The containers of the project call through stand-ins, and a stand-in calls nothing.
-fn may_keep_addresses(container: &Description, project: &str) -> bool {
+fn may_keep_address(release: &Release<'_>, container: &Description, service: &str) -> bool {
     let label = |name| container.config.label(name);
-    label("com.docker.compose.project") != Some(project) && label(STAND_IN).is_none()
+    if label(STAND_IN).is_some() {
+        return false;
+    }
+    if label("com.docker.compose.project") == Some(&release.project.name) {
+        return release.is_direct(service) && label(SERVICE) != Some(service);
+    }
+    // A reverse proxy that reads the settings of containers follows their changes.
+    !release.service(service).has_proxy_settings()
 }

@@ -120,6 +120,11 @@ impl<'a> Release<'a> {
             .is_some_and(|service| !service.is_hidden())
     }
 
+    /// Whether containers of the project call a service without a stand-in because of its label, before or after the release.
+    pub(super) fn is_direct(&self, name: &str) -> bool {
+        self.plan.is_direct(name) || self.plan.was_direct(name)
+    }
+
     /// Whether a new version may have changed data that an earlier one would then read.
     pub(super) fn has_data(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {

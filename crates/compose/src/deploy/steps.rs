@@ -206,6 +206,7 @@ impl<'a> Release<'a> {
             }
             (_, Some(obstacle)) => obstacle,
             (Order::StartFirst, None) => return None,
+            _ if self.is_direct(name) => "it is called directly, so it has to keep its address",
             _ if !self.has_port(name, changes) => "it has no port, and may be a scheduler",
             // The label asks for a start beside the old containers, as `start-first` does.
             _ if self.ingress(name).is_some() => return None,

@@ -1,6 +1,7 @@
 //! What this host's engine has of a project: containers, networks, volumes, the stored choice and the image of stand-ins.
 
 pub mod image;
+pub(crate) mod placeholder;
 pub mod store;
 pub mod volumes;
 

@@ -141,6 +141,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
                 service: name.clone(),
                 networks,
                 stand_in,
+                is_direct: plan.is_direct(name) && service.replicas() > 0,
                 ingress: plan.has_ingress(name).then(|| plan.ingress_of(name)),
             });
         }

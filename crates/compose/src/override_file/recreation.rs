@@ -9,6 +9,9 @@
 //! the container names it or is in an external network. One with data is recreated only if it depends on a moving service, if
 //! it both names a removed service and is in an external network, or if a name would lead to the wrong service. A container
 //! that stays cannot resolve the name of a removed service.
+//!
+//! A link to a service with the label `SidecarDirect` still works, so a container with data keeps it unless it names that
+//! service. No container stays without a link when the service loses the label or leaves the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +20,7 @@ use net::linux::stand_in::port_text;
 
 use crate::{
     plan::{Drawback, Plan, choice::Guesses, links::Meaning},
-    project::{Project, container::LocalContainer},
+    project::{Project, container::LocalContainer, targets::by_name},
 };
 
 /// The containers that are recreated for a drawback.
@@ -183,9 +186,13 @@ impl<'a> Plan<'a> {
         };
         let (meanings, mut drawbacks) = (self.meanings(name), Vec::new());
         for (host, target) in &container.links {
-            let recreate = self.wrong_link(name, host, target, meanings.get(host.as_str()));
-            drawbacks
-                .extend(recreate.map(|recreate| (recreate, Drawback::WrongLink(host.clone()))));
+            let meaning = meanings.get(host.as_str());
+            drawbacks.extend(match self.direct_callee(host, target, meaning) {
+                Some(callee) => self.detour(name, host, callee),
+                None => self
+                    .wrong_link(name, host, target, meaning)
+                    .map(|recreate| (recreate, Drawback::WrongLink(host.clone()))),
+            });
         }
         for (host, meaning) in &meanings {
             for callee in meaning.services.iter().filter(|callee| **callee != name) {
@@ -203,6 +210,32 @@ impl<'a> Plan<'a> {
                 .map(|port| (Recreate::WithoutData, Drawback::UnknownPort(port))),
         );
         drawbacks
+    }
+
+    /// The direct service to whose stand-in a link leads.
+    fn direct_callee(
+        &self,
+        host: &str,
+        target: &str,
+        meaning: Option<&Meaning<'a>>,
+    ) -> Option<&'a str> {
+        let mut services = meaning?.services.iter().copied();
+        services.find(|callee| {
+            self.is_direct(callee)
+                && self.doubles.contains(callee)
+                && (target == by_name(host) || target == *callee)
+        })
+    }
+
+    fn detour(&self, caller: &str, host: &str, callee: &str) -> Option<(Recreate, Drawback)> {
+        let service = &self.project.services[caller];
+        let drawback = Drawback::Detour(callee.to_owned());
+        if service.depends_on.contains_key(callee) || service.mentions(host) {
+            return Some((Recreate::All, drawback));
+        }
+        // A database calls few services, so it is worth a note only once.
+        let is_news = !self.has_data_here(caller) || !self.was_direct(callee);
+        is_news.then_some((Recreate::WithoutData, drawback))
     }
 
     fn wrong_link(
@@ -248,6 +281,9 @@ impl<'a> Plan<'a> {
             .depends_on
             .contains_key(callee);
         let has_better_link = meaning.target.is_some() && meaning.target.as_ref() != link;
+        if link.is_none() && has_better_link && self.choice.direct.contains(callee) {
+            return Some((Recreate::All, Drawback::NoLink(callee.to_owned())));
+        }
         if caller.is_running && self.loses_address(callee, link) {
             let recreate = match has_better_link {
                 true if is_dependent && self.is_moving(callee) => Recreate::All,

@@ -28,6 +28,9 @@ pub struct Choice {
     pub announced: BTreeSet<String>,
     /// Services with a stand-in beside them: those that have a caller here, or had one.
     pub doubled: BTreeSet<String>,
+    /// Services that run here with the label `SidecarDirect`, or did so. Their callers may lack links.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) direct: BTreeSet<String>,
     /// Services that a stand-in replaces.
     pub stand_ins: BTreeMap<String, StandInChoice>,
     /// Guesses in the settings of the local services and tools. A container does not tell them from those of its image.

@@ -2,6 +2,8 @@
 //!
 //! They refuse nothing.
 
+use std::collections::BTreeSet;
+
 use catalog::Protocol;
 use host::text::some_of;
 
@@ -11,10 +13,11 @@ use crate::plan::Plan;
 const NAMED_MAX: usize = 8;
 const FTP_PORT: u16 = 21;
 /// The way to do without stand-ins.
-const DIRECT: &str = "run it on the host of its callers, with the label SidecarDiscover=false";
+const DIRECT: &str = "run it on the host of its callers, with the label SidecarDirect=true";
 
 pub fn notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::from_iter(allow_lists(plan));
+    notes.extend(clusters(plan));
     for name in plan.project.services.keys() {
         notes.extend(passive_ftp(plan, name));
         notes.extend(host_network(plan, name));
@@ -47,13 +50,44 @@ fn allow_lists(plan: &Plan<'_>) -> Option<String> {
     })
 }
 
+/// The members of a cluster may pass on the addresses from which they are called. Services of a built image are the user's own.
+fn clusters(plan: &Plan<'_>) -> Option<String> {
+    let project = plan.project;
+    let mut members = BTreeSet::new();
+    for (name, service) in &project.services {
+        if service.image.is_none() || service.build.is_some() || project.is_job(name) {
+            continue;
+        }
+        for callee in project.callees(name) {
+            let mut hosts = project.host_names(callee).into_iter();
+            if project.services[callee].image == service.image
+                && passes_stand_in(plan, callee)
+                && hosts.any(|host| service.mentions(host))
+            {
+                members.extend([name.as_str(), callee]);
+            }
+        }
+    }
+    members.iter().any(|name| plan.local.contains(name)).then(|| {
+        format!(
+            "{} have the same image and name each other. If they pass on the addresses of their peers, as NATS and Redis \
+             Sentinel do, run them on one host with the label SidecarDirect=true.",
+            some_of(members, NAMED_MAX)
+        )
+    })
+}
+
+fn passes_stand_in(plan: &Plan<'_>, name: &str) -> bool {
+    let has_stand_in = plan.doubles.contains(name) || plan.choice.stand_ins.contains_key(name);
+    has_stand_in && !plan.is_called_directly(name)
+}
+
 fn passive_ftp(plan: &Plan<'_>, name: &str) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let mut variables = service.environment.keys();
     let is_ftp = project.ports(name).contains(&(Protocol::Tcp, FTP_PORT))
         || variables.any(|variable| variable.contains("PASV"));
-    let has_stand_in = plan.doubles.contains(name) || plan.choice.stand_ins.contains_key(name);
-    (is_ftp && has_stand_in).then(|| {
+    (is_ftp && passes_stand_in(plan, name)).then(|| {
         format!("{name} looks like an FTP server, and passive transfers fail through a stand-in. If the project's services use it, {DIRECT}.")
     })
 }

@@ -8,9 +8,8 @@ use discovery::{
     docker::project::{INGRESS, PORTS_MAX},
     parse_switch,
 };
-use problem::Problem;
 
-use crate::{Failure, plan::Plan};
+use crate::plan::Plan;
 
 impl Plan<'_> {
     /// Whether an ingress publishes the ports of a service on this host.
@@ -27,29 +26,6 @@ impl Plan<'_> {
     pub fn has_ingress_container(&self, name: &str) -> bool {
         self.container(&self.ingress_of(name))
             .is_some_and(|container| container.is_stand_in)
-    }
-
-    /// Fails if a local service has the label with an invalid value, or with ports that would lead nowhere.
-    pub fn check_ingresses(&self) -> Result<(), Failure> {
-        for name in &self.local {
-            let label = self.project.services[*name].label(INGRESS);
-            // An unset variable leaves it empty.
-            let Some(value) = label.filter(|value| !value.is_empty()) else {
-                continue;
-            };
-            let cause = match parse_switch(value) {
-                None => Some(format!("its value is {value:?}, expected true or false")),
-                Some(true) if self.publishes_for_cluster(name) => self.obstacle_to_ingress(name),
-                Some(_) => None,
-            };
-            if let Some(cause) = cause {
-                let what =
-                    format!("the label {INGRESS} of {name} cannot work, so nothing was changed");
-                let problem = Problem::failed("compose", what).because(cause);
-                return Err(Failure::of(problem.fix("change that, or remove the label")));
-            }
-        }
-        Ok(())
     }
 
     /// Tells the effect of the label on a local service.
@@ -84,7 +60,7 @@ impl Plan<'_> {
     }
 
     /// Elsewhere the label is ignored, since one file serves laptops too, and one anchor several services.
-    fn publishes_for_cluster(&self, name: &str) -> bool {
+    pub(super) fn publishes_for_cluster(&self, name: &str) -> bool {
         let service = self.project.services.get(name);
         !self.cluster.is_guest
             && self.local.contains(name)
@@ -93,7 +69,7 @@ impl Plan<'_> {
     }
 
     /// The reason why a stand-in would not lead to all published ports of a service.
-    fn obstacle_to_ingress(&self, name: &str) -> Option<String> {
+    pub(super) fn obstacle_to_ingress(&self, name: &str) -> Option<String> {
         let (project, service) = (self.project, &self.project.services[name]);
         let count = service.declared_ports().len() + project.implied_ports(name).len();
         Some(if project.is_job(name) {

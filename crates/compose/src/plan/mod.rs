@@ -4,12 +4,16 @@
 //! it has a stand-in beside it, which stays in every move, and so keeps its address. If the service runs elsewhere, a second
 //! stand-in takes its place, for `depends_on`, reverse proxies and containers without links.
 //!
+//! A service with the label `SidecarDirect` is the [exception](direct) on its own host.
+//!
 //! The services of a guest are no part of the cluster. They call each other directly, and leave the cluster's jobs to it.
 
 pub mod choice;
 pub mod differences;
+mod direct;
 mod engine_kind;
 mod ingress;
+mod labels;
 pub(crate) mod links;
 pub mod objection;
 pub(crate) mod profiles;
@@ -82,6 +86,8 @@ pub enum Drawback {
     NewAddress(String),
     /// It calls this service without the lasting stand-in.
     NoLink(String),
+    /// It calls this service, which has the label `SidecarDirect`, through the stand-in.
+    Detour(String),
     /// Another service names this port of it, which the cluster does not know.
     UnknownPort(String),
     /// It depends on this stand-in, with which an earlier Compose recreates it.
@@ -127,6 +133,9 @@ impl<'a> Plan<'a> {
             if plan.local.contains(name) && plan.previous.copies.contains(name) {
                 plan.choice.copies.insert(name.to_owned());
             }
+            if plan.is_direct(name) || plan.previous.direct.contains(name) {
+                plan.choice.direct.insert(name.to_owned());
+            }
             if !plan.is_here(name)
                 && !plan.remote_tools.contains_key(name)
                 && plan.successor(name).is_none()
@@ -159,7 +168,14 @@ impl<'a> Plan<'a> {
         for name in self.project.services.keys().map(String::as_str) {
             let has_container =
                 self.local.contains(name) || self.choice.stand_ins.contains_key(name);
-            if has_container && !self.is_linked_in_place(name) && self.has_caller(name) {
+            // A container with data may keep its link to a direct service, and an old one may return.
+            let may_be_linked =
+                !self.is_direct(name) || self.container(&self.double_of(name)).is_some();
+            if has_container
+                && may_be_linked
+                && !self.is_linked_in_place(name)
+                && self.has_caller(name)
+            {
                 self.doubles.insert(name);
             }
             if self.doubles.contains(name) || self.previous.doubled.contains(name) {
@@ -184,7 +200,7 @@ impl<'a> Plan<'a> {
 
     /// Whether the callers of a service reach it without a stand-in.
     pub fn is_called_directly(&self, name: &str) -> bool {
-        self.cluster.is_guest && self.local.contains(name)
+        self.is_direct(name) || (self.cluster.is_guest && self.local.contains(name))
     }
 
     /// Whether a service is a job of the cluster for which a service of this guest waits. A migration of a laptop's branch must

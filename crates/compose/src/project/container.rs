@@ -8,10 +8,13 @@ use std::{
 };
 
 use catalog::Timestamp;
-use discovery::docker::{
-    choice::FILES,
-    compose::SERVICE,
-    project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN},
+use discovery::{
+    docker::{
+        choice::FILES,
+        compose::SERVICE,
+        project::{ACCEPTED_COPY, DATA, DIRECT, NAME, SERVICES, STAND_IN},
+    },
+    parse_switch,
 };
 use docker::{ContainerMount, ContainerState, Description, HealthState};
 use documents::selection::short_id;
@@ -84,6 +87,8 @@ pub struct LocalContainer {
     pub(crate) fixed_addresses: Vec<IpAddr>,
     /// Whether it has the label that `--http` sets.
     pub(crate) is_http: bool,
+    /// Whether it has the label `SidecarDirect`, which a stand-in copies from its service.
+    pub(crate) is_direct: bool,
     /// Its `stop_grace_period`.
     pub(crate) stop_timeout: Option<Duration>,
 }
@@ -151,6 +156,7 @@ impl LocalContainer {
             addresses: networks.addresses().collect(),
             fixed_addresses,
             is_http: label("ProxyMode") == "http",
+            is_direct: parse_switch(label(DIRECT)) == Some(true),
             stop_timeout: config
                 .stop_timeout
                 .and_then(|seconds| seconds.try_into().ok())

@@ -15,7 +15,7 @@ use std::{
 
 use catalog::Protocol;
 use discovery::{
-    docker::project::{DATA, PORTS_MAX},
+    docker::project::{DATA, DIRECT, PORTS_MAX},
     parse_switch,
 };
 
@@ -388,6 +388,10 @@ impl ComposeService {
 
     pub fn is_hidden(&self) -> bool {
         self.label("SidecarDiscover").and_then(parse_switch) == Some(false)
+    }
+
+    pub(crate) fn is_direct(&self) -> bool {
+        self.label(DIRECT).and_then(parse_switch) == Some(true)
     }
 
     pub(crate) fn has_check(&self) -> bool {

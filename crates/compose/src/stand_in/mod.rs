@@ -38,6 +38,8 @@ pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
 pub(crate) const JOB_COMMAND: &str = "stand-in-job";
 /// First argument of the container that waits for the lock of a job.
 pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
+/// First argument of a container that occupies an address during a deploy.
+pub(crate) const PLACEHOLDER_COMMAND: &str = "stand-in-placeholder";
 /// Mount of the directory with the proxy's socket, relative to the working directory.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
 /// Pauses between attempts to connect to the proxy.
@@ -48,11 +50,12 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close the connections of clients, before the network of the container ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a stand-in, its health check or a lock container; `None` for any other command line.
+/// Runs a stand-in, its health check, a lock container or a placeholder; `None` for any other command line.
 pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {
         [command] if command == CHECK_COMMAND => health::check(),
+        [command] if command == PLACEHOLDER_COMMAND => hold_place(),
         [command, service, words @ ..] if command == COMMAND => block_on(serve(service, words)),
         [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
             block_on(lock::wait(job, dependencies))
@@ -73,6 +76,16 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
             ExitCode::FAILURE
         }
     })
+}
+
+/// Prints the container's host name, and waits for the end of the input.
+fn hold_place() -> io::Result<()> {
+    writeln!(
+        io::stdout(),
+        "{}",
+        std::fs::read_to_string("/etc/hostname")?.trim()
+    )?;
+    io::copy(&mut io::stdin(), &mut io::sink()).map(drop)
 }
 
 fn block_on(program: impl Future<Output = io::Result<()>>) -> io::Result<()> {

@@ -269,6 +269,7 @@ fn service_with_a_neighbour_stops_first_and_alone() {
     host.changes.neighbours.push(Neighbour {
         name: "nginx".into(),
         service: "app".into(),
+        bridge: None,
         addresses: Vec::new(),
     });
     assert_eq!(host.steps("app-1 cron-1"), "recreate app, recreate cron");

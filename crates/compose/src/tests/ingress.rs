@@ -76,11 +76,11 @@ fn label_that_cannot_work_is_refused() {
     ] {
         let (project, cluster) = (shop(&changes), cluster(&[]));
         let plan = |chosen| Plan::new(&project, names(chosen), None, &cluster, &[]);
-        let Err(Failure { problem, .. }) = plan("web").check_ingresses() else {
+        let Err(Failure { problem, .. }) = plan("web").check_labels() else {
             panic!("{changes} is accepted");
         };
         assert!(problem.to_string().contains(cause), "{problem}");
-        plan("db").check_ingresses().unwrap();
+        plan("db").check_labels().unwrap();
     }
 }
 
@@ -94,7 +94,7 @@ fn label_has_no_effect_on_a_guest_or_without_a_port_to_publish() {
         let (project, mut cluster) = (shop(&changes), cluster(&[]));
         cluster.is_guest = is_guest;
         let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
-        plan.check_ingresses().unwrap();
+        plan.check_labels().unwrap();
         assert!(plan.note_on_ingress("web").unwrap().contains("no effect"));
     }
 }

@@ -56,15 +56,15 @@ fn hashes(file: &str) -> BTreeMap<String, String> {
 }
 
 #[derive(Default)]
-struct Host {
-    file: String,
+pub(super) struct Host {
+    pub(super) file: String,
     renews: bool,
     drawbacks: Vec<(String, Drawback)>,
 }
 
 impl Host {
     /// Returns the services that `up` recreates, all of which the plan has to foresee.
-    fn deploy(&mut self, project: &Project, chosen: &str) -> String {
+    pub(super) fn deploy(&mut self, project: &Project, chosen: &str) -> String {
         let (previous, cluster) = (Choice::of_file(&self.file), cluster(&[]));
         let containers = containers_of(&self.file);
         let mut plan = Plan::new(

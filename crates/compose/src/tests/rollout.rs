@@ -14,7 +14,12 @@ use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, IGNORES_STOP, World, image};
 use super::*;
 use crate::{
     Failure, FailureKind,
-    deploy::{changes::Changes, effects::Engine as _, release::Release, rollout::Rollout},
+    deploy::{
+        changes::{Changes, Neighbour},
+        effects::Engine as _,
+        release::Release,
+        rollout::Rollout,
+    },
 };
 
 const WATCH: Duration = Duration::from_millis(200);
@@ -64,6 +69,14 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
     };
     for container in &world.containers {
         let id = || container.id.clone();
+        if plan.is_direct(&container.service) {
+            changes.neighbours.push(Neighbour {
+                name: "nginx".into(),
+                service: container.service.clone(),
+                bridge: Some("default".into()),
+                addresses: container.addresses.clone(),
+            });
+        }
         changes
             .outdated
             .extend(fake.is_outdated(container).then(id));
@@ -230,6 +243,36 @@ async fn old_containers_return_after_a_crash() {
             run.world.snapshots.is_empty() && !run.output.contains("starts anew"),
             "{run:?}"
         );
+    }
+}
+
+/// Any of the three containers that have started before it may have gone since.
+#[tokio::test(start_paused = true)]
+async fn direct_service_keeps_its_addresses_through_good_and_broken_releases() {
+    let direct = json!({ "scale": 2, "labels": { "SidecarDirect": "true" }, "expose": ["80"] });
+    let addresses = |world: &World| {
+        let web = world.containers.iter().filter(|one| one.service == "web");
+        BTreeSet::from_iter(web.flat_map(|one| one.addresses.clone()))
+    };
+    let earlier = ["a", "b", "c"];
+    let all = running(&json!({ "a": {}, "b": {}, "c": {}, "web": direct })).await;
+    for staying in 0..1 << earlier.len() {
+        let (mut world, mut services) = (all.clone(), json!({ "web": direct }));
+        for (bit, name) in earlier.into_iter().enumerate() {
+            if staying >> bit & 1 == 1 {
+                services[name] = json!({});
+            } else {
+                world.containers.retain(|one| one.service != name);
+            }
+        }
+        for release in ["new", CRASHES, HANGS] {
+            let mut project = with_image(&services, "old");
+            project.services.get_mut("web").unwrap().image = Some(release.into());
+            let run = deploy(&world, &project, None).await;
+            assert_eq!(run.has_succeeded(), release == "new", "{run:?}");
+            assert_eq!(addresses(&run.world), addresses(&all), "{run:?}");
+            assert!(run.world.placeholders.is_empty(), "{run:?}");
+        }
     }
 }
 

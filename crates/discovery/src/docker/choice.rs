@@ -95,6 +95,9 @@ pub struct Peer {
     pub networks: BTreeSet<String>,
     /// The service of the override file that its callers connect to.
     pub stand_in: Option<String>,
+    /// Whether its callers connect to its own containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_direct: bool,
     /// The service of the override file that publishes its ports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ingress: Option<String>,
@@ -219,6 +222,7 @@ impl Projects {
                 ),
             };
             facts.absent_stand_ins.extend(project.absent_stand_ins());
+            facts.direct.extend(project.direct());
             for container in containers {
                 facts.uncovered.extend(project.uncovered(container));
                 if let Some((service, known)) = project.awaited(container) {
@@ -277,31 +281,51 @@ impl SpreadProject<'_> {
 
     /// The services whose stand-in does not run, although one of its callers does, or whose ingress does not.
     fn absent_stand_ins(&self) -> Vec<String> {
-        let peers = self.choice.map_or(&[][..], |choice| &choice.peers);
-        let running = |service: &str| {
-            let mut containers = self.with_override.iter().copied();
-            containers.find(|container| container.label(compose::SERVICE) == Some(service))
-        };
+        let is_absent = |service: &String| self.running(service).is_empty();
         let absent = |callee: &Peer| {
-            if running(callee.stand_in.as_ref()?).is_some() {
-                return None;
-            }
-            let mut callers = peers.iter().filter(|caller| {
-                caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
-            });
-            let caller = callers.find_map(|caller| project::name(running(&caller.service)?))?;
-            Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
+            callee.stand_in.as_ref().filter(|name| is_absent(name))?;
+            self.name_if_called(callee)
         };
         let closed = |peer: &Peer| {
-            let name = project::name(running(&peer.service)?)?;
-            running(peer.ingress.as_ref()?)
-                .is_none()
-                .then(|| name.to_owned())
+            peer.ingress.as_ref().filter(|name| is_absent(name))?;
+            project::name(self.running(&peer.service).first()?).map(str::to_owned)
         };
+        let peers = self.peers().iter();
         peers
-            .iter()
             .filter_map(|peer| absent(peer).or_else(|| closed(peer)))
             .collect()
+    }
+
+    /// See [`LocalProjects::direct`].
+    fn direct(&self) -> Vec<(String, Vec<String>)> {
+        let with_ids = |peer: &Peer| {
+            let running = self.running(&peer.service).into_iter();
+            let ids = running.map(|container| docker::short_id(&container.id).to_owned());
+            Some((self.name_if_called(peer)?, ids.collect()))
+        };
+        let direct = self.peers().iter().filter(|peer| peer.is_direct);
+        direct.filter_map(with_ids).collect()
+    }
+
+    /// The name of a service in the cluster, if a running container can call it.
+    fn name_if_called(&self, callee: &Peer) -> Option<String> {
+        let mut callers = self.peers().iter().filter(|caller| {
+            caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
+        });
+        let caller =
+            callers.find_map(|caller| project::name(self.running(&caller.service).first()?))?;
+        Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
+    }
+
+    fn peers(&self) -> &[Peer] {
+        self.choice.map_or(&[], |choice| &choice.peers)
+    }
+
+    /// The containers of a service of the override file.
+    fn running(&self, service: &str) -> Vec<&Container> {
+        let mut containers = self.with_override.clone();
+        containers.retain(|container| container.label(compose::SERVICE) == Some(service));
+        containers
     }
 
     fn is_of_another_file(&self, container: &Container) -> bool {

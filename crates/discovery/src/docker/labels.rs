@@ -46,7 +46,7 @@ pub(super) const NETWORK: &str = "SidecarNetwork";
 
 /// Labels with a meaning of their own, except for the label with the name and those of ports. `Backup` is missing,
 /// because labels of backup tools would look like its misspellings.
-const LABELS: [&str; 21] = [
+const LABELS: [&str; 22] = [
     CHECK_KIND,
     CHECK_ARGS,
     CHECK_INTERVAL,
@@ -65,6 +65,7 @@ const LABELS: [&str; 21] = [
     project::JOB,
     project::DATA,
     project::INGRESS,
+    project::DIRECT,
     balancing::STICKY,
     balancing::BACKUP,
     balancing::ON_UNHEALTHY,

@@ -22,6 +22,8 @@ pub const ACCEPTED_COPY: &str = "copy";
 pub const STAND_IN: &str = "SidecarStandIn";
 /// Label of a service whose ports a stand-in publishes.
 pub const INGRESS: &str = "SidecarIngress";
+/// Label of a service that the containers of its host call without a stand-in.
+pub const DIRECT: &str = "SidecarDirect";
 /// Label of a job that takes a lock, with the services that it depends on and commas between them.
 pub const JOB: &str = "SidecarComposeJob";
 /// Maximum number of named ports of a container. Each takes a socket in every stand-in.

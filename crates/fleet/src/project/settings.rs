@@ -15,9 +15,10 @@ const KEYS: [&str; 7] = [
     "exclude",
 ];
 /// The keys of a service, each with its label and the values for `false` and `true`.
-const LABELS: [(&str, &str, [&str; 2]); 3] = [
+const LABELS: [(&str, &str, [&str; 2]); 4] = [
     ("http", "ProxyMode", ["tcp", "http"]),
     ("ingress", "SidecarIngress", ["false", "true"]),
+    ("direct", "SidecarDirect", ["false", "true"]),
     ("data", "SidecarData", ["false", "true"]),
 ];
 /// Each host takes a process, three pipes and two threads.

@@ -291,7 +291,7 @@ impl Facts {
             containers,
         );
         plan.check_links()?;
-        plan.check_ingresses()?;
+        plan.check_labels()?;
         plan.choice.directory = files.absolute_directory().to_str().map(str::to_owned);
         plan.choice.files = files.names();
         plan.choice.http.clone_from(&self.http);

@@ -124,9 +124,8 @@ pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
         .local
         .iter()
         .filter_map(|name| note_on_mode(plan, name));
-    let new_ingresses = plan.local.iter().filter(|name| gets_ingress(plan, name));
     let notes = modes
-        .chain(new_ingresses.filter_map(|name| plan.note_on_ingress(name)))
+        .chain(notes_on_new_labels(plan))
         .chain(note_on_outdated_stand_ins(plan))
         .chain(notes_on_homes(plan))
         .chain(notes_on_recreation(plan));
@@ -135,10 +134,7 @@ pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
 
 /// Those that still hold when `sidecar up` has released all hosts.
 pub(in crate::commands) fn notes_for_up(plan: &Plan<'_>) -> Vec<String> {
-    let new_ingresses = plan.local.iter().filter(|name| gets_ingress(plan, name));
-    let mut notes: Vec<_> = new_ingresses
-        .filter_map(|name| plan.note_on_ingress(name))
-        .collect();
+    let mut notes = notes_on_new_labels(plan);
     notes.extend(note_on_outdated_stand_ins(plan));
     notes.extend(notes_on_recreation(plan));
     notes.extend(
@@ -155,6 +151,18 @@ pub(in crate::commands) fn notes_for_up(plan: &Plan<'_>) -> Vec<String> {
                 .keys()
                 .filter_map(|name| note_on_hidden(plan, name)),
         );
+    }
+    notes
+}
+
+/// The effects of the labels that begin to apply on this host.
+fn notes_on_new_labels(plan: &Plan<'_>) -> Vec<String> {
+    let mut notes = Vec::new();
+    for name in &plan.local {
+        if gets_ingress(plan, name) {
+            notes.extend(plan.note_on_ingress(name));
+        }
+        notes.extend(plan.note_on_direct(name));
     }
     notes
 }
@@ -221,6 +229,9 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
         Drawback::NewAddress(callee) => format!("{callee} gets another address"),
         Drawback::NoLink(callee) => {
             format!("it would call only this host's {callee}, without the stand-in")
+        }
+        Drawback::Detour(callee) => {
+            format!("its calls to {callee} pass a stand-in, in spite of the label SidecarDirect")
         }
         Drawback::Dependency(other) => format!("{other} changes, and Compose is older than 2.29.3"),
         Drawback::UnknownPort(port) => format!("the cluster does not know its port {port}"),

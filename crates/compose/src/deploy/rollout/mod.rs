@@ -1,8 +1,10 @@
 //! The execution of the steps.
 //!
 //! Each step is a `task`, or one for each service that it replaces. `replacement` and `job` have their sequences. Old containers
-//! go and return only through `way_back`. `health` and `trial` judge new ones, and `routing` has the requests to the agent.
+//! go and return only through `way_back`. `health` and `trial` judge new ones, `addresses` gives them those of the old ones, and `routing` has the
+//! requests to the agent.
 
+mod addresses;
 mod health;
 mod job;
 mod predecessors;
@@ -109,8 +111,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     async fn start(&self, services: &[&str]) -> Result<(), Failure> {
         self.await_dependencies(services).await?;
-        self.begin(&self.release.subject(services), "start");
-        self.up(services, Existing::ReplaceOutdated).await
+        let start = async {
+            self.begin(&self.release.subject(services), "start");
+            self.up(services, Existing::ReplaceOutdated).await
+        };
+        // In a move, a service and its stand-in take each other's place.
+        self.keeping_addresses(services, Box::pin(start)).await
     }
 
     /// A container that cannot start has the exit code of one that fails later.

@@ -1,16 +1,13 @@
 //! The two ways to replace the containers of a service.
 
-use std::collections::BTreeSet;
-
 use docker::ContainerState;
-use host::text::some_of;
 
 use super::{health::Patience, task::Task, way_back::Save};
 use crate::{
     Failure,
     deploy::{
         effects::{Agent, Ending, Engine, Existing},
-        release::{NAMED_MAX, Replacement, Way},
+        release::{Replacement, Way},
     },
     project::container::LocalContainer,
 };
@@ -25,6 +22,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Way::StartFirst => attempt.await,
             Way::StopFirst(reason) => {
                 self.announce_stop(name, reason);
+                let attempt = Box::pin(self.keeping_addresses(&replacement.services, attempt));
                 self.in_turn(name, attempt).await
             }
         };
@@ -142,27 +140,5 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             text += "; the label SidecarIngress=true would keep its published ports open";
         }
         self.warn(&text);
-    }
-
-    async fn warn_of_lost_addresses(&self, name: &str) {
-        let Ok(containers) = self.engine.containers(name).await else {
-            return;
-        };
-        let changes = self.rollout.changes.borrow();
-        let is_kept = |address| {
-            containers
-                .iter()
-                .any(|container| container.addresses.contains(address))
-        };
-        let misled = changes
-            .neighbours_of(name)
-            .filter(|neighbour| !neighbour.addresses.iter().all(is_kept));
-        let misled: BTreeSet<_> = misled.map(|neighbour| neighbour.name.as_str()).collect();
-        if !misled.is_empty() && self.release.has_port(name, &changes) {
-            self.warn(&format!(
-                "{name} has a new address; restart {} if that resolves names only once, as nginx does",
-                some_of(misled, NAMED_MAX)
-            ));
-        }
     }
 }

@@ -41,7 +41,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let is_published = callable
             .iter()
             .any(|container| !container.published.is_empty());
+        let is_direct = callable.iter().any(|container| container.is_direct);
         self.end(match total {
+            0 if is_direct => Ending::Inconclusive("no calls seen; direct ones bypass sidecar"),
             0 if is_published => {
                 Ending::Inconclusive("no calls seen; those at a published port bypass sidecar")
             }

@@ -6,7 +6,7 @@ use std::{
     cell::{Cell, RefCell, RefMut},
     collections::{BTreeMap, BTreeSet},
     future::pending,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
@@ -49,6 +49,7 @@ pub(super) struct World {
     pub(super) snapshots: Vec<Snapshot>,
     pub(super) record: Record,
     pub(super) drained: BTreeSet<String>,
+    pub(super) placeholders: BTreeSet<IpAddr>,
     with_pid_file: BTreeSet<String>,
     /// By service: the exempt IDs, and the end.
     holds: BTreeMap<String, (Vec<String>, Instant)>,
@@ -137,6 +138,16 @@ impl World {
         found.ok_or_else(|| Failure::no("no such container"))
     }
 
+    fn lowest_free_address(&self) -> IpAddr {
+        let mut all = (2..=u8::MAX).map(|number| IpAddr::from([172, 18, 0, number]));
+        let is_free = |address: &IpAddr| {
+            let mut running = self.containers.iter().filter(|other| other.is_up());
+            !self.placeholders.contains(address)
+                && !running.any(|other| other.addresses.contains(address))
+        };
+        all.find(is_free).unwrap()
+    }
+
     fn create(&mut self, settings: LocalContainer) -> Result<String, Failure> {
         if self
             .containers
@@ -167,7 +178,9 @@ impl World {
             return Err(Failure::no("the port is in use"));
         }
         let runs = image(&own) != CRASHES && self.with_pid_file.insert(own.id);
+        let address = self.lowest_free_address();
         let container = self.get(id)?;
+        container.addresses = vec![address];
         container.is_running = runs;
         container.status = if runs {
             ContainerState::Running
@@ -262,6 +275,8 @@ impl<'a> Fake<'a> {
 }
 
 impl Engine for Fake<'_> {
+    type Placeholder = IpAddr;
+
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure> {
         Ok(self.call("containers").await?.of(service))
     }
@@ -387,6 +402,17 @@ impl Engine for Fake<'_> {
             .snapshots
             .retain(|other| other.image != snapshot.image);
         Ok(())
+    }
+
+    async fn occupy(&self, _: &str) -> Result<(IpAddr, Vec<IpAddr>), Failure> {
+        let mut world = self.call("occupy").await?;
+        let address = world.lowest_free_address();
+        world.placeholders.insert(address);
+        Ok((address, vec![address]))
+    }
+
+    async fn vacate(&self, address: IpAddr) {
+        self.world.borrow_mut().placeholders.remove(&address);
     }
 
     fn change_files(&self, _: &[&str], _: fleet::files::directory::Event) -> Result<(), Failure> {

@@ -29,6 +29,7 @@ fn volume(version: u32, number: u64) -> Volume {
         "file": "compose.yaml", "local": ["web"], "tools": ["backup"], "has_data": { "web": false, "db": true, "backup": false },
         "peers": [
             { "service": "web", "networks": ["front"], "stand_in": "web-stand-in" },
+            { "service": "bus", "networks": ["front"], "is_direct": true },
             { "service": "db", "networks": ["back", "front"], "stand_in": "db-stand-in" },
             { "service": "vault", "networks": ["back"], "stand_in": "vault-stand-in" },
         ],
@@ -161,5 +162,24 @@ fn running_caller_needs_the_stand_ins_to_which_its_links_lead() {
         };
         projects.listed(containers.iter());
         assert_eq!(Vec::from_iter(projects.facts().absent_stand_ins), expected);
+    }
+}
+
+#[test]
+fn direct_service_counts_while_a_caller_runs() {
+    for (containers, expected) in [
+        (vec![covered("web")], Some(vec![])),
+        (
+            vec![covered("web"), covered("bus")],
+            Some(vec!["bus".to_owned()]),
+        ),
+        (vec![covered("bus")], None),
+    ] {
+        let mut projects = Projects {
+            choices: StoredChoice::latest([&volume(1, 1)]),
+            ..Projects::default()
+        };
+        projects.listed(containers.iter());
+        assert_eq!(projects.facts().direct.remove("shop/bus"), expected);
     }
 }

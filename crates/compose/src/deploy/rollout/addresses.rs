@@ -1,0 +1,112 @@
+//! The addresses that the neighbours of a service may know.
+//!
+//! The engine gives a new container the lowest free address, and accepts no wish in a network without a configured subnet. So
+//! placeholders occupy the free addresses below that of the old container.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    pin::Pin,
+};
+
+use futures_util::future::join_all;
+use host::text::some_of;
+
+use super::task::Task;
+use crate::{
+    Failure,
+    deploy::{
+        effects::{Agent, Engine},
+        release::NAMED_MAX,
+    },
+};
+
+/// Maximum number of placeholders for one step. Each takes a start of a container.
+const PLACEHOLDERS_MAX: usize = 32;
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    /// Runs a task in which the containers of these services make room for others, which are to get their addresses.
+    pub(super) async fn keeping_addresses(
+        &self,
+        services: &[&str],
+        task: Pin<Box<dyn Future<Output = Result<(), Failure>> + '_>>,
+    ) -> Result<(), Failure> {
+        let mut placeholders = Vec::new();
+        for (network, known) in self.known_addresses(services) {
+            self.begin(&self.release.subject(services), "keep its address");
+            self.tolerate(self.occupy_below(&network, &known, &mut placeholders).await);
+        }
+        let outcome = task.await;
+        let ends = placeholders.into_iter().map(|one| self.engine.vacate(one));
+        join_all(ends).await;
+        outcome
+    }
+
+    /// By network. A fixed address needs no help.
+    fn known_addresses(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
+        let changes = self.rollout.changes.borrow();
+        let mut known = BTreeMap::<_, BTreeSet<_>>::new();
+        for name in services {
+            let containers = self.release.containers(name);
+            let is_fixed = |address: &IpAddr| {
+                let mut fixed = containers.clone().flat_map(|old| &old.fixed_addresses);
+                fixed.any(|fixed| fixed == address)
+            };
+            for neighbour in changes.neighbours_of(name) {
+                let Some(network) = &neighbour.bridge else {
+                    continue;
+                };
+                for address in &neighbour.addresses {
+                    if !is_fixed(address) {
+                        known.entry(network.clone()).or_default().insert(*address);
+                    }
+                }
+            }
+        }
+        known
+    }
+
+    async fn occupy_below(
+        &self,
+        network: &str,
+        known: &BTreeSet<IpAddr>,
+        placeholders: &mut Vec<E::Placeholder>,
+    ) -> Result<(), Failure> {
+        let is_below = |address: &IpAddr| {
+            let mut above = known.range(address..);
+            !known.contains(address) && above.any(|above| above.is_ipv4() == address.is_ipv4())
+        };
+        while placeholders.len() < PLACEHOLDERS_MAX {
+            let (placeholder, addresses) = self.engine.occupy(network).await?;
+            if !addresses.iter().any(is_below) {
+                // It may have the very address, if the old container has gone already.
+                self.engine.vacate(placeholder).await;
+                break;
+            }
+            placeholders.push(placeholder);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
+        let Ok(containers) = self.engine.containers(name).await else {
+            return;
+        };
+        let changes = self.rollout.changes.borrow();
+        let is_kept = |address| {
+            containers
+                .iter()
+                .any(|container| container.addresses.contains(address))
+        };
+        let misled = changes
+            .neighbours_of(name)
+            .filter(|neighbour| !neighbour.addresses.iter().all(is_kept));
+        let misled: BTreeSet<_> = misled.map(|neighbour| neighbour.name.as_str()).collect();
+        if !misled.is_empty() && self.release.has_port(name, &changes) {
+            self.warn(&format!(
+                "{name} has a new address; restart {} if that resolves names only once, as nginx does",
+                some_of(misled, NAMED_MAX)
+            ));
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! A container that occupies an address. It ends with its input, so a killed command leaves none behind.
+
+use host::programs::program_output::{complaint, piped};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
+    process::Child,
+    time::timeout,
+};
+
+use crate::{engine::image, programs::process::TIMEOUT, stand_in::PLACEHOLDER_COMMAND};
+
+/// Maximum length of the line with the container's host name, which is its short ID.
+const ID_BYTES_MAX: u64 = 128;
+
+#[derive(Debug)]
+pub struct Placeholder {
+    pub(crate) id: String,
+    /// `docker run`, which passes the input on.
+    client: Child,
+}
+
+impl Placeholder {
+    /// Returns when the container runs.
+    pub(crate) async fn start(network: &str) -> Result<Self, String> {
+        let mut command = piped(&[
+            "docker",
+            "run",
+            "--rm",
+            "--interactive",
+            "--pull=never",
+            "--cap-drop=ALL",
+            "--label=SidecarDiscover=false",
+            "--label=traefik.enable=false",
+            "--network",
+            network,
+            image::NAME,
+            image::PROGRAM,
+            PLACEHOLDER_COMMAND,
+        ]);
+        // The way back after Ctrl-C needs it too.
+        command.process_group(0);
+        let started = async {
+            let mut client = command.spawn()?;
+            let mut line = String::new();
+            if let Some(output) = &mut client.stdout {
+                let mut output = BufReader::new(output.take(ID_BYTES_MAX));
+                output.read_line(&mut line).await?;
+            }
+            let id = line.trim().to_owned();
+            if id.is_empty() {
+                let reason = complaint("docker", &client.wait_with_output().await?);
+                return Err(std::io::Error::other(reason.unwrap_or_default()));
+            }
+            Ok(Self { id, client })
+        };
+        match timeout(TIMEOUT, started).await {
+            Ok(outcome) => outcome.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no container has started within {TIMEOUT:?}")),
+        }
+    }
+
+    /// Returns when the engine has removed the container.
+    pub(crate) async fn end(mut self) {
+        // The wait closes the input. After a failure, the container still ends with that.
+        let _ = timeout(TIMEOUT, self.client.wait()).await;
+    }
+}
