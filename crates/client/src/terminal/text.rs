@@ -22,14 +22,15 @@ pub(crate) fn printable_message(text: &str) -> String {
     escaped(text, MESSAGE_CHARS_MAX)
 }
 
-/// Like [`printable`], for a whole line of a program's log. It keeps its tabs, and loses its colours.
+/// Like [`printable`], for a whole line of a program's log. It keeps its tabs, and loses the sequences that colour or erase text.
 pub(crate) fn printable_log(line: &str) -> String {
     let mut parts = line.split("\u{1b}[");
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let after_numbers =
-            part.trim_start_matches(|char: char| char.is_ascii_digit() || char == ';');
-        plain += after_numbers.strip_prefix('m').unwrap_or(part);
+            part.trim_start_matches(|char: char| char.is_ascii_digit() || ";?".contains(char));
+        let after_sequence = after_numbers.strip_prefix(|char: char| char.is_ascii_alphabetic());
+        plain += after_sequence.unwrap_or(part);
     }
     let columns: Vec<_> = plain
         .split('\t')
@@ -99,6 +100,13 @@ pub(crate) fn short_fingerprints(fingerprints: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_line_loses_its_control_sequences() {
+        // Compose 2.26 begins each line with the first.
+        let line = "\u{1b}[2Kdb-1 | \u{1b}[1;31mfailed\u{1b}[0m\tin 2 s";
+        assert_eq!(printable_log(line), "db-1 | failed\tin 2 s");
+    }
 
     #[test]
     fn control_characters_are_escaped() {
