@@ -240,14 +240,14 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
     for (name, drawback) in &plan.recreated {
         let reason = drawback.as_ref().map(explained);
         if plan.relocates(name) {
-            notes.push(format!("Warning: `up` recreates {name} with another place for its data. The old one is not deleted."));
+            notes.push(format!("Warning: Compose recreates {name} with another place for its data. The old one is not deleted."));
         } else if plan.has_data_here(name) {
             let reason = reason.as_deref().unwrap_or("its settings have changed");
             notes.push(format!(
-                "Warning: `up` recreates {name}, which has data: {reason}. Its volumes stay."
+                "Warning: Compose recreates {name}, which has data: {reason}. Its volumes stay."
             ));
         } else if let Some(reason) = reason {
-            notes.push(format!("`up` recreates {name}: {reason}."));
+            notes.push(format!("Compose recreates {name}: {reason}."));
         }
     }
     for (name, drawback) in &plan.drawbacks {

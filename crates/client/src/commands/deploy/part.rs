@@ -154,7 +154,7 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
     work.warnings.extend(
         choice_report::notes_for_up(&plan)
             .into_iter()
-            .map(|note| Problem::warning("compose", note)),
+            .map(|note| Problem::warning("compose", note.trim_start_matches("Warning: "))),
     );
     answer(&Frame::of(&work))?;
     Ok(Exit::Ok)
