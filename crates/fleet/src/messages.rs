@@ -195,6 +195,8 @@ pub struct Place {
     pub target: String,
     /// An absolute path, or the name of a volume.
     pub source: String,
+    /// For a new volume, as `NAME=VALUE`. Without them, Compose warns that it belongs to a stranger.
+    pub labels: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

@@ -326,6 +326,20 @@ impl Project {
             .is_some_and(Volume::has_driver)
     }
 
+    /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other place.
+    pub(crate) fn labels_of_volume(&self, place: &Place) -> Vec<String> {
+        let mut own = self.volumes.iter().filter(|(_, volume)| !volume.external);
+        let found =
+            own.find(|(_, volume)| volume.name.clone().map(Place::Volume).as_ref() == Some(place));
+        let labels = found.map(|(key, _)| {
+            vec![
+                format!("com.docker.compose.project={}", self.name),
+                format!("com.docker.compose.volume={key}"),
+            ]
+        });
+        labels.unwrap_or_default()
+    }
+
     /// Whether a service may end with success, as one that fills a bucket does.
     pub fn may_end(&self, name: &str) -> bool {
         self.services

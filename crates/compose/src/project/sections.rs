@@ -246,6 +246,7 @@ impl Network {
 pub(crate) struct Volume {
     /// Its name in the engine.
     pub(crate) name: Option<String>,
+    pub(crate) external: bool,
     driver: Option<String>,
     driver_opts: DriverOptions,
 }

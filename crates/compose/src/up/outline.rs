@@ -135,6 +135,7 @@ fn places(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::Place> {
             Place::Volume(name) | Place::Anonymous(name) => name.clone(),
             Place::Path(path) => path.display().to_string(),
         },
+        labels: plan.project.labels_of_volume(place),
     };
     found.into_iter().map(place).collect()
 }

@@ -129,6 +129,7 @@ fn with_database(listed_on: &[usize]) -> Vec<Host> {
             service: "db".into(),
             target: "/data".into(),
             source: "rows".into(),
+            labels: Vec::new(),
         }];
         host.survey.services.push(Service {
             name: "db".into(),

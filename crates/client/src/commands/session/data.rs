@@ -141,7 +141,10 @@ pub(super) fn receive(parts: &mut Parts, place: &Place, inbox: &Inbox) -> Result
         directory.save()?;
     }
     if is_volume(place) {
-        docker(&["volume", "create", "--", &place.source])?;
+        let mut words = vec!["volume", "create"];
+        words.extend(place.labels.iter().flat_map(|label| ["--label", label]));
+        words.extend(["--", &place.source]);
+        docker(&words)?;
     }
     data::receive(&path_of(place)?, inbox)
 }
