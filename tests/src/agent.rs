@@ -373,14 +373,6 @@ impl Agent {
         self.process.pid()
     }
 
-    /// CPU time so far.
-    ///
-    /// # Panics
-    /// When it has ended.
-    pub fn processor_time(&self) -> Duration {
-        self.process.processor_time()
-    }
-
     /// The complete log.
     pub fn log(&self) -> String {
         self.process.log()

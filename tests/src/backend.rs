@@ -1,21 +1,15 @@
 //! A web server with little overhead, so that benches measure the proxy in front of it, and with a graceful shutdown.
 //! It runs in a process of its own, on a host or as the only program of a container.
 //!
-//! One thread, HTTP/1.1 with keep-alive and pipelining. `/large` returns [`LARGE_BYTES`], `/count` the number of requests
-//! so far, `/head` the request's head, and `/after/MS` the server's name after that many milliseconds. `/fail` has
-//! status 500. `/` and all other paths return the name at once. Requests may have a body with a length, which is discarded.
+//! One thread, HTTP/1.1 with keep-alive and pipelining. `/large` returns [`LARGE_BYTES`], `/head` the request's head, and
+//! `/after/MS` the server's name after that many milliseconds. `/fail` has status 500. `/` and all other paths return the name
+//! at once. Requests may have a body with a length, which is discarded.
 //!
 //! After SIGTERM it serves for its linger time as before. Then it stops accepting connections, and ends when the
 //! requests in progress have their responses. It closes idle connections without notice, as most servers do. Clients
 //! with kept connections must expect that.
 
-use std::{
-    io,
-    net::SocketAddr,
-    process::ExitCode,
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, process::ExitCode, time::Duration};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -34,8 +28,6 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Size of a read.
 const READ_BYTES: usize = 16 * 1024;
-
-static REQUESTS: AtomicU64 = AtomicU64::new(0);
 
 /// Entry point of the program. Its arguments are the listen address, the name in its responses, and the linger time
 /// after SIGTERM in milliseconds.
@@ -101,13 +93,9 @@ struct Pages {
 impl Pages {
     fn new(name: &str) -> Self {
         Self {
-            small: Self::text(name),
+            small: Self::response(format!("{name}\n").as_bytes()),
             large: Self::response(&vec![b'x'; LARGE_BYTES]),
         }
-    }
-
-    fn text(line: &str) -> Vec<u8> {
-        Self::response(format!("{line}\n").as_bytes())
     }
 
     fn response(body: &[u8]) -> Vec<u8> {
@@ -150,9 +138,7 @@ async fn serve_connection(
                 return Ok(());
             }
         }
-        let earlier = REQUESTS.fetch_add(1, Ordering::Relaxed);
         let page = match request.page {
-            Page::Count => &Pages::text(&earlier.to_string()),
             Page::Head => &Pages::response(&read[..request.length]),
             Page::Large => &pages.large,
             Page::Failure => &b"HTTP/1.1 500 Failure\r\nContent-Length: 0\r\n\r\n".to_vec(),
@@ -183,7 +169,6 @@ enum Page {
     Small { after: Duration },
     Large,
     Failure,
-    Count,
     Head,
 }
 
@@ -203,8 +188,6 @@ impl Request {
             Page::Large
         } else if path == b"/fail" {
             Page::Failure
-        } else if path == b"/count" {
-            Page::Count
         } else if path == b"/head" {
             Page::Head
         } else {

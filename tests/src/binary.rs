@@ -16,25 +16,26 @@ use crate::{Lab, tools};
 pub fn sidecar() -> PathBuf {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY
-        .get_or_init(|| match std::env::var_os("SIDECAR_BIN") {
-            Some(path) => {
-                let path = PathBuf::from(path);
-                path.canonicalize().unwrap_or_else(|error| {
-                    panic!("SIDECAR_BIN={} is not a program: {error}", path.display())
-                })
-            }
-            None => build(),
-        })
+        .get_or_init(|| named_by("SIDECAR_BIN").unwrap_or_else(build))
         .clone()
 }
 
 /// The programs that a bench compares, each with its name: that under test, and the one in `SIDECAR_BIN_BEFORE`.
 pub fn builds() -> Vec<(&'static str, PathBuf)> {
-    let before = std::env::var_os("SIDECAR_BIN_BEFORE").map(|path| ("before", path.into()));
+    let before = named_by("SIDECAR_BIN_BEFORE").map(|path| ("before", path));
     [("this build", sidecar())]
         .into_iter()
         .chain(before)
         .collect()
+}
+
+/// The absolute path of the program in a variable, since the lab starts programs in other directories.
+fn named_by(variable: &str) -> Option<PathBuf> {
+    let path = PathBuf::from(std::env::var_os(variable)?);
+    let absolute = path
+        .canonicalize()
+        .unwrap_or_else(|error| panic!("{variable}={} is not a program: {error}", path.display()));
+    Some(absolute)
 }
 
 /// Copies a program into the lab's directory without its symbols, which are a large part of a debug build. Returns the

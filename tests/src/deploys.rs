@@ -98,11 +98,6 @@ impl<'lab> Deploys<'lab> {
         Traffic::start(&self.agent.host, at, per_second)
     }
 
-    /// Number of instances that have ended.
-    pub fn ended(&self) -> usize {
-        self.ended
-    }
-
     /// Replaces instances in every way that `round` lists. Begins and ends with two instances.
     ///
     /// # Panics

@@ -106,14 +106,6 @@ impl Process {
         self.child.id()
     }
 
-    /// CPU time so far, in user and kernel mode.
-    ///
-    /// # Panics
-    /// When it has ended.
-    pub fn processor_time(&self) -> Duration {
-        crate::usage::processor(self.pid())
-    }
-
     /// Its complete log, including earlier programs with this title.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()

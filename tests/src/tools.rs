@@ -99,6 +99,7 @@ pub(crate) fn output(command: &[&str]) -> Output {
         .env("PATH", search_path())
         // The program under test would take them for misspelt settings.
         .env_remove("SIDECAR_BIN")
+        .env_remove("SIDECAR_BIN_BEFORE")
         .env_remove("SIDECAR_BIN_WITH_SYMBOLS")
         .stdin(Stdio::null())
         .output()

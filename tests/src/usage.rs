@@ -54,18 +54,11 @@ pub fn memory_kib(pid: u32, key: &str) -> u64 {
     number.unwrap().parse().unwrap()
 }
 
-/// Bytes that a host has received and sent.
-pub fn network_bytes(host: &Host) -> [u64; 2] {
+/// Bytes that a host has sent.
+pub fn sent_bytes(host: &Host) -> u64 {
     let devices = host.output(&["cat", "/proc/net/dev"]);
     let (_, counters) = devices.split_once("eth0:").unwrap();
-    [0, 8].map(|column| {
-        counters
-            .split_whitespace()
-            .nth(column)
-            .unwrap()
-            .parse()
-            .unwrap()
-    })
+    counters.split_whitespace().nth(8).unwrap().parse().unwrap()
 }
 
 /// Number of file descriptors.
@@ -75,10 +68,19 @@ pub fn open_files(pid: u32) -> usize {
 
 /// Pins all threads of a process to one core.
 pub fn pin(pid: u32, core: usize) {
-    let mut cores = CpuSet::new();
-    cores.set(core);
     for task in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
         let number = task.unwrap().file_name().to_string_lossy().parse().unwrap();
-        sched_setaffinity(Pid::from_raw(number), &cores).unwrap();
+        set_core(Pid::from_raw(number), core);
     }
+}
+
+/// Pins the calling thread to one core.
+pub fn pin_thread(core: usize) {
+    set_core(None, core);
+}
+
+fn set_core(thread: Option<Pid>, core: usize) {
+    let mut cores = CpuSet::new();
+    cores.set(core);
+    sched_setaffinity(thread, &cores).unwrap();
 }

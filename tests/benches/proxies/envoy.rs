@@ -66,7 +66,7 @@ pub(crate) fn cluster(name: &str, to: SocketAddr) -> Value {
 }
 
 /// Type URL of an extension.
-pub(crate) fn extension(name: &str) -> String {
+fn extension(name: &str) -> String {
     format!("type.googleapis.com/envoy.extensions.{name}")
 }
 

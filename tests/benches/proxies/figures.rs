@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use blackbox::{Lab, sidecar};
+use blackbox::Lab;
 
 use crate::{
-    counting, idle,
+    idle,
     rounds::{self, CONNECTIONS, Figures, LARGE, LARGE_MB, Rounds, SMALL, medians},
-    sticky,
     ways::{self, Way},
 };
 
@@ -18,12 +17,9 @@ const REDIRECTING: usize = 1;
 
 pub(crate) fn run() {
     let parts = std::env::var("PROXIES_PARTS")
-        .unwrap_or_else(|_| "small,connections,large,memory,sticky,counting".to_owned());
+        .unwrap_or_else(|_| "small,connections,large,memory".to_owned());
     let parts: Vec<&str> = parts.split(',').collect();
-    if parts
-        .iter()
-        .any(|part| !["memory", "sticky", "counting"].contains(part))
-    {
+    if parts.iter().any(|part| *part != "memory") {
         let lab = Lab::alone(&["plain", "redirecting"]);
         // The kernel accounts for the processor time of each group, so all hosts have one.
         for host in lab.hosts() {
@@ -32,7 +28,7 @@ pub(crate) fn run() {
         let hosts = [PLAIN, REDIRECTING];
         let backends = hosts.map(|host| ways::backend(&lab, host));
         let backends = backends.each_ref().map(|backend| backend.pid());
-        let (_agent, builtin) = ways::builtin(&lab, PLAIN, &sidecar());
+        let (_agent, builtin) = ways::builtin(&lab, PLAIN);
         let (_haproxy, haproxy) = ways::haproxy(&lab, PLAIN);
         let envoy = ways::envoy(&lab, PLAIN);
         let (_programs, sockets) = ways::sockets(&lab, REDIRECTING);
@@ -40,7 +36,7 @@ pub(crate) fn run() {
         ways.extend(builtin);
         ways.extend(haproxy);
         ways.extend(envoy.iter().map(|(_, way)| way.clone()));
-        let rounds = Rounds::new(&lab, &backends, "PROXIES");
+        let rounds = Rounds::new(&lab, &backends);
         if parts.contains(&"small") {
             small(&rounds, &ways);
         }
@@ -54,36 +50,22 @@ pub(crate) fn run() {
     if parts.contains(&"memory") {
         idle::run();
     }
-    if parts.contains(&"sticky") {
-        sticky::run();
-    }
-    if parts.contains(&"counting") {
-        counting::run();
-    }
 }
 
 fn small(rounds: &Rounds<'_>, ways: &[Way]) {
-    let ways: Vec<Way> = ways
-        .iter()
-        .filter(|way| way.name != "haproxy splice")
-        .cloned()
-        .collect();
-    let taken = rounds.run(&ways, SMALL);
+    let taken = rounds.run(ways, SMALL);
     let all = medians(&taken);
     println!("\n{}:\n", SMALL.title);
-    println!(
-        "| way | requests/s | p50 | p99 | requests/CPU s of proxy | of client, proxy and backend |"
-    );
-    println!("|---|---|---|---|---|---|");
+    println!("| way | requests/s | p99 | requests/CPU s of proxy | of client, proxy and backend |");
+    println!("|---|---|---|---|---|");
     for (way, figures) in ways.iter().zip(&all) {
         let proxy = figures
             .proxy
             .map_or_else(|| "–".to_owned(), |seconds| format!("{:.0}", 1.0 / seconds));
         println!(
-            "| {} | {:.0} | {:.2} ms | {:.2} ms | {proxy} | {:.0} |",
+            "| {} | {:.0} | {:.2} ms | {proxy} | {:.0} |",
             way.name,
             figures.per_second,
-            figures.p50 * 1e3,
             figures.p99 * 1e3,
             1.0 / figures.everybody,
         );
@@ -94,15 +76,15 @@ fn small(rounds: &Rounds<'_>, ways: &[Way]) {
         .zip(all.into_iter().zip(&taken))
         .collect();
     println!("\nRatios of the medians; in brackets the least and the largest of a round.\n");
-    println!("| ratio | requests/s | requests/CPU s of proxy | of all | p99 | wanted |");
-    println!("|---|---|---|---|---|---|");
-    for (one, other, wanted) in [
-        ("kernel sockets", "direct", 0.97),
-        ("kernel sockets", "haproxy tcp", 1.5),
-        ("builtin tcp", "haproxy tcp", 1.0),
-        ("builtin http", "haproxy http", 1.0),
-        ("builtin http", "envoy http", 2.5),
-        ("builtin http near", "builtin http", 1.0),
+    println!("| ratio | requests/s | requests/CPU s of proxy | of all | p99 |");
+    println!("|---|---|---|---|---|");
+    for (one, other) in [
+        ("kernel sockets", "direct"),
+        ("builtin tcp", "direct"),
+        ("haproxy tcp", "direct"),
+        ("builtin tcp", "haproxy tcp"),
+        ("builtin http", "haproxy http"),
+        ("builtin http", "envoy http"),
     ] {
         let Some(((a, a_rounds), (b, b_rounds))) = all.get(one).zip(all.get(other)) else {
             continue;
@@ -112,7 +94,7 @@ fn small(rounds: &Rounds<'_>, ways: &[Way]) {
         let each: Vec<f64> = rounds.filter_map(|(a, b)| ratio(a, b)).collect();
         let proxy = rounds::with_spread(ratio(a, b), &each, 2);
         println!(
-            "| {one} : {other} | {:.2} | {proxy} | {:.2} | {:.2} | ≥ {wanted} |",
+            "| {one} : {other} | {:.2} | {proxy} | {:.2} | {:.2} |",
             a.per_second / b.per_second,
             b.everybody / a.everybody,
             a.p99 / b.p99,
@@ -124,7 +106,7 @@ fn small(rounds: &Rounds<'_>, ways: &[Way]) {
 fn connections(rounds: &Rounds<'_>, ways: &[Way]) {
     let ways: Vec<Way> = ways
         .iter()
-        .filter(|way| !way.name.contains("http") && way.name != "haproxy splice")
+        .filter(|way| !way.name.contains("http"))
         .cloned()
         .collect();
     let taken = rounds.run(&ways, CONNECTIONS);
@@ -160,10 +142,9 @@ fn large(rounds: &Rounds<'_>, ways: &[Way]) {
         );
     }
     let all: BTreeMap<&str, Figures> = ways.iter().map(|way| way.name).zip(all).collect();
-    println!("\n| ratio | MB/s | MB/CPU s of proxy | wanted |\n|---|---|---|---|");
+    println!("\n| ratio | MB/s | MB/CPU s of proxy |\n|---|---|---|");
     for (one, other) in [
         ("builtin tcp", "haproxy tcp"),
-        ("builtin tcp", "haproxy splice"),
         ("builtin http", "haproxy http"),
         ("builtin http", "envoy http"),
     ] {
@@ -172,7 +153,7 @@ fn large(rounds: &Rounds<'_>, ways: &[Way]) {
         };
         let proxy = b.proxy.unwrap_or_default() / a.proxy.unwrap_or_default();
         println!(
-            "| {one} : {other} | {:.2} | {proxy:.2} | ≥ 1 |",
+            "| {one} : {other} | {:.2} | {proxy:.2} |",
             a.per_second / b.per_second
         );
     }

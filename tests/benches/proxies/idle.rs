@@ -1,8 +1,8 @@
 //! Memory of a proxy with idle client connections.
 
 use std::{
-    io::{self, Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
+    io,
+    net::TcpStream,
     time::{Duration, Instant},
 };
 
@@ -21,35 +21,28 @@ const QUIET: Duration = Duration::from_secs(8);
 const SETTLED: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// State of the clients before they fall idle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Clients {
-    Connected,
-    Served,
-}
-
 pub(crate) fn run() {
     let connections = connections();
-    println!("\nResident memory with {connections} idle connections, each line a fresh process:\n");
-    println!("| proxy | clients | before | with them | for each | {QUIET:?} later | for each |");
-    println!("|---|---|---|---|---|---|---|");
-    for clients in [Clients::Connected, Clients::Served] {
-        for mode in [0, 1] {
-            with_lab(|lab| {
-                let (_agent, ways) = ways::builtin(lab, 0, &blackbox::sidecar());
-                measure(lab.host(0), &ways[mode], clients, connections);
-            });
-            with_lab(|lab| {
-                let (_process, ways) = ways::haproxy(lab, 0);
-                measure(lab.host(0), &ways[mode], clients, connections);
-            });
-        }
+    println!(
+        "\nResident memory with {connections} connections that have sent nothing, each line a fresh process:\n"
+    );
+    println!("| proxy | before | with them | for each | {QUIET:?} later | for each |");
+    println!("|---|---|---|---|---|---|");
+    for mode in [0, 1] {
         with_lab(|lab| {
-            if let Some((_process, way)) = ways::envoy(lab, 0) {
-                measure(lab.host(0), &way, clients, connections);
-            }
+            let (_agent, ways) = ways::builtin(lab, 0);
+            measure(lab.host(0), &ways[mode], connections);
+        });
+        with_lab(|lab| {
+            let (_process, ways) = ways::haproxy(lab, 0);
+            measure(lab.host(0), &ways[mode], connections);
         });
     }
+    with_lab(|lab| {
+        if let Some((_process, way)) = ways::envoy(lab, 0) {
+            measure(lab.host(0), &way, connections);
+        }
+    });
 }
 
 fn with_lab(act: impl FnOnce(&Lab)) {
@@ -84,12 +77,12 @@ fn connections() -> usize {
     usize::try_from(possible.min(WANTED)).unwrap()
 }
 
-fn measure(host: &Host, way: &Way, clients: Clients, count: usize) {
-    let proxy = way.proxies[0];
+fn measure(host: &Host, way: &Way, count: usize) {
+    let proxy = way.proxy.unwrap();
     let before = usage::resident_kib(proxy);
     let files = usage::open_files(proxy);
     let streams: io::Result<Vec<TcpStream>> =
-        host.within(|| (0..count).map(|_| connect(way.at, clients)).collect());
+        host.within(|| (0..count).map(|_| TcpStream::connect(way.at)).collect());
     let streams = streams.unwrap();
     // A few of the connections that were open before may be closed by now.
     let all_there = || usage::open_files(proxy) + FORMER_FILES >= files + count;
@@ -98,32 +91,11 @@ fn measure(host: &Host, way: &Way, clients: Clients, count: usize) {
     let later = usage::resident_kib(proxy);
     let each = |memory: u64| memory.saturating_sub(before) as f64 / streams.len() as f64;
     println!(
-        "| {} | {} | {before} KiB | {after} KiB | {:.2} KiB | {later} KiB | {:.2} KiB |",
+        "| {} | {before} KiB | {after} KiB | {:.2} KiB | {later} KiB | {:.2} KiB |",
         way.name,
-        match clients {
-            Clients::Connected => "sent nothing",
-            Clients::Served => "had one answer",
-        },
         each(after),
         each(later),
     );
-}
-
-fn connect(to: SocketAddr, clients: Clients) -> io::Result<TcpStream> {
-    let mut stream = TcpStream::connect(to)?;
-    if clients == Clients::Served {
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: it\r\n\r\n")?;
-        let mut response = Vec::new();
-        // Read to the end of the body, which is six bytes long.
-        while !response.ends_with(b"hello\n") {
-            let mut piece = [0; 1024];
-            let count = stream.read(&mut piece)?;
-            assert_ne!(count, 0, "truncated response");
-            response.extend_from_slice(&piece[..count]);
-        }
-    }
-    Ok(stream)
 }
 
 /// Resident memory once all connections are open and it no longer grows.

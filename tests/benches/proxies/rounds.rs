@@ -1,11 +1,6 @@
 //! Interleaved measurements of data paths.
 
-use std::{
-    net::SocketAddr,
-    path::Path,
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use blackbox::{Lab, usage};
 
@@ -15,23 +10,20 @@ pub(crate) const SMALL: Load = Load {
     title: "A body of 6 bytes over 64 connections, keep-alive",
     path: "/",
     connections: 64,
-    header: None,
+    closes: false,
 };
 pub(crate) const CONNECTIONS: Load = Load {
     title: "A connection for each request, 64 at a time",
-    header: Some("Connection: close"),
+    closes: true,
     ..SMALL
 };
 pub(crate) const LARGE: Load = Load {
     title: "Bodies of 1 MiB over 16 connections",
     path: "/large",
     connections: 16,
-    header: None,
+    closes: false,
 };
 pub(crate) const LARGE_MB: f64 = blackbox::backend::LARGE_BYTES as f64 / 1e6;
-
-/// See [`Rounds::without_start`].
-const START: Duration = Duration::from_secs(1);
 
 /// Requests of the client.
 #[derive(Debug, Clone, Copy)]
@@ -39,18 +31,18 @@ pub(crate) struct Load {
     pub(crate) title: &'static str,
     pub(crate) path: &'static str,
     pub(crate) connections: u32,
-    pub(crate) header: Option<&'static str>,
+    /// Whether each request has a connection of its own.
+    pub(crate) closes: bool,
 }
 
 /// Figures of one data path in one round, and later their medians.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Figures {
     pub(crate) per_second: f64,
-    pub(crate) p50: f64,
     pub(crate) p99: f64,
-    /// CPU seconds per request of the proxies, if they have processes.
+    /// CPU seconds per request of the proxy, if it is a process.
     pub(crate) proxy: Option<f64>,
-    /// CPU seconds per request of client, proxies and backend together.
+    /// CPU seconds per request of client, proxy and backend together.
     pub(crate) everybody: f64,
 }
 
@@ -63,7 +55,6 @@ impl Figures {
         };
         Self {
             per_second: middle(&|round| round.per_second),
-            p50: middle(&|round| round.p50),
             p99: middle(&|round| round.p99),
             proxy: of[0]
                 .proxy
@@ -81,50 +72,29 @@ pub(crate) struct Rounds<'lab> {
     backends: &'lab [u32],
     count: usize,
     seconds: u64,
-    /// Address of the backend, if the start of each measurement is left out.
-    counter: Option<SocketAddr>,
-    /// Lua script of the client, which replaces the path and the header of a load.
-    script: Option<&'lab Path>,
 }
 
 impl<'lab> Rounds<'lab> {
-    /// Reads the variables `<prefix>_ROUNDS` and `<prefix>_SECONDS`.
-    pub(crate) fn new(lab: &'lab Lab, backends: &'lab [u32], prefix: &str) -> Self {
-        let variable = |name: &str| std::env::var(format!("{prefix}_{name}"));
+    pub(crate) fn new(lab: &'lab Lab, backends: &'lab [u32]) -> Self {
+        let variable = |name: &str| std::env::var(format!("PROXIES_{name}"));
         Self {
             lab,
             backends,
             count: variable("ROUNDS").map_or(5, |number| number.parse().unwrap()),
             seconds: variable("SECONDS").map_or(4, |number| number.parse().unwrap()),
-            counter: None,
-            script: None,
         }
-    }
-
-    /// Leaves the start of each measurement out of the rate and the proxies' CPU time. The client opens its connections
-    /// anew each time, and their TLS handshakes would count against proxies that need one for each. The backend at this
-    /// address counts the remaining requests.
-    pub(crate) fn without_start(self, backend: SocketAddr) -> Self {
-        let counter = Some(backend);
-        Self { counter, ..self }
-    }
-
-    /// Takes the requests from a Lua script.
-    pub(crate) fn with_script(self, script: &'lab Path) -> Self {
-        let script = Some(script);
-        Self { script, ..self }
     }
 
     /// Returns the figures of each round for each data path. The paths take turns.
     pub(crate) fn run(&self, ways: &[Way], load: Load) -> Vec<Vec<Figures>> {
-        if load.header == CONNECTIONS.header {
+        if load.closes {
             // Otherwise closed connections would occupy all ports for a minute.
             for host in self.lab.hosts() {
                 host.output(&["sysctl", "-w", "net.ipv4.tcp_max_tw_buckets=64"]);
             }
         }
-        // Warm-up: fills caches and grows buffers. A measurement without its start needs none.
-        for way in ways.iter().filter(|_| self.counter.is_none()) {
+        // Warm-up: fills caches and grows buffers.
+        for way in ways {
             self.measure(way, load, 1);
         }
         let mut taken = vec![Vec::new(); ways.len()];
@@ -140,49 +110,22 @@ impl<'lab> Rounds<'lab> {
 
     fn measure(&self, way: &Way, load: Load, seconds: u64) -> Figures {
         let host = self.lab.host(way.host);
-        let proxies = || -> Duration { way.proxies.iter().copied().map(usage::processor).sum() };
+        let of_proxy = || way.proxy.map_or(Duration::ZERO, usage::processor);
         let others = || usage::ended_children() + usage::processor(self.backends[way.host]);
-        let client = |seconds| match self.script {
-            Some(script) => wrk::run_script(host, way.at, script, load.connections, seconds),
-            None => wrk::run_with(
-                host,
-                way.at,
-                load.path,
-                load.connections,
-                seconds,
-                load.header,
-            ),
-        };
-        let (mut proxies_before, others_before) = (proxies(), others());
-        let (report, requests, per_second);
-        if let Some(backend) = self.counter {
-            let count = || -> f64 {
-                host.get(backend, "/count")
-                    .unwrap()
-                    .body
-                    .trim()
-                    .parse()
-                    .unwrap()
-            };
-            (report, requests, per_second) = thread::scope(|scope| {
-                let client = scope.spawn(|| client(START.as_secs() + seconds));
-                thread::sleep(START);
-                let (counted, start) = (count(), Instant::now());
-                proxies_before = proxies();
-                let report = client.join().unwrap();
-                let (elapsed, requests) = (start.elapsed(), count() - counted);
-                (report, requests, requests / elapsed.as_secs_f64())
-            });
-        } else {
-            report = client(seconds);
-            (requests, per_second) = (report.requests, report.per_second);
-        }
-        let proxy = (proxies() - proxies_before).as_secs_f64() / requests;
+        let (proxy_before, others_before) = (of_proxy(), others());
+        let report = wrk::run(
+            host,
+            way.at,
+            load.path,
+            load.connections,
+            seconds,
+            load.closes,
+        );
+        let proxy = (of_proxy() - proxy_before).as_secs_f64() / report.requests;
         Figures {
-            per_second,
-            p50: report.p50.as_secs_f64(),
+            per_second: report.per_second,
             p99: report.p99.as_secs_f64(),
-            proxy: (!way.proxies.is_empty()).then_some(proxy),
+            proxy: way.proxy.map(|_| proxy),
             everybody: proxy + (others() - others_before).as_secs_f64() / report.requests,
         }
     }

@@ -2,22 +2,19 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    path::Path,
     time::Duration,
 };
 
-use blackbox::{Agent, AgentBuilder, Host, Lab, PROXY_IP, Process, eventually, usage};
-use serde_json::Value;
+use blackbox::{
+    Agent, AgentBuilder, Host, Lab, PROXY_IP, Process, eventually, haproxy_target, usage,
+};
 
 use crate::envoy;
 
-pub(crate) const BACKEND: &str = env!("CARGO_BIN_EXE_lab-backend");
-pub(crate) const BACKEND_PORT: u16 = 8300;
+const BACKEND: &str = env!("CARGO_BIN_EXE_lab-backend");
+const BACKEND_PORT: u16 = 8300;
 const TCP: u16 = 9001;
 const HTTP: u16 = 9002;
-const SPLICE: u16 = 9003;
-/// ServicePort of a service whose clients prefer the instance on their own host to one elsewhere.
-const NEAR: u16 = 9004;
 /// Five letters. The line feed makes six bytes.
 const BODY: &str = "hello";
 const STARTED: Duration = Duration::from_secs(20);
@@ -31,8 +28,8 @@ pub(crate) struct Way {
     /// Host of the lab on which the client runs.
     pub(crate) host: usize,
     pub(crate) at: SocketAddr,
-    /// PIDs of the proxies. The kernel and the backend's own port have none.
-    pub(crate) proxies: Vec<u32>,
+    /// PID of the proxy. The kernel and the backend's own port have none.
+    pub(crate) proxy: Option<u32>,
 }
 
 /// Starts the web server on a host.
@@ -48,37 +45,17 @@ pub(crate) fn direct(lab: &Lab, host: usize) -> Way {
         name: "direct",
         host,
         at: (lab.host(host).ip, BACKEND_PORT).into(),
-        proxies: Vec::new(),
+        proxy: None,
     }
 }
 
-pub(crate) fn serves(host: &Host, at: SocketAddr) {
+fn serves(host: &Host, at: SocketAddr) {
     eventually(&format!("{at} answers"), STARTED, || {
         let response = host.get(at, "/").map_err(|error| error.to_string())?;
         (response.body.trim_end() == BODY)
             .then_some(())
             .ok_or(response.body)
     });
-}
-
-/// Entry of a static file for the backend.
-pub(crate) fn target(name: &str, mode: &str, service_port: u16) -> Value {
-    blackbox::haproxy_target(name, mode, BACKEND_PORT, service_port)
-}
-
-fn targets() -> Vec<Value> {
-    let near = |hostname: Option<&str>| {
-        let mut target = target("near", "http", NEAR);
-        target["Service"]["Locality"] = "host".into();
-        target["Service"]["Hostname"] = hostname.into();
-        target
-    };
-    vec![
-        target("tcp", "tcp", TCP),
-        target("http", "http", HTTP),
-        near(None),
-        near(Some("elsewhere")),
-    ]
 }
 
 /// Socket load balancing: the kernel replaces the address when a client connects.
@@ -97,7 +74,7 @@ pub(crate) fn sockets(lab: &Lab, host: usize) -> (Agent, Way) {
         name: "kernel sockets",
         host,
         at,
-        proxies: Vec::new(),
+        proxy: None,
     };
     (agent, way)
 }
@@ -107,28 +84,31 @@ fn builder<'lab>(lab: &'lab Lab, host: usize, plane: &str) -> AgentBuilder<'lab>
         .without("SIDECAR_SEEDS")
         .env("SIDECAR_PROXY", plane)
         .env("SIDECAR_PROXY_THREADS", "1")
-        .services(&targets())
+        .services(&[
+            haproxy_target("tcp", "tcp", BACKEND_PORT, TCP),
+            haproxy_target("http", "http", BACKEND_PORT, HTTP),
+        ])
 }
 
-/// The built-in proxy in modes tcp and http, and in mode http with a preference for near instances.
-pub(crate) fn builtin(lab: &Lab, host: usize, program: &Path) -> (Agent, [Way; 3]) {
-    let agent = builder(lab, host, "builtin").program(program).start();
-    let at = [TCP, HTTP, NEAR].map(|port| SocketAddr::from((PROXY_IP, port)));
+/// The built-in proxy in modes tcp and http.
+pub(crate) fn builtin(lab: &Lab, host: usize) -> (Agent, [Way; 2]) {
+    let agent = builder(lab, host, "builtin").start();
+    let at = [TCP, HTTP].map(|port| SocketAddr::from((PROXY_IP, port)));
     at.iter().for_each(|at| serves(lab.host(host), *at));
     let worker = worker(lab.host(host));
     usage::pin(worker, 0);
-    let names = ["builtin tcp", "builtin http", "builtin http near"];
+    let names = ["builtin tcp", "builtin http"];
     let way = |number: usize| Way {
         name: names[number],
         host,
         at: at[number],
-        proxies: vec![worker],
+        proxy: Some(worker),
     };
-    (agent, [0, 1, 2].map(way))
+    (agent, [0, 1].map(way))
 }
 
 /// PID of the built-in proxy of a host.
-pub(crate) fn worker(host: &Host) -> u32 {
+fn worker(host: &Host) -> u32 {
     let workers = host.processes("proxy-worker");
     let [worker] = workers[..] else {
         panic!("one process of the proxy, not {workers:?}");
@@ -136,28 +116,24 @@ pub(crate) fn worker(host: &Host) -> u32 {
     u32::try_from(worker).unwrap()
 }
 
-/// HAProxy in modes tcp, http, and tcp with splicing, which is off by default.
-pub(crate) fn haproxy(lab: &Lab, host: usize) -> (Process, [Way; 3]) {
-    let ways = [
-        ("haproxy tcp", "tcp", TCP, ""),
-        ("haproxy http", "http", HTTP, ""),
-        ("haproxy splice", "tcp", SPLICE, "  option splice-auto\n"),
-    ];
+/// HAProxy in modes tcp and http.
+pub(crate) fn haproxy(lab: &Lab, host: usize) -> (Process, [Way; 2]) {
+    let ways = [("haproxy tcp", "tcp", TCP), ("haproxy http", "http", HTTP)];
     let mut config = format!(
-        "global\n  nbthread 1\n  maxconn {HAPROXY_CONNECTIONS}\n  maxpipes 64\n\
+        "global\n  nbthread 1\n  maxconn {HAPROXY_CONNECTIONS}\n\
          defaults\n  timeout connect 5s\n  timeout client 5m\n  timeout server 5m\n  \
          maxconn {HAPROXY_CONNECTIONS}\n"
     );
-    for (_, mode, port, options) in ways {
+    for (_, mode, port) in ways {
         config += &format!(
-            "listen {mode}-{port}\n  mode {mode}\n  bind 127.0.0.1:{port}\n{options}  \
+            "listen {mode}-{port}\n  mode {mode}\n  bind 127.0.0.1:{port}\n  \
              server it {}:{BACKEND_PORT}\n",
             lab.host(host).ip
         );
     }
     let file = lab.write("haproxy.cfg", &config).display().to_string();
     let process = lab.program(host, "haproxy", &["haproxy", "-db", "-f", &file]);
-    let ways = ways.map(|(name, _, port, _)| started(lab, host, name, port, &process));
+    let ways = ways.map(|(name, _, port)| started(lab, host, name, port, &process));
     (process, ways)
 }
 
@@ -182,6 +158,6 @@ fn started(lab: &Lab, host: usize, name: &'static str, port: u16, process: &Proc
         name,
         host,
         at,
-        proxies: vec![process.pid()],
+        proxy: Some(process.pid()),
     }
 }

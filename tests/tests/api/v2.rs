@@ -119,7 +119,6 @@ fn stalled_clients_delay_no_other_client() {
     let stall = |path| agent.host.stalled(agent.api_address(), path).unwrap();
     let _stalled = Vec::from_iter(paths.into_iter().cycle().take(1200).map(stall));
     let mut stream = subscribe(agent);
-    // The benches measure the latency.
     let mut times = [(); 300].map(|()| response_time(agent, "/api/v2/services"));
     times.sort_unstable();
     assert!(times[297] < Duration::from_secs(1), "{times:?}");

@@ -1,11 +1,10 @@
 //! Deploys under load: clients of a host do not notice when instances are replaced, scaled or stopped.
-//! `cargo bench -p blackbox --bench deploys` is the long version.
 
 use std::path::Path;
 
 use blackbox::{AgentBuilder, Deploys, Engine, Haproxy, Lab, Round};
 
-/// Request rate. The bench sends more.
+/// Request rate.
 const PER_SECOND: u32 = 100;
 const PLANNED: Round = Round {
     stop_first: 1,

@@ -1,4 +1,4 @@
-//! Containers that start and end, observed from another host. The bench `convergence` measures the latency of each
+//! Containers that start and end, observed from another host. The bench `headline` measures the latency of each
 //! change.
 
 use std::{thread, time::Duration};

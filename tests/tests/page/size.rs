@@ -1,4 +1,4 @@
-//! Loading of the page, and a cluster with many services. The bench `page` measures times.
+//! Loading of the page, and a cluster with many services.
 
 use serde_json::json;
 

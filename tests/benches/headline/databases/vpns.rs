@@ -9,14 +9,14 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PEERS: [(usize, usize); 2] = [(1, 2), (2, 1)];
 
 #[derive(Debug)]
-pub(crate) struct Vpn {
-    pub(crate) name: &'static str,
+pub(super) struct Vpn {
+    pub(super) name: &'static str,
     /// The first three parts of its addresses.
-    pub(crate) network: &'static str,
+    pub(super) network: &'static str,
     _processes: Vec<Process>,
 }
 
-pub(crate) fn start(lab: &Lab) -> Vec<Vpn> {
+pub(super) fn start(lab: &Lab) -> Vec<Vpn> {
     let mut vpns = vec![nebula(lab), wireguard_go(lab)];
     match kernel_wireguard(lab) {
         Ok(vpn) => vpns.push(vpn),
