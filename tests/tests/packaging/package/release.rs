@@ -1,5 +1,5 @@
-//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler, cargo-deny and `tests/scripts/platforms`; all packing
-//! is real.
+//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler, cargo-deny and the scripts `platforms` and
+//! `headline`; all packing is real.
 
 use std::{fs, path::Path, process::Command};
 
@@ -26,7 +26,11 @@ cat > bin/rustc <<END
 END
 printf '#!/bin/sh\n! grep -qsx -- "$2" %s/denied\n' "$PWD" > bin/cargo-deny
 printf '#!/bin/sh\n! grep -sx "platform fails" %s/denied\n' "$PWD" > sources/tests/scripts/platforms
-chmod +x bin/* sources/tests/scripts/platforms
+cat > sources/tests/scripts/headline <<END
+#!/bin/sh
+grep -s '^left out: ' $PWD/denied || echo "figures of \$("\$SIDECAR_BIN")"
+END
+chmod +x bin/* sources/tests/scripts/*
 cd sources
 git init --quiet
 git config core.compression 0
@@ -77,16 +81,20 @@ fn release_has_all_files_of_each_available_architecture() {
     refuses("platform fails");
     run("echo advisories > denied");
     refuses("set ADVISORIES=no");
+    run("echo left out: the figures need root >> denied");
     let output = release("ADVISORIES=no REBUILD=no").expect("a release for this machine");
     for note in ["rustup target add", "ADVISORIES=no", "REBUILD=no"] {
         assert!(output.contains(note), "{output}");
     }
+    let is_listed = output.ends_with("left out: the figures need root\n");
+    assert!(is_listed, "{output}");
     let first = run("cat sources/dist/SHA256SUMS");
     assert_eq!(first.lines().count(), 4, "{first}");
 
     run("rm denied; mkdir library/aarch64-unknown-linux-gnu library/x86_64-unknown-linux-gnu");
     let output = release("").expect("a complete release");
     assert!(!output.contains("left out"), "{output}");
+    assert!(output.contains("figures of sidecar 1.2.3"), "{output}");
     let is_reproduced = first.lines().all(|line| output.contains(line));
     assert!(is_reproduced, "{first}\n{output}");
     for (processor, architecture) in [("x86_64", "amd64"), ("aarch64", "arm64")] {
