@@ -24,6 +24,6 @@ pub use self::{
     client::{DockerClient, EventStream, Filter, ping_engine},
     endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     error::{EngineError, within},
-    signal::is_stop_signal,
+    signal::{KILL, is_stop_signal},
     types::*,
 };

@@ -3,7 +3,8 @@
 const INT: u8 = 2;
 const QUIT: u8 = 3;
 const ABRT: u8 = 6;
-const KILL: u8 = 9;
+/// The signal that ends a program at once.
+pub const KILL: u8 = 9;
 const TERM: u8 = 15;
 /// The first real-time signal that libraries leave to programs.
 const RTMIN: u8 = 34;

@@ -22,8 +22,8 @@ use std::{
 };
 
 use docker::{
-    Container, DockerClient, EngineError, EngineEvent, EventAction, Listing, Network, Unreadable,
-    is_stop_signal, short_id,
+    Container, DockerClient, EngineError, EngineEvent, EventAction, KILL, Listing, Network,
+    Unreadable, is_stop_signal, short_id,
 };
 use problem::Reporter;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -397,7 +397,7 @@ impl DockerWatcher {
         self.running_since(id).await > at
     }
 
-    /// Holds a container back on a signal that ends it, before it has ended.
+    /// Holds a container back on a signal that ends it, before it has ended. A killed one is withdrawn.
     async fn handle_signal(
         &mut self,
         id: &str,
@@ -417,6 +417,14 @@ impl DockerWatcher {
                 .entry(id)
                 .set_stopping(now + stop::default_grace());
             self.hold_back(short).await?;
+        }
+        // It cannot serve even as the last instance, and the engine takes tens of milliseconds to report its end.
+        if signal == KILL {
+            self.tracked
+                .entry(id)
+                .set_killed(now + stop::default_grace());
+            self.delete(short).await?;
+            return self.refresh_users(id).await;
         }
         // Only an inspection shows the container's own stop signal and grace period. It takes time, so the common
         // signals have taken effect before it.

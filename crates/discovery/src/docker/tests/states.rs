@@ -24,6 +24,20 @@ async fn stop_signal_marks_the_instance_as_leaving() {
     session.expect("apply aaaaaaaaaaaa web [40000]").await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn killed_container_is_withdrawn_before_its_end() {
+    let mut session = Session::of_web().await;
+    session.send(&[&kill(9, A)]).await;
+    session.expect(WEB_LEAVING).await;
+    session.expect("delete aaaaaaaaaaaa").await;
+    // A large program takes seconds to end, and is listed meanwhile.
+    session.source.silence(Duration::from_secs(5)).await;
+    assert_eq!(session.relist().await, [""; 0]);
+    // Its end is no crash, and it can start again.
+    session.send(&[&failure(137, A), &event("start", A)]).await;
+    session.expect("apply aaaaaaaaaaaa web [32768]").await;
+}
+
 #[tokio::test]
 async fn other_signals_count_only_as_the_configured_stop_signal() {
     let mut graceful = container(B, "db", 32769);

@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use super::{
     super::{labels, project},
     DockerWatcher, SessionEnd,
-    tracked::EventOverride,
 };
 use crate::{Crash, Instance, SourceEvent};
 
@@ -157,7 +156,9 @@ impl DockerWatcher {
     }
 
     pub(super) fn is_stopping(&self, id: &str) -> bool {
-        self.tracked.event_override(id, Instant::now()) == Some(EventOverride::Stopping)
+        self.tracked
+            .get(id)
+            .is_some_and(|tracked| tracked.is_stopping(Instant::now()))
     }
 
     pub(super) fn is_stopped(&self, id: &str) -> bool {

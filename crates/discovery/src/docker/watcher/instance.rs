@@ -37,7 +37,9 @@ impl DockerWatcher {
                 resumed = container.resumed();
                 &resumed
             }
-            Some(EventOverride::Ended) => return self.known_crash(id).cloned(),
+            Some(EventOverride::Killed | EventOverride::Ended) => {
+                return self.known_crash(id).cloned();
+            }
             _ if container.is_restarting() => return self.find_crash(container).await,
             _ => container,
         };

@@ -93,7 +93,7 @@ impl DockerWatcher {
             let event_override = self.tracked.event_override(&owner.id, Instant::now());
             if matches!(
                 event_override,
-                Some(EventOverride::Stopping | EventOverride::Ended)
+                Some(EventOverride::Stopping | EventOverride::Killed | EventOverride::Ended)
             ) {
                 return Some(NetworkFault::Ending(owner.display_name().to_owned()));
             }

@@ -78,6 +78,8 @@ pub(super) enum EventOverride {
     Resumed,
     /// It has received a signal to end, and finishes its work.
     Stopping,
+    /// It has received `KILL`, and does no more work.
+    Killed,
 }
 
 /// Last result of the engine's check of a container.
@@ -184,7 +186,7 @@ impl Tracked {
 
     /// Ends a run, as an event has reported now.
     pub(super) fn ended(&mut self, now: Instant) {
-        self.is_stopped |= self.event_override(now) == Some(EventOverride::Stopping);
+        self.is_stopped |= self.is_stopping(now);
         self.event_override = Some((EventOverride::Ended, now + SETTLED_AFTER));
         self.health = KnownHealth::Unknown;
         self.connected_at = None;
@@ -197,7 +199,7 @@ impl Tracked {
         let in_effect = self.event_override(now);
         let Listed::Running { has_health } = listed else {
             *self = Self {
-                is_stopped: self.is_stopped || in_effect == Some(EventOverride::Stopping),
+                is_stopped: self.is_stopped || self.is_stopping(now),
                 // It may be about to start.
                 connected_at: self.connected_at,
                 ..Self::default()
@@ -215,7 +217,7 @@ impl Tracked {
         let (expired, _) = self.event_override.take_if(|(_, until)| *until <= now)?;
         match expired {
             EventOverride::Ended => Some(Contradiction::StillListed),
-            EventOverride::Stopping => Some(Contradiction::Survived),
+            EventOverride::Stopping | EventOverride::Killed => Some(Contradiction::Survived),
             EventOverride::Paused | EventOverride::Resumed => None,
         }
     }
@@ -223,7 +225,7 @@ impl Tracked {
     /// Records that the container was paused or resumed now.
     pub(super) fn set_paused(&mut self, is_paused: bool, now: Instant) {
         // A container that is to end stays in that state, paused or not, until it has ended or its time is over.
-        if self.event_override(now) == Some(EventOverride::Stopping) {
+        if self.is_stopping(now) {
             return;
         }
         let state = match is_paused {
@@ -236,6 +238,19 @@ impl Tracked {
     /// Records that the container has received a signal to end, and has time until then.
     pub(super) fn set_stopping(&mut self, until: Instant) {
         self.event_override = Some((EventOverride::Stopping, until));
+    }
+
+    /// Records that the container has received `KILL`. Listings may show it as running until then.
+    pub(super) fn set_killed(&mut self, until: Instant) {
+        self.event_override = Some((EventOverride::Killed, until));
+    }
+
+    /// Whether it has received a signal to end, and its time is not over.
+    pub(super) fn is_stopping(&self, now: Instant) -> bool {
+        matches!(
+            self.event_override(now),
+            Some(EventOverride::Stopping | EventOverride::Killed)
+        )
     }
 
     /// Time at which the state from an event expires.
