@@ -129,8 +129,19 @@ impl EnvoyPlane {
             hosts.want(&self.composer.hostnames());
             self.composer.set_hosts(Arc::new(hosts.addresses()));
         }
-        self.server.publish(routes, self.composer.resources());
+        self.server.status.counted(|kind| self.composer.count(kind));
         self.published = Some((routes, Instant::now()));
+        self.offer(routes);
+    }
+
+    /// Gives the resources to the server. The first Envoy starts their encoding.
+    fn offer(&mut self, routes: u64) {
+        if self.server.status.has_streams() {
+            self.composer.start_encoding();
+        }
+        if let Some(resources) = self.composer.resources() {
+            self.server.publish(routes, resources);
+        }
     }
 }
 
@@ -182,7 +193,7 @@ impl Plane for EnvoyPlane {
     async fn event(&mut self) -> NextCheck {
         let lookup = OptionFuture::from(self.hosts.as_mut().map(HostResolver::next));
         tokio::select! {
-            () = self.server.status.progress.notified() => {}
+            () = self.server.status.progress.notified() => self.offer(self.published?.0),
             Some(()) = lookup => self.publish(self.published?.0),
         }
         None

@@ -12,6 +12,8 @@
 //!
 //! A resource is encoded only when its inputs change, and all streams share it. Its version is a hash
 //! of its bytes, so the same content has the same version on every host and after every restart.
+//!
+//! Most hosts never see an Envoy. So resources are only counted until one connects.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -185,6 +187,26 @@ impl Resources {
     }
 }
 
+/// The resources that a service has at a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct Outline {
+    has_cluster: bool,
+    has_grpc: bool,
+    /// Mode of its listener, if it has one.
+    listener: Option<ProxyMode>,
+}
+
+impl Outline {
+    fn count(self, kind: Kind) -> usize {
+        match kind {
+            Kind::Cluster | Kind::Endpoints => {
+                usize::from(self.has_cluster) + usize::from(self.has_grpc)
+            }
+            Kind::Listener => usize::from(self.listener.is_some()),
+        }
+    }
+}
+
 /// Builds resources from routes. A change rebuilds only the affected ones.
 #[derive(Debug)]
 pub struct Composer {
@@ -196,7 +218,12 @@ pub struct Composer {
     service_settings: Arc<SettingsByService>,
     /// Addresses of hosts, in hostname mode.
     hosts: Arc<HashMap<String, IpAddr>>,
-    resources: Resources,
+    /// Those of all services that have a resource.
+    outlines: HashMap<ServiceKey, Outline>,
+    /// Their sums, by type.
+    counts: [usize; 3],
+    /// `None` until [`Self::start_encoding`].
+    resources: Option<Resources>,
 }
 
 impl Composer {
@@ -209,7 +236,9 @@ impl Composer {
             draining: Draining::default(),
             service_settings: Arc::default(),
             hosts: Arc::default(),
-            resources: Resources::default(),
+            outlines: HashMap::new(),
+            counts: [0; 3],
+            resources: None,
         }
     }
 
@@ -222,9 +251,22 @@ impl Composer {
         }
     }
 
-    /// Returns the current resources.
-    pub fn resources(&self) -> &Resources {
-        &self.resources
+    /// Encodes all resources, and from now on each change. A further call has no effect.
+    pub fn start_encoding(&mut self) {
+        if self.resources.is_none() {
+            self.resources = Some(Resources::default());
+            self.compose(self.all_keys());
+        }
+    }
+
+    /// Returns the current resources, if they are encoded.
+    pub fn resources(&self) -> Option<&Resources> {
+        self.resources.as_ref()
+    }
+
+    /// Returns the number of resources of a type, encoded or not.
+    pub fn count(&self, kind: Kind) -> usize {
+        self.counts[kind.index()]
     }
 
     /// Applies newer routes and a snapshot that is at least as new. Returns whether resources have
@@ -285,18 +327,35 @@ impl Composer {
     }
 
     fn compose(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
-        let changes: Vec<_> = keys.iter().flat_map(|key| self.of_service(key)).collect();
-        self.resources.apply(changes)
+        let mut changes = Vec::new();
+        for key in keys {
+            let (outline, endpoints) = self.outline(&key);
+            if self.resources.is_some() {
+                changes.extend(self.encode(&key, outline, &endpoints));
+            }
+            self.record(key, outline);
+        }
+        let resources = self.resources.as_mut();
+        resources.is_some_and(|resources| resources.apply(changes))
     }
 
-    /// Builds the resources of a service at a port. Resources that it does not have are `None`.
-    fn of_service(&self, key: &ServiceKey) -> [(Kind, Arc<str>, Option<Resource>); 5] {
+    /// Replaces the outline of a service at a port, and corrects the counts.
+    fn record(&mut self, key: ServiceKey, outline: Outline) {
+        let before = self.outlines.remove(&key).unwrap_or_default();
+        for kind in Kind::ALL {
+            self.counts[kind.index()] += outline.count(kind);
+            self.counts[kind.index()] -= before.count(kind);
+        }
+        if outline.has_cluster {
+            self.outlines.insert(key, outline);
+        }
+    }
+
+    /// Decides which resources a service has at a port. Returns them with its endpoints.
+    fn outline(&self, key: &ServiceKey) -> (Outline, BTreeMap<SocketAddr, EndpointShare>) {
         let (port, service) = key;
-        let name: Arc<str> = format!("{service}:{port}").into();
-        let grpc_name = grpc_cluster_of(&name);
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
-        let service_settings = self.service_settings.of(service);
         let builtin_route = route.filter(|route| self.needs_builtin(route));
         let own_route = route.filter(|_| builtin_route.is_none());
         let endpoints = match builtin_route {
@@ -307,7 +366,7 @@ impl Composer {
         // Without a route, the clusters stay for the connections of the earlier listener.
         let has_grpc = has_cluster
             && route.map_or_else(
-                || self.resources.get(Kind::Cluster, &grpc_name).is_some(),
+                || self.outlines.get(key).is_some_and(|before| before.has_grpc),
                 |route| route.mode != ProxyMode::Tcp,
             );
         // Without an available endpoint, Envoy answers requests with 503, and connections are refused.
@@ -315,30 +374,45 @@ impl Composer {
             has_cluster
                 && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.drains))
         };
-        let listener = own_route
-            .map(|route| route.mode)
-            .filter(has_listener)
-            .map(|mode| {
-                let address = SocketAddr::new(self.bind, *port);
-                let [current, former] = [ListenerForm::Current, ListenerForm::Former].map(|form| {
-                    encode::listener(form, &name, service, address, mode, &service_settings)
-                });
-                Resource::new(&name, current).with_former(former)
+        let outline = Outline {
+            has_cluster,
+            has_grpc,
+            listener: own_route.map(|route| route.mode).filter(has_listener),
+        };
+        (outline, endpoints)
+    }
+
+    /// Encodes the resources of a service at a port. Resources that it does not have are `None`.
+    fn encode(
+        &self,
+        (port, service): &ServiceKey,
+        outline: Outline,
+        endpoints: &BTreeMap<SocketAddr, EndpointShare>,
+    ) -> [(Kind, Arc<str>, Option<Resource>); 5] {
+        let name: Arc<str> = format!("{service}:{port}").into();
+        let grpc_name = grpc_cluster_of(&name);
+        let service_settings = self.service_settings.of(service);
+        let listener = outline.listener.map(|mode| {
+            let address = SocketAddr::new(self.bind, *port);
+            let [current, former] = [ListenerForm::Current, ListenerForm::Former].map(|form| {
+                encode::listener(form, &name, service, address, mode, &service_settings)
             });
+            Resource::new(&name, current).with_former(former)
+        });
         let resource = |kind, name: &Arc<str>, encoded: Option<Vec<u8>>| {
             let resource = encoded.map(|encoded| Resource::new(name, encoded));
             (kind, name.clone(), resource)
         };
         let upstream = |name: &Arc<str>, exists: bool, is_grpc| {
             let cluster = exists.then(|| encode::cluster(name, is_grpc, &service_settings));
-            let assignment = exists.then(|| encode::assignment(name, &endpoints));
+            let assignment = exists.then(|| encode::assignment(name, endpoints));
             [
                 resource(Kind::Cluster, name, cluster),
                 resource(Kind::Endpoints, name, assignment),
             ]
         };
-        let [cluster, assignment] = upstream(&name, has_cluster, false);
-        let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, has_grpc, true);
+        let [cluster, assignment] = upstream(&name, outline.has_cluster, false);
+        let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, outline.has_grpc, true);
         let listener = (Kind::Listener, name, listener);
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }

@@ -106,12 +106,21 @@ impl SharedStatus {
         content.status.trouble = at.err();
     }
 
+    /// Reports that routing has begun, and the number of resources of each type.
+    pub(super) fn counted(&self, count: impl Fn(Kind) -> usize) {
+        let status = &mut self.lock().status;
+        status.routing = true;
+        status.resources = by_kind(count);
+    }
+
+    /// Whether an Envoy is connected.
+    pub(super) fn has_streams(&self) -> bool {
+        !self.lock().streams.is_empty()
+    }
+
     /// Reports the newest routes, and the resources that follow from them. Returns whether the resources are new.
     pub(super) fn serves(&self, routes: u64, resources: &Resources) -> bool {
-        let mut content = self.lock();
-        content.status.routing = true;
-        content.status.resources = by_kind(|kind| resources.count(kind));
-        let before = content.newest.replace((routes, resources.number));
+        let before = self.lock().newest.replace((routes, resources.number));
         before.is_none_or(|(_, number)| number != resources.number)
     }
 

@@ -73,13 +73,14 @@ fn follow(composer: &mut Composer, services: &[Service]) -> bool {
 
 fn composed(services: &[Service]) -> Composer {
     let mut composer = Composer::new(BIND);
+    composer.start_encoding();
     follow(&mut composer, services);
     composer
 }
 
 fn decoded<T: Message + Name + Default>(composer: &Composer, kind: Kind, name: &str) -> T {
     assert_eq!(kind.type_url(), T::type_url());
-    let resource = composer.resources().get(kind, name).expect(name);
+    let resource = composer.resources().unwrap().get(kind, name).expect(name);
     whole_form(&resource.encoded)
 }
 
@@ -144,11 +145,15 @@ fn action(route: &route::Route) -> &RouteAction {
 
 /// Numbers of clusters, endpoint sets and listeners.
 fn counts(composer: &Composer) -> [usize; 3] {
-    Kind::ALL.map(|kind| composer.resources().count(kind))
+    Kind::ALL.map(|kind| composer.resources().unwrap().count(kind))
 }
 
 fn changes<'a>(composer: &'a Composer, before: &Resources) -> BTreeSet<(Kind, &'a str)> {
-    let changed = composer.resources().changed_since(before.number).unwrap();
+    let changed = composer
+        .resources()
+        .unwrap()
+        .changed_since(before.number)
+        .unwrap();
     changed.map(|(kind, name)| (*kind, &**name)).collect()
 }
 
@@ -235,9 +240,13 @@ fn draining_instances_and_their_listener_are_kept() {
         ("10.0.0.2:80".to_owned(), HealthStatus::Draining, None),
     ];
     assert_eq!(endpoints(&composer, "web:80"), expected);
-    let listener = composer.resources().get(Kind::Listener, "web:80").cloned();
+    let listener = composer
+        .resources()
+        .unwrap()
+        .get(Kind::Listener, "web:80")
+        .cloned();
     assert!(follow(&mut composer, &[web(1), web(2)].map(draining)));
-    let kept = composer.resources().get(Kind::Listener, "web:80");
+    let kept = composer.resources().unwrap().get(Kind::Listener, "web:80");
     assert_eq!(kept, listener.as_ref(), "it answers 503");
     let endpoints = endpoints(&composer, "web:80");
     assert_eq!(
@@ -286,13 +295,13 @@ fn clusters_stay_without_a_route_while_instances_drain() {
 #[test]
 fn change_rebuilds_its_own_resources_only() {
     let mut composer = composed(&[web(1), db()]);
-    let before = composer.resources().clone();
+    let before = composer.resources().unwrap().clone();
     assert!(!follow(&mut composer, &[web(1), db()]), "nothing changed");
 
     assert!(follow(&mut composer, &[web(1), db(), web(2)]));
     let expected = ["web:80", "web:80:grpc"].map(|name| (Kind::Endpoints, name));
     assert_eq!(changes(&composer, &before), expected.into());
-    let after = composer.resources();
+    let after = composer.resources().unwrap();
     for kind in Kind::ALL {
         let [old, new] = [&before, after].map(|resources| resources.get(kind, "db:81").unwrap());
         assert!(Arc::ptr_eq(old, new));
@@ -303,7 +312,7 @@ fn change_rebuilds_its_own_resources_only() {
 #[test]
 fn versions_are_hashes_of_contents() {
     let version = |composer: &Composer| {
-        let resource = composer.resources().get(Kind::Endpoints, "web:80");
+        let resource = composer.resources().unwrap().get(Kind::Endpoints, "web:80");
         resource.unwrap().version.clone()
     };
     let (one, mut two) = (composed(&[web(1), web(2)]), composed(&[web(2)]));
@@ -331,6 +340,7 @@ fn host_names_of_the_reserve_are_resolved() {
     route.reserve = std::mem::take(&mut route.endpoints);
     routes.by_port.insert(80, route.into());
     let mut composer = Composer::new(BIND);
+    composer.start_encoding();
     composer.follow(&Arc::new(routes), &snapshot);
     assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
     let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
@@ -340,7 +350,7 @@ fn host_names_of_the_reserve_are_resolved() {
 #[test]
 fn settings_change_the_resources_of_their_service() {
     let mut composer = composed(&[web(1), db()]);
-    let before = composer.resources().clone();
+    let before = composer.resources().unwrap().clone();
     let service_settings = SettingsByService::parse(
         r#"{"web": {"connect_timeout": "2s", "request_timeout": "30s", "max_connections": 7,
             "max_requests_per_connection": 100, "outlier_detection": {"consecutive_5xx": 3}}}"#,
@@ -393,7 +403,7 @@ fn http_options(composer: &Composer, cluster: &str) -> Option<HttpProtocolOption
 #[test]
 fn grpc_requests_have_a_cluster_with_http2() {
     let composer = composed(&[web(1), db()]);
-    let clusters = composer.resources().all(Kind::Cluster);
+    let clusters = composer.resources().unwrap().all(Kind::Cluster);
     let clusters: Vec<_> = clusters.map(|cluster| &*cluster.name).collect();
     assert_eq!(clusters, ["db:81", "web:80", "web:80:grpc"]);
     assert_eq!(http_options(&composer, "web:80"), None, "HTTP/1.1");
@@ -436,7 +446,7 @@ fn names_lead_to_ports_and_listeners() {
 fn instance_at_the_listener_address_is_left_out() {
     let own = instance("1", "loop", "tcp", "192.168.168.168:80", 80);
     let composer = composed(std::slice::from_ref(&own));
-    assert_eq!(composer.resources().count(Kind::Listener), 0);
+    assert_eq!(composer.resources().unwrap().count(Kind::Listener), 0);
     let composer = composed(&[own, instance("2", "loop", "tcp", "10.0.0.1:80", 80)]);
     assert_eq!(endpoints(&composer, "loop:80").len(), 1);
 }
@@ -459,9 +469,15 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
     ] {
         let services = [web(1), draining(web(2)), db()];
         let mut composer = Composer::new(bind).with_fallback(true);
+        composer.start_encoding();
         follow(&mut composer, &services);
-        let cluster =
-            |composer: &Composer| composer.resources().get(Kind::Cluster, "web:80").cloned();
+        let cluster = |composer: &Composer| {
+            composer
+                .resources()
+                .unwrap()
+                .get(Kind::Cluster, "web:80")
+                .cloned()
+        };
         let before = cluster(&composer);
         let snapshot = snapshot(&services);
         let mut routes = Routes::of(&snapshot);
@@ -473,8 +489,11 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
             routes.by_port.insert(port, Arc::new(route));
         }
         composer.follow(&Arc::new(routes), &snapshot);
-        assert_eq!(composer.resources().count(Kind::Listener), 0);
-        assert_eq!(composer.resources().get(Kind::Cluster, "db:81"), None);
+        assert_eq!(composer.resources().unwrap().count(Kind::Listener), 0);
+        assert_eq!(
+            composer.resources().unwrap().get(Kind::Cluster, "db:81"),
+            None
+        );
         assert_eq!(cluster(&composer), expected.and(before));
         if let Some(address) = expected {
             let relay = [(address.to_owned(), HealthStatus::Unknown, None)];
@@ -489,11 +508,43 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
 fn listeners_are_encoded_as_in_the_releases() {
     let composer = composed(&[web(1), db()]);
     let versions = |name| {
-        let listener = composer.resources().get(Kind::Listener, name).unwrap();
+        let listener = composer
+            .resources()
+            .unwrap()
+            .get(Kind::Listener, name)
+            .unwrap();
         let former = listener.former.as_ref().unwrap_or(listener);
         [&*former.version, &*listener.version]
     };
     // Of 0.3.0 and 0.4.0.
     assert_eq!(versions("web:80"), ["2272dd0b75f1eb5b", "8b419ba421ac17aa"]);
     assert_eq!(versions("db:81"), ["619606933300b6bc"; 2]);
+}
+
+#[test]
+fn late_encoding_changes_neither_counts_nor_resources() {
+    let steps = [
+        vec![web(1), web(2), db()],
+        // The clusters for gRPC stay only because there was a route before.
+        vec![draining(web(1)), draining(db())],
+        vec![db()],
+        vec![],
+    ];
+    let encoded = |composer: &Composer| {
+        let resources = composer.resources().unwrap();
+        Kind::ALL.map(|kind| Vec::from_iter(resources.all(kind).cloned()))
+    };
+    for count in 1..=steps.len() {
+        let (mut early, mut late) = (composed(&[]), Composer::new(BIND));
+        for services in &steps[..count] {
+            follow(&mut early, services);
+            follow(&mut late, services);
+        }
+        assert!(late.resources().is_none());
+        let expected = encoded(&early);
+        let counts = Kind::ALL.map(|kind| late.count(kind));
+        assert_eq!(counts, expected.each_ref().map(Vec::len), "{count}");
+        late.start_encoding();
+        assert_eq!(encoded(&late), expected, "{count}");
+    }
 }

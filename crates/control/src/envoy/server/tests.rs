@@ -6,10 +6,14 @@ use envoy_types::pb::envoy::service::discovery::v3::aggregated_discovery_service
 use tonic::transport::Channel;
 
 use super::{
-    super::{EnvoyStatus, subscription::tests::apply},
+    super::{EnvoyPlane, EnvoyStatus, Settings, subscription::tests::apply},
     *,
 };
-use proxy::test_data::{eventually, soon};
+use proxy::{
+    plane::Plane as _,
+    test_data::{self, eventually, soon},
+};
+use routes::View;
 
 struct Server {
     server: XdsServer,
@@ -116,6 +120,38 @@ fn request(kind: Kind, node: &str) -> DeltaDiscoveryRequest {
 fn names(response: &DeltaDiscoveryResponse) -> BTreeSet<&str> {
     let resources = response.resources.iter();
     resources.map(|resource| resource.name.as_str()).collect()
+}
+
+#[tokio::test]
+async fn first_envoy_gets_the_resources_that_were_only_counted() {
+    let mut plane = EnvoyPlane::new(Settings {
+        node: "here".to_owned(),
+        port: 0,
+        bind: [127, 0, 0, 1].into(),
+        hostnames: None,
+        settings_file: None,
+        is_needed: false,
+    });
+    plane.server = Server::start().await.server;
+    let web = test_data::service("far", "1", "web", &[(80, 8080)]);
+    let catalog = Arc::new(test_data::snapshot([web]));
+    let view = View {
+        routes: Arc::new(routes::Routes::of(&catalog)),
+        catalog,
+        ..View::empty("", "")
+    };
+    plane.apply(&Arc::new(view)).await;
+    let status = plane.server.status.current();
+    assert!(status.routing && plane.composer.resources().is_none());
+    assert_eq!(status.resources["listener"], 1);
+
+    let endpoint = Channel::from_shared(format!("http://{}", plane.server.address));
+    let channel = endpoint.unwrap().connect().await.unwrap();
+    let mut client = Client::open(channel, "late").await.unwrap();
+    soon("the news of the stream", plane.event()).await;
+    let clusters = client.next().await.resources;
+    assert_eq!(clusters.len(), status.resources["cluster"]);
+    assert_eq!(clusters[0].name, "web:80");
 }
 
 #[tokio::test]
