@@ -228,7 +228,9 @@ impl StateDirectory {
     /// Creates the directory if it is missing. If it is not writable, that is a problem if it `is_required`; otherwise
     /// the agent runs without it. Blocks.
     pub fn open(path: &Path, is_required: bool) -> Self {
-        let failure = fs::create_dir_all(path).and_then(|()| probe(path)).err();
+        let failure = fs::create_dir_all(path)
+            .and_then(|()| probe(path, b""))
+            .err();
         if let Some(error) = failure.as_ref().filter(|_| !is_required) {
             info!(
                 directory = %path.display(), %error,
@@ -298,6 +300,15 @@ impl StateDirectory {
         }
     }
 
+    /// Whether all files are saved, and the disk takes another. Blocks.
+    pub fn can_save(&self) -> bool {
+        let Some(shared) = &self.0 else { return false };
+        let mut pending = lock(&shared.pending);
+        shared.flush(&mut pending);
+        // A full disk may still take an empty file.
+        pending.contents.is_empty() && probe(&shared.path, b"test").is_ok()
+    }
+
     /// Replaces a file. Returns whether the content is on disk now. Blocks.
     pub fn save(&self, file: StateFile, content: Vec<u8>) -> bool {
         let content = Zeroizing::new(content);
@@ -364,7 +375,7 @@ impl Shared {
     fn flush(&self, pending: &mut Pending) {
         let mut failure = None;
         if pending.contents.is_empty() {
-            failure = probe(&self.path).err();
+            failure = probe(&self.path, b"").err();
         }
         pending.contents.retain(|file, content| {
             let backup = pending.backups.get(file).map(String::as_str);
@@ -390,9 +401,12 @@ impl Shared {
     }
 }
 
-fn probe(directory: &Path) -> io::Result<()> {
+/// Writes a file with this content, and removes it.
+fn probe(directory: &Path, content: &[u8]) -> io::Result<()> {
     let probe = directory.join(PROBE_FILE);
-    File::create(&probe).and_then(|_| fs::remove_file(&probe))
+    let written = fs::write(&probe, content);
+    let removed = fs::remove_file(&probe);
+    written.and(removed)
 }
 
 fn unwritable(directory: &Path, kind: ErrorKind) -> Problem {
@@ -460,6 +474,23 @@ mod tests {
             assert!(!directory.save(file(kind), "new".into()));
             assert_eq!(directory.load(file(kind), text).as_deref(), left);
         }
+    }
+
+    #[test]
+    fn directory_can_save_only_while_no_write_fails() {
+        assert!(!StateDirectory::default().can_save());
+        let path = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(path.path(), true);
+        assert!(directory.can_save());
+        assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
+        let obstacle = path.path().join("file.new");
+        fs::create_dir(&obstacle).unwrap();
+        directory.save(file(Kind::Plain), "one".into());
+        assert!(!directory.can_save());
+        fs::remove_dir(obstacle).unwrap();
+        assert!(directory.can_save());
+        fs::remove_dir_all(&path).unwrap();
+        assert!(!directory.can_save());
     }
 
     #[test]

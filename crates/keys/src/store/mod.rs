@@ -355,13 +355,7 @@ impl KeyStore {
 
     /// Whether the state directory is writable. Blocks.
     pub(crate) fn can_save(&self) -> bool {
-        // It writes what the file has: a host that waits for its keys may still need the roster of its last cluster.
-        let saved = lock(&self.saved);
-        let current = self.trust();
-        state_files::save_roster(
-            &self.directory,
-            saved.roster.as_ref().unwrap_or(&current.roster),
-        )
+        self.directory.can_save()
     }
 
     /// Writes all that has changed. Blocks.
