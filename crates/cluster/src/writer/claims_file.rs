@@ -3,7 +3,7 @@
 //! The records in the cluster show which claims wait, but they are lost when all agents restart together, and they do not show
 //! whether an instance was ever healthy.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use catalog::PortClaim;
 use host::{
@@ -13,7 +13,7 @@ use host::{
 };
 use routes::LocalClaimState;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 const FILE: StateFile = StateFile {
@@ -25,6 +25,10 @@ const FILE: StateFile = StateFile {
     kind: Kind::Current,
     loss: "only the cluster remembers which services own their ports",
 };
+
+/// Pause after a write, for each claim in the file. So a burst of changes takes a small part of a processor with any number
+/// of claims, and a host with a hundred of them waits for 10 ms.
+const PAUSE_PER_CLAIM: Duration = Duration::from_micros(100);
 
 /// The local states to store.
 pub type StoredClaims = BTreeMap<PortClaim, LocalClaimState>;
@@ -51,7 +55,7 @@ pub fn load(directory: &StateDirectory) -> StoredClaims {
         .collect_map()
 }
 
-/// Stores each change until `shutdown`.
+/// Stores the newest states until `shutdown`, and the last ones then.
 pub async fn keep(
     directory: StateDirectory,
     mut claims_rx: watch::Receiver<StoredClaims>,
@@ -59,7 +63,9 @@ pub async fn keep(
 ) {
     while changed(&mut claims_rx, &shutdown).await {
         let local_claims = claims_rx.borrow_and_update().clone();
+        let pause = PAUSE_PER_CLAIM.mul_f64(local_claims.len() as f64);
         directory.save_json(FILE, &document(local_claims)).await;
+        shutdown.run_until_cancelled(sleep(pause)).await;
     }
 }
 
@@ -89,6 +95,35 @@ mod tests {
         fs::write(path.path().join(FILE.name), content).unwrap();
         let loaded = document(load(&directory));
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_wait_for_the_pause_or_the_shutdown() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(path.path(), true);
+        let claim = |port| PortClaim {
+            protocol: catalog::Protocol::Udp,
+            port,
+            service: "dns".to_owned(),
+            mode: None,
+        };
+        let claims = |count| {
+            let states = (1..=count).map(|port| (claim(port), LocalClaimState::Holding));
+            StoredClaims::from_iter(states)
+        };
+        let (claims_tx, claims_rx) = watch::channel(StoredClaims::new());
+        let shutdown = CancellationToken::new();
+        let keeper = tokio::spawn(keep(directory.clone(), claims_rx, shutdown.clone()));
+        // The paused clock stands still during a write.
+        let step = PAUSE_PER_CLAIM * 600;
+        for (count, stored) in [(1000, 1000), (1001, 1001), (1002, 1001)] {
+            claims_tx.send_replace(claims(count));
+            sleep(step).await;
+            assert_eq!(load(&directory).len(), stored);
+        }
+        shutdown.cancel();
+        keeper.await.unwrap();
+        assert_eq!(load(&directory), claims(1002));
     }
 
     #[test]
