@@ -56,7 +56,8 @@ pub(super) async fn serve(
             let response = if announced > BODY_BYTES_MAX {
                 RequestHandler::too_large(announced, BODY_BYTES_MAX)
             } else {
-                handler.handle(&head).await
+                // hyper keeps the room for this future as long as the connection, and a stream lasts for days.
+                Box::pin(handler.handle(&head)).await
             };
             if response.extensions().get::<StreamingResponse>().is_some() {
                 host::lock(permit).take();

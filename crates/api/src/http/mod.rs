@@ -304,7 +304,8 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
         host::task::spawn_in(&mut connections, async move {
             let stream: Box<dyn Stream> = match tls {
                 None => Box::new(stream),
-                Some(tls) => match tls.accept(stream).await {
+                // Without the box, each connection would keep the room for a handshake until its end.
+                Some(tls) => match Box::pin(tls.accept(stream)).await {
                     Some(encrypted) => Box::new(encrypted),
                     None => return,
                 },
