@@ -100,6 +100,12 @@ impl Agent {
         self.get("/api/v2/admissions").await?.read()
     }
 
+    /// Returns the reason why the agent does not have the keys of its cluster.
+    pub(crate) async fn exclusion(&self) -> Result<Option<String>, Failure> {
+        let admissions: Admissions = self.get("/api/v2/admissions?lists=false").await?.read()?;
+        Ok(admissions.exclusion)
+    }
+
     pub(crate) async fn hosts(&self) -> Result<Hosts, Failure> {
         self.hosts_document().await?.read()
     }

@@ -12,15 +12,26 @@ use crate::{
     schema::{Admissions, AdmittedHost, Expulsion, Guest, GuestState, Invitation, InvitationState},
 };
 
-pub(super) fn document(api: &Api) -> Admissions {
-    let commands = api.commands();
-    let Some(keys) = commands.ok().and_then(|member| member.keys.as_ref()) else {
-        return Admissions {
-            exclusion: commands.err().map(str::to_owned),
-            ..Admissions::default()
-        };
+/// Returns the document with empty lists.
+pub(super) fn without_lists(api: &Api) -> Admissions {
+    let exclusion = match api.commands() {
+        Ok(member) => {
+            let keys = member.keys.as_ref();
+            keys.and_then(|keys| Some(keys.require_membership().err()?.to_string()))
+        }
+        Err(refusal) => Some(refusal.to_owned()),
     };
-    let (trust, exclusion) = (keys.trust(), keys.require_membership().err());
+    Admissions {
+        exclusion,
+        ..Admissions::default()
+    }
+}
+
+pub(super) fn document(api: &Api) -> Admissions {
+    let Some(keys) = api.commands().ok().and_then(|member| member.keys.as_ref()) else {
+        return without_lists(api);
+    };
+    let trust = keys.trust();
     let expulsions = trust.roster.expulsions.values().map(|expulsion| Expulsion {
         name: expulsion.host.clone(),
         fingerprints: expulsion
@@ -35,7 +46,7 @@ pub(super) fn document(api: &Api) -> Admissions {
         invitations: trust.roster.invitations.values().map(invitation).collect(),
         expulsions: expulsions.collect(),
         guests: trust.roster.guests.iter().map(guest).collect(),
-        exclusion: exclusion.map(|reason| reason.to_string()),
+        ..without_lists(api)
     };
     admissions
         .invitations

@@ -161,7 +161,14 @@ impl RequestHandler {
                 &inventories::collect(&self.api, &project).await,
             ))),
             V2Endpoint::Engine => Ok(uncached_json(encode(&inventories::engine(&self.api).await))),
-            V2Endpoint::Admissions => Ok(uncached_json(encode(&admissions::document(&self.api)))),
+            V2Endpoint::Admissions => {
+                // Other parameters have always been ignored.
+                let document = match head.uri.query() {
+                    Some("lists=false") => admissions::without_lists(&self.api),
+                    _ => admissions::document(&self.api),
+                };
+                Ok(uncached_json(encode(&document)))
+            }
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.
             V2Endpoint::Local => {

@@ -130,7 +130,7 @@ impl KeyAgent {
         let config = settings.config(&environment());
         let config = config.map_err(|_| Failure::no(unknown))?;
         // Older agents lack this document.
-        let admissions = agent.admissions().await.unwrap_or_default();
+        let exclusion = agent.exclusion().await.unwrap_or_default();
         let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_cached_key(|host| !host.own);
@@ -141,7 +141,7 @@ impl KeyAgent {
             settings,
             config,
             hosts,
-            exclusion: admissions.exclusion,
+            exclusion,
             process,
             command: command.to_owned(),
         })

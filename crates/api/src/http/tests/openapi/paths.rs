@@ -155,6 +155,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
+            .text("query", "lists", "`false` leaves the lists empty, for a client that needs only `exclusion`.")
             .json(200, "The lists", types.subschema_for::<Admissions>()),
         Operation::new("POST /api/v2/host/join", "join", &["commands"])
             .summary("Take the join line in a file of the state directory; for `sidecar join` and `invite`")
