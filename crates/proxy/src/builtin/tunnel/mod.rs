@@ -3,7 +3,7 @@
 //! A connection carries one stream at a time and then waits for the next one, so a new client needs no handshake. With
 //! a connection of its own, a stream has the kernel's flow control and its detection of dead hosts, and a lost packet delays
 //! no other. Streams of HTTP/2 would share a connection. That saves processor time while many small requests to one host are
-//! in flight, and is slower for large bodies: see the bench `tunnels`.
+//! in flight, and is slower for large bodies.
 //!
 //! A stream begins with the client's [`Request`] and the server's [`Verdict`]. So the client learns of a refusal before it
 //! sends data, and can try another endpoint.
