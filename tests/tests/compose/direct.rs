@@ -75,6 +75,10 @@ fn local_callers_are_seen_with_their_address_and_keep_that_of_the_service() {
             "shop/bus does not run on this host",
         )
     });
+    assert_says(
+        &one.types("V=second sidecar deploy --watch 0s"),
+        &["bus has been down, and may have a new address; restart shop-web-1"],
+    );
     one.types("sidecar deploy web --watch 0s --remove-orphans");
     assert_says(&call(&one, "bus"), &["other"]);
 }

@@ -51,6 +51,8 @@ pub(crate) struct Neighbour {
     pub(crate) bridge: Option<String>,
     /// Those of the service in the shared network.
     pub(crate) addresses: Vec<IpAddr>,
+    /// Whether the service has been down, so that the neighbour may know other addresses.
+    pub(crate) was_down: bool,
 }
 
 impl Changes {

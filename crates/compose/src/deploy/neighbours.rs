@@ -4,14 +4,15 @@
 use discovery::docker::{compose::SERVICE, project::STAND_IN};
 use docker::{Description, DockerClient, EngineError, Filter};
 
-use super::{changes::Neighbour, release::Release};
+use super::{changes::Neighbour, record::Record, release::Release};
 
 pub(super) async fn find(
     docker: &DockerClient,
     release: &Release<'_>,
+    record: &Record,
 ) -> Result<Vec<Neighbour>, EngineError> {
     let mut neighbours = Vec::new();
-    for network in release.project.networks.values() {
+    for (key, network) in &release.project.networks {
         let described = match docker.network(&network.name).await {
             Err(EngineError::NotFound { .. }) => continue,
             described => described?,
@@ -29,7 +30,10 @@ pub(super) async fn find(
                 .copied()
                 .filter(|address| in_network.contains(address))
                 .collect();
-            if addresses.is_empty() {
+            let was_down = release.is_direct(service)
+                && release.service(service).networks.contains_key(key)
+                && has_been_down(release, record, service);
+            if addresses.is_empty() && !was_down {
                 continue;
             }
             let callers = others
@@ -40,10 +44,20 @@ pub(super) async fn find(
                 service: service.to_owned(),
                 bridge: bridge.cloned(),
                 addresses: addresses.clone(),
+                was_down,
             }));
         }
     }
     Ok(neighbours)
+}
+
+/// A container gives up its address whenever it stops.
+fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool {
+    let mut containers = release.containers(service).peekable();
+    match containers.peek() {
+        Some(_) => containers.any(|container| !container.is_up() || container.restarts > 0),
+        None => record.ports.contains_key(service),
+    }
 }
 
 fn may_keep_address(release: &Release<'_>, container: &Description, service: &str) -> bool {

@@ -29,9 +29,10 @@ pub async fn changes(
             changes.listeners.insert(container.id.clone(), listeners);
         }
     }
-    if !changes.outdated.is_empty() {
+    let has_direct = release.services().any(|name| release.is_direct(name));
+    if !changes.outdated.is_empty() || has_direct {
         changes.memory = memory::measure(containers);
-        let found = neighbours::find(docker, release).await;
+        let found = neighbours::find(docker, release, &changes.record).await;
         changes.neighbours =
             found.map_err(|error| engine_failure("cannot inspect the networks", &error))?;
     }

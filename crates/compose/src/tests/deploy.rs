@@ -270,6 +270,7 @@ fn service_with_a_neighbour_stops_first_and_alone() {
         name: "nginx".into(),
         service: "app".into(),
         bridge: None,
+        was_down: false,
         addresses: Vec::new(),
     });
     assert_eq!(host.steps("app-1 cron-1"), "recreate app, recreate cron");

@@ -75,6 +75,7 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
                 service: container.service.clone(),
                 bridge: Some("default".into()),
                 addresses: container.addresses.clone(),
+                was_down: false,
             });
         }
         changes

@@ -88,7 +88,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
+    /// Names the neighbours that may know other addresses of a local service than it has now.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
+        if self.rollout.changes.borrow().neighbours_of(name).count() == 0 {
+            return;
+        }
         let Ok(containers) = self.engine.containers(name).await else {
             return;
         };
@@ -100,11 +104,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         let misled = changes
             .neighbours_of(name)
-            .filter(|neighbour| !neighbour.addresses.iter().all(is_kept));
+            .filter(|neighbour| neighbour.was_down || !neighbour.addresses.iter().all(is_kept));
         let misled: BTreeSet<_> = misled.map(|neighbour| neighbour.name.as_str()).collect();
-        if !misled.is_empty() && self.release.has_port(name, &changes) {
+        let change = if changes
+            .neighbours_of(name)
+            .any(|neighbour| neighbour.was_down)
+        {
+            "has been down, and may have a new address"
+        } else if self.release.has_port(name, &changes) {
+            "has a new address"
+        } else {
+            return;
+        };
+        if !misled.is_empty() {
             self.warn(&format!(
-                "{name} has a new address; restart {} if that resolves names only once, as nginx does",
+                "{name} {change}; restart {} if that resolves names only once, as nginx does",
                 some_of(misled, NAMED_MAX)
             ));
         }

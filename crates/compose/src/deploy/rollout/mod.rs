@@ -116,7 +116,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.up(services, Existing::ReplaceOutdated).await
         };
         // In a move, a service and its stand-in take each other's place.
-        self.keeping_addresses(services, Box::pin(start)).await
+        let outcome = self.keeping_addresses(services, Box::pin(start)).await;
+        for name in services.iter().filter(|name| self.release.is_local(name)) {
+            self.warn_of_lost_addresses(name).await;
+        }
+        outcome
     }
 
     /// A container that cannot start has the exit code of one that fails later.

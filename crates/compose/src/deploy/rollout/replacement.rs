@@ -137,7 +137,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     fn announce_stop(&self, name: &str, reason: &str) {
         let mut text = format!("{name} stops first: {reason}");
         if self.release.service(name).has_fixed_port() && self.release.plan.can_have_ingress(name) {
-            text += "; the label SidecarIngress=true would keep its published ports open";
+            let setting = match self.rollout.changes.borrow().part {
+                Some(_) => "`ingress: true` in sidecar.yaml",
+                None => "the label SidecarIngress=true",
+            };
+            text = format!("{text}; {setting} would keep its published ports open");
         }
         self.warn(&text);
     }
