@@ -79,6 +79,7 @@ fn local_callers_are_seen_with_their_address_and_keep_that_of_the_service() {
         &one.types("V=second sidecar deploy --watch 0s"),
         &["bus has been down, and may have a new address; restart shop-web-1"],
     );
+    assert_eq!(address("bus"), known);
     one.types("sidecar deploy web --watch 0s --remove-orphans");
     assert_says(&call(&one, "bus"), &["other"]);
 }

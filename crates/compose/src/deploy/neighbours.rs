@@ -1,8 +1,11 @@
 //! The containers that share a network with a service, and call it without a stand-in: those outside the project, and with the
 //! label `SidecarDirect` also those inside.
 
+use std::net::IpAddr;
+
 use discovery::docker::{compose::SERVICE, project::STAND_IN};
 use docker::{Description, DockerClient, EngineError, Filter};
+use ipnet::IpNet;
 
 use super::{changes::Neighbour, record::Record, release::Release};
 
@@ -17,19 +20,15 @@ pub(super) async fn find(
             Err(EngineError::NotFound { .. }) => continue,
             described => described?,
         };
-        let in_network: Vec<_> = described.used_addresses().collect();
+        let subnets = described.subnets().filter_map(|subnet| subnet.parse().ok());
+        let subnets: Vec<IpNet> = subnets.collect();
         let bridge = (described.driver == "bridge").then_some(&network.name);
         let others = docker
             .describe_all(&[Filter::Running, Filter::Network(&network.name)])
             .await?;
         for service in release.services() {
-            let all = release
-                .containers(service)
-                .flat_map(|container| &container.addresses);
-            let addresses: Vec<_> = all
-                .copied()
-                .filter(|address| in_network.contains(address))
-                .collect();
+            let mut addresses = last_addresses(release, record, service);
+            addresses.retain(|address| subnets.iter().any(|subnet| subnet.contains(address)));
             let was_down = release.is_direct(service)
                 && release.service(service).networks.contains_key(key)
                 && has_been_down(release, record, service);
@@ -51,12 +50,21 @@ pub(super) async fn find(
     Ok(neighbours)
 }
 
+fn last_addresses(release: &Release<'_>, record: &Record, service: &str) -> Vec<IpAddr> {
+    let running = release.containers(service).filter(|one| one.is_up());
+    let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
+    match record.addresses.get(service) {
+        Some(recorded) if present.is_empty() => recorded.clone(),
+        _ => present,
+    }
+}
+
 /// A container gives up its address whenever it stops.
 fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool {
     let mut containers = release.containers(service).peekable();
     match containers.peek() {
         Some(_) => containers.any(|container| !container.is_up() || container.restarts > 0),
-        None => record.ports.contains_key(service),
+        None => record.addresses.contains_key(service),
     }
 }
 

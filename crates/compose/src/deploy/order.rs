@@ -34,7 +34,7 @@ pub(super) fn arrange<'a>(
             match step {
                 Step::Check(services) => unchecked.extend(services),
                 Step::Start(_) => {
-                    add_start(release, &mut steps, name);
+                    add_start(release, changes, &mut steps, name);
                     unchecked.extend(Some(name).filter(|name| release.is_local(name)));
                 }
                 Step::Replace(mut together) => {
@@ -99,14 +99,22 @@ fn may_join(
 }
 
 /// One call of Compose starts several services, unless one waits for the health of another: that wait has no time limit there.
-fn add_start<'a>(release: &Release<'a>, steps: &mut Vec<Step<'a>>, name: &'a str) {
+fn add_start<'a>(
+    release: &Release<'a>,
+    changes: &Changes,
+    steps: &mut Vec<Step<'a>>,
+    name: &'a str,
+) {
     let mut awaited = release.service(name).healthy_dependencies();
-    // Stand-ins that are replaced together may exchange their addresses.
-    let replaces = |name: &str| release.containers(name).any(LocalContainer::is_up);
+    // Containers that start together may exchange their addresses.
+    let has_known_address = |name: &str| {
+        release.containers(name).any(LocalContainer::is_up)
+            || changes.neighbours_of(name).next().is_some()
+    };
     match steps.last_mut() {
         Some(Step::Start(services))
-            if !replaces(name)
-                && !replaces(services[0])
+            if !has_known_address(name)
+                && !has_known_address(services[0])
                 && !awaited.any(|other| services.contains(&other)) =>
         {
             services.push(name);

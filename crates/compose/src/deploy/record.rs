@@ -1,6 +1,6 @@
 //! What the command has seen of earlier releases on this host. It is part of the stored choice. Pure.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use discovery::docker::choice::ChoiceBody;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,9 @@ pub struct Record {
     /// The services whose new containers have neither passed nor been taken back. Each has the IDs of its *predecessors*: the
     /// containers that served before, which are its way back.
     pub(crate) unfinished: BTreeMap<String, Vec<String>>,
+    /// The last addresses of a service with the label `SidecarDirect`. The engine forgets those of a container that stops.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Record {

@@ -19,6 +19,7 @@ use crate::{
         effects::{Agent, Engine},
         release::NAMED_MAX,
     },
+    project::container::LocalContainer,
 };
 
 /// Maximum number of placeholders for one step. Each takes a start of a container.
@@ -40,6 +41,20 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let ends = placeholders.into_iter().map(|one| self.engine.vacate(one));
         join_all(ends).await;
         outcome
+    }
+
+    /// Records the addresses that the direct services have among these containers.
+    pub(super) fn record_addresses(&self, containers: &[LocalContainer]) {
+        let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
+        for container in containers {
+            if container.is_up() && self.release.is_direct(&container.service) {
+                let addresses = present.entry(container.service.clone()).or_default();
+                addresses.extend(&container.addresses);
+            }
+        }
+        let recorded = &mut self.record().addresses;
+        recorded.retain(|name, _| self.release.is_direct(name));
+        recorded.extend(present);
     }
 
     /// By network. A fixed address needs no help.

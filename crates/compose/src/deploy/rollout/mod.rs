@@ -58,6 +58,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
     pub async fn run(&self, steps: &[Step<'_>]) -> Result<(), Failure> {
         let task = Task::new(self, 0);
         task.record_ports_of_current();
+        task.record_addresses(self.release.plan.containers);
         let outcome = match Box::pin(task.execute_all(steps)).await {
             Ok(()) => {
                 task.close_record();

@@ -151,6 +151,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) fn accept(&self, services: &[&str], containers: &[LocalContainer]) {
         self.end(Ending::Done);
         self.tolerate(self.engine.change_files(services, Event::Success));
+        self.record_addresses(containers);
         for name in services {
             self.record().unfinished.remove(*name);
             let Some(container) = containers
