@@ -63,7 +63,7 @@ pub(super) async fn serve(
     // It only wakes the task. The wait for a request checks the flag.
     let closing = async {
         shared.closing.cancelled().await;
-        pending().await
+        pending::<()>().await;
     };
     tokio::select! {
         biased;
