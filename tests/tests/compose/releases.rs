@@ -376,3 +376,15 @@ fn container_of_another_project_keeps_the_address_or_is_named() {
         );
     });
 }
+
+#[test]
+fn dry_run_needs_no_image_of_the_release() {
+    on_one_host(|shop| {
+        let file = server("app", "expose: ['80']");
+        shop.write("compose.yaml", &file);
+        shop.types("V=first sidecar deploy app --watch 0s");
+        shop.write("compose.yaml", &file.replace("lab/app:1", "lab/app:2"));
+        let plan = shop.types("V=first sidecar deploy --dry-run");
+        assert_says(&plan, &["pull app", "replace app: start it beside"]);
+    });
+}

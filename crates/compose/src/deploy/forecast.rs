@@ -15,9 +15,11 @@ use crate::{
     project::container::LocalContainer,
 };
 
+/// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.
 pub(super) async fn changes(
     engine: &DockerEngine,
     release: &Release<'_>,
+    has_provided_images: bool,
 ) -> Result<Changes, Failure> {
     let services = Vec::from_iter(release.services().filter(|name| release.replicas(name) > 0));
     let mut compared = Vec::from_iter(release.plan.containers);
@@ -33,9 +35,12 @@ pub(super) async fn changes(
         "--pull=never",
     ]);
     for name in &services {
-        // Compose would remove surplus containers, and not say whether they are outdated.
         let count = release.containers(name).count();
-        if count > release.replicas(name) && release.service(name).container_name.is_none() {
+        if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
+            // Compose cannot try a replacement without the image. A removal marks the containers as outdated too.
+            words.push(format!("--scale={name}=0"));
+        } else if count > release.replicas(name) && release.service(name).container_name.is_none() {
+            // Compose would remove surplus containers, and not say whether they are outdated.
             words.push(format!("--scale={name}={count}"));
         }
     }
@@ -67,10 +72,6 @@ async fn is_unchanged(
     container: &LocalContainer,
 ) -> bool {
     let (name, service) = (&container.service, release.service(&container.service));
-    let image = service
-        .image
-        .clone()
-        .unwrap_or_else(|| format!("{}-{name}", engine.project));
     let calls_directly = service.depends_on.keys().any(|other| {
         release.plan.local.contains(other.as_str())
             && !release.is_job(other)
@@ -79,11 +80,14 @@ async fn is_unchanged(
     release.plan.has_settings(container)
         && !calls_directly
         && !has_temporary_name(container)
-        && engine
-            .docker
-            .image(&image)
-            .await
-            .is_ok_and(|image| image.id == container.image_id)
+        && image_id(engine, release, name).await.as_ref() == Some(&container.image_id)
+}
+
+/// The image that a new container of a service would have; `None` if the engine lacks it.
+async fn image_id(engine: &DockerEngine, release: &Release<'_>, name: &str) -> Option<String> {
+    let named = release.service(name).image.clone();
+    let image = named.unwrap_or_else(|| format!("{}-{name}", engine.project));
+    Some(engine.docker.image(&image).await.ok()?.id)
 }
 
 pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Failure> {

@@ -6,19 +6,22 @@ use super::{
 };
 use crate::{Failure, engine::store::Store, failure::engine_failure};
 
-/// `recreated` are the services that the user wants replaced in any case.
+/// `recreated` are the services that the user wants replaced in any case. A dry run has provided no images.
 pub async fn changes(
     engine: &DockerEngine,
     release: &Release<'_>,
     recreated: &[String],
+    has_provided_images: bool,
 ) -> Result<Changes, Failure> {
     let (docker, containers) = (&engine.docker, release.plan.containers);
     let stored = async {
         let snapshots = snapshots::list(docker, &engine.project).await?;
         Ok((snapshots, Store::open(docker, &engine.project).await?))
     };
-    let (mut changes, (snapshots, store)) =
-        tokio::try_join!(forecast::changes(engine, release), stored)?;
+    let (mut changes, (snapshots, store)) = tokio::try_join!(
+        forecast::changes(engine, release, has_provided_images),
+        stored
+    )?;
     changes.record = Record::read(store.body(), &snapshots);
     changes.snapshots = snapshots;
     for container in containers {

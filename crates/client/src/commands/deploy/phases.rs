@@ -144,7 +144,8 @@ pub(super) async fn survey(
     release: &Release<'_>,
     options: &Options,
 ) -> Result<Changes, Failure> {
-    let mut changes = survey::changes(engine, release, &options.release.recreate).await?;
+    let (recreated, has_provided_images) = (&options.release.recreate, !options.release.dry_run);
+    let mut changes = survey::changes(engine, release, recreated, has_provided_images).await?;
     changes.removes_orphans = options.release.remove_orphans;
     changes.skips_jobs = options.release.no_jobs;
     changes.parallel = options.release.parallel;
