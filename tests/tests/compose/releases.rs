@@ -380,7 +380,8 @@ fn container_of_another_project_keeps_the_address_or_is_named() {
 #[test]
 fn dry_run_needs_no_image_of_the_release() {
     on_one_host(|shop| {
-        let file = server("app", "expose: ['80']");
+        // Compose looks at the new image only if the old container has a mount.
+        let file = server("app", "expose: ['80'], volumes: ['.:/host:ro']");
         shop.write("compose.yaml", &file);
         shop.types("V=first sidecar deploy app --watch 0s");
         shop.write("compose.yaml", &file.replace("lab/app:1", "lab/app:2"));
