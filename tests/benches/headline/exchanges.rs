@@ -43,7 +43,10 @@ pub(super) fn serve(listener: &TcpListener) -> ! {
                 let key = stream.as_raw_fd() as usize;
                 poll.add(&stream, key);
                 streams.insert(key, stream);
-            } else if answer(&streams[&key]).is_err() {
+            // A closed socket is reported for as long as a starting child process shares it.
+            } else if let Some(stream) = streams.get(&key)
+                && answer(stream).is_err()
+            {
                 streams.remove(&key);
             }
         }
