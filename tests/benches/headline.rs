@@ -1,7 +1,7 @@
 //! The headline figures of a program, beside those of an earlier one: `tests/scripts/headline`.
 //!
 //! `SIDECAR_BIN` and `SIDECAR_BIN_BEFORE` name the programs, which take turns. The bench itself needs no optimised build. It takes
-//! about eight minutes on two cores; `HEADLINE_PERCENT=20` leaves a fifth of the rounds and of the measured idle time.
+//! about ten minutes on two cores; `HEADLINE_PERCENT=20` leaves a fifth of the rounds and of the measured idle time.
 //!
 //! | `HEADLINE_PARTS` | figures |
 //! |---|---|
