@@ -32,7 +32,7 @@ use routes::{PortKey, Route, Routes, View};
 
 /// Attached programs with their routes.
 #[derive(Debug)]
-pub struct Balancer {
+pub(super) struct Balancer {
     settings: Settings,
     pub(super) attachment: Attachment,
     pub(super) tables: Tables,
@@ -64,7 +64,7 @@ impl Balancer {
     ///
     /// # Errors
     /// The first missing requirement.
-    pub fn new(
+    pub(super) fn new(
         settings: Settings,
         sockets: Option<&MapData>,
         view: &View,
@@ -94,7 +94,7 @@ impl Balancer {
 
     /// Writes the routes that have changed. Returns their number, and the last error of the kernel. Rejected services are
     /// not in the maps, and the next call tries again.
-    pub fn update(
+    pub(super) fn update(
         &mut self,
         routes: &Arc<Routes>,
         snapshot: &Snapshot,

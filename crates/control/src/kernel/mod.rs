@@ -43,7 +43,6 @@ use std::{net::IpAddr, path::PathBuf};
 #[cfg(target_os = "linux")]
 pub use self::{
     attachment::{can_detach, check_requirements, detach, try_detach},
-    balancer::Balancer,
     driver::KernelPlane,
 };
 pub use proxy::plane::status::kernel::{
