@@ -31,7 +31,7 @@ pub struct Changes {
     /// The listening TCP sockets of the containers whose processes are visible, by their IDs.
     pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
     pub(crate) memory: Memory,
-    pub(crate) neighbours: Vec<Neighbour>,
+    pub(crate) shared_networks: Vec<SharedNetwork>,
 }
 
 /// In KiB.
@@ -42,23 +42,28 @@ pub(crate) struct Memory {
     pub(crate) used: HashMap<String, u64>,
 }
 
-/// A container that can call a service without a stand-in. It may resolve the name only once, as nginx does.
+/// A network in which a service has neighbours.
 #[derive(Debug)]
-pub(crate) struct Neighbour {
-    pub(crate) name: String,
+pub(crate) struct SharedNetwork {
     pub(crate) service: String,
-    /// The shared network, if the engine gives each container the lowest free address there.
+    /// The containers that can call the service without a stand-in. They may resolve its name only once, as nginx does.
+    pub(crate) neighbours: Vec<String>,
+    /// The network's name, if the engine gives each container the lowest free address there.
     pub(crate) bridge: Option<String>,
-    /// Those of the service in the shared network.
+    /// Those of the service.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Whether the service has been down, so that the neighbour may know other addresses.
+    /// Whether the service has been down, so that the neighbours may know other addresses.
     pub(crate) was_down: bool,
 }
 
 impl Changes {
-    pub(crate) fn neighbours_of(&self, service: &str) -> impl Iterator<Item = &Neighbour> {
-        self.neighbours
+    pub(crate) fn networks_of(&self, service: &str) -> impl Iterator<Item = &SharedNetwork> {
+        self.shared_networks
             .iter()
-            .filter(move |neighbour| neighbour.service == service)
+            .filter(move |network| network.service == service)
+    }
+
+    pub(crate) fn first_neighbour(&self, service: &str) -> Option<&String> {
+        self.networks_of(service).next()?.neighbours.first()
     }
 }

@@ -7,14 +7,14 @@ use discovery::docker::{compose::SERVICE, project::STAND_IN};
 use docker::{Description, DockerClient, EngineError, Filter};
 use ipnet::IpNet;
 
-use super::{changes::Neighbour, record::Record, release::Release};
+use super::{changes::SharedNetwork, record::Record, release::Release};
 
 pub(super) async fn find(
     docker: &DockerClient,
     release: &Release<'_>,
     record: &Record,
-) -> Result<Vec<Neighbour>, EngineError> {
-    let mut neighbours = Vec::new();
+) -> Result<Vec<SharedNetwork>, EngineError> {
+    let mut shared = Vec::new();
     for (key, network) in &release.project.networks {
         let described = match docker.network(&network.name).await {
             Err(EngineError::NotFound { .. }) => continue,
@@ -29,7 +29,7 @@ pub(super) async fn find(
         for service in release.services() {
             let mut addresses = last_addresses(release, record, service);
             addresses.retain(|address| subnets.iter().any(|subnet| subnet.contains(address)));
-            let was_down = release.is_direct(service)
+            let was_down = release.has_direct_callers(service)
                 && release.service(service).networks.contains_key(key)
                 && has_been_down(release, record, service);
             if addresses.is_empty() && !was_down {
@@ -38,16 +38,20 @@ pub(super) async fn find(
             let callers = others
                 .iter()
                 .filter(|other| may_keep_address(release, other, service));
-            neighbours.extend(callers.map(|other| Neighbour {
-                name: other.name().to_owned(),
+            let neighbours = Vec::from_iter(callers.map(|other| other.name().to_owned()));
+            if neighbours.is_empty() {
+                continue;
+            }
+            shared.push(SharedNetwork {
                 service: service.to_owned(),
+                neighbours,
                 bridge: bridge.cloned(),
-                addresses: addresses.clone(),
+                addresses,
                 was_down,
-            }));
+            });
         }
     }
-    Ok(neighbours)
+    Ok(shared)
 }
 
 fn last_addresses(release: &Release<'_>, record: &Record, service: &str) -> Vec<IpAddr> {
@@ -74,7 +78,7 @@ fn may_keep_address(release: &Release<'_>, container: &Description, service: &st
         return false;
     }
     if label("com.docker.compose.project") == Some(&release.project.name) {
-        return release.is_direct(service) && label(SERVICE) != Some(service);
+        return release.has_direct_callers(service) && label(SERVICE) != Some(service);
     }
     // A reverse proxy that reads the settings of containers follows their changes.
     !release.service(service).has_proxy_settings()

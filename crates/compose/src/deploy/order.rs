@@ -80,7 +80,7 @@ fn may_join(
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
     // The engine gives out the lowest free address, so another container would take the one that a neighbour knows.
     let must_keep_address = all().any(|one| {
-        one.way != Way::StartFirst && changes.neighbours_of(one.services[0]).next().is_some()
+        one.way != Way::StartFirst && changes.first_neighbour(one.services[0]).is_some()
     });
     let second_copy = |one: &Replacement<'_>| match one.way {
         Way::StartFirst => changes.memory.used.get(one.services[0]).copied(),
@@ -109,7 +109,7 @@ fn add_start<'a>(
     // Containers that start together may exchange their addresses.
     let has_known_address = |name: &str| {
         release.containers(name).any(LocalContainer::is_up)
-            || changes.neighbours_of(name).next().is_some()
+            || changes.first_neighbour(name).is_some()
     };
     match steps.last_mut() {
         Some(Step::Start(services))

@@ -121,7 +121,7 @@ impl<'a> Release<'a> {
     }
 
     /// Whether containers of the project call a service without a stand-in because of its label, before or after the release.
-    pub(super) fn is_direct(&self, name: &str) -> bool {
+    pub(super) fn has_direct_callers(&self, name: &str) -> bool {
         self.plan.is_direct(name) || self.plan.was_direct(name)
     }
 

@@ -201,17 +201,19 @@ impl<'a> Release<'a> {
             // Only Compose's own replacement passes such a volume on.
             _ if self.has_data(name) && self.has_anonymous_volume(name) => "it has data",
             (Order::StopFirst, _) => "its update_config says so",
-            (Order::Unstated, _) if service.shows_data() || self.plan.has_data_here(name) => {
-                "it has data"
-            }
+            (Order::Unstated, _) if service.shows_data() => "it has data",
+            // Also with `SidecarData=false`, two servers must not write to one place.
+            (Order::Unstated, _) if self.plan.has_data_here(name) => "it has a writable mount",
             (_, Some(obstacle)) => obstacle,
             (Order::StartFirst, None) => return None,
-            _ if self.is_direct(name) => "it is called directly, so it has to keep its address",
+            _ if self.has_direct_callers(name) => {
+                "it is called directly, so it has to keep its address"
+            }
             _ if !self.has_port(name, changes) => "it has no port, and may be a scheduler",
             // The label asks for a start beside the old containers, as `start-first` does.
             _ if self.ingress(name).is_some() => return None,
             _ => {
-                let neighbour = &changes.neighbours_of(name).next()?.name;
+                let neighbour = changes.first_neighbour(name)?;
                 return Some(format!(
                     "{neighbour} is outside the project, and may keep its address (if not, set update_config.order: start-first)"
                 ));

@@ -32,11 +32,14 @@ pub async fn changes(
             changes.listeners.insert(container.id.clone(), listeners);
         }
     }
-    let has_direct = release.services().any(|name| release.is_direct(name));
+    // Without an outdated container, a direct service may still start, resume its release, or get an ingress.
+    let has_direct = release
+        .services()
+        .any(|name| release.has_direct_callers(name));
     if !changes.outdated.is_empty() || has_direct {
         changes.memory = memory::measure(containers);
         let found = neighbours::find(docker, release, &changes.record).await;
-        changes.neighbours =
+        changes.shared_networks =
             found.map_err(|error| engine_failure("cannot inspect the networks", &error))?;
     }
     Ok(changes)

@@ -4,7 +4,7 @@ use docker::{ContainerState, Exec};
 
 use super::*;
 use crate::deploy::{
-    changes::{Changes, Neighbour},
+    changes::{Changes, SharedNetwork},
     forecast,
     release::{Release, Replacement, Step, Way},
 };
@@ -266,8 +266,8 @@ fn service_with_a_neighbour_stops_first_and_alone() {
     );
     host.changes.parallel = 2_usize.try_into().ok();
     assert_eq!(host.steps("app-1 cron-1"), "swap app + recreate cron");
-    host.changes.neighbours.push(Neighbour {
-        name: "nginx".into(),
+    host.changes.shared_networks.push(SharedNetwork {
+        neighbours: vec!["nginx".into()],
         service: "app".into(),
         bridge: None,
         was_down: false,

@@ -15,7 +15,7 @@ use super::*;
 use crate::{
     Failure, FailureKind,
     deploy::{
-        changes::{Changes, Neighbour},
+        changes::{Changes, SharedNetwork},
         effects::Engine as _,
         release::Release,
         rollout::Rollout,
@@ -70,8 +70,8 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
     for container in &world.containers {
         let id = || container.id.clone();
         if plan.is_direct(&container.service) {
-            changes.neighbours.push(Neighbour {
-                name: "nginx".into(),
+            changes.shared_networks.push(SharedNetwork {
+                neighbours: vec!["nginx".into()],
                 service: container.service.clone(),
                 bridge: Some("default".into()),
                 addresses: container.addresses.clone(),

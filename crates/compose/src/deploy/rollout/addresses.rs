@@ -47,13 +47,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) fn record_addresses(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {
-            if container.is_up() && self.release.is_direct(&container.service) {
+            if container.is_up() && self.release.has_direct_callers(&container.service) {
                 let addresses = present.entry(container.service.clone()).or_default();
                 addresses.extend(&container.addresses);
             }
         }
         let recorded = &mut self.record().addresses;
-        recorded.retain(|name, _| self.release.is_direct(name));
+        recorded.retain(|name, _| self.release.has_direct_callers(name));
         recorded.extend(present);
     }
 
@@ -67,11 +67,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 let mut fixed = containers.clone().flat_map(|old| &old.fixed_addresses);
                 fixed.any(|fixed| fixed == address)
             };
-            for neighbour in changes.neighbours_of(name) {
-                let Some(network) = &neighbour.bridge else {
+            for shared in changes.networks_of(name) {
+                let Some(network) = &shared.bridge else {
                     continue;
                 };
-                for address in &neighbour.addresses {
+                for address in &shared.addresses {
                     if !is_fixed(address) {
                         known.entry(network.clone()).or_default().insert(*address);
                     }
@@ -105,7 +105,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Names the neighbours that may know other addresses of a local service than it has now.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
-        if self.rollout.changes.borrow().neighbours_of(name).count() == 0 {
+        if self
+            .rollout
+            .changes
+            .borrow()
+            .first_neighbour(name)
+            .is_none()
+        {
             return;
         }
         let Ok(containers) = self.engine.containers(name).await else {
@@ -118,13 +124,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .any(|container| container.addresses.contains(address))
         };
         let misled = changes
-            .neighbours_of(name)
-            .filter(|neighbour| neighbour.was_down || !neighbour.addresses.iter().all(is_kept));
-        let misled: BTreeSet<_> = misled.map(|neighbour| neighbour.name.as_str()).collect();
-        let change = if changes
-            .neighbours_of(name)
-            .any(|neighbour| neighbour.was_down)
-        {
+            .networks_of(name)
+            .filter(|network| network.was_down || !network.addresses.iter().all(is_kept));
+        let misled: BTreeSet<_> = misled.flat_map(|network| &network.neighbours).collect();
+        let change = if changes.networks_of(name).any(|network| network.was_down) {
             "has been down, and may have a new address"
         } else if self.release.has_port(name, &changes) {
             "has a new address"
