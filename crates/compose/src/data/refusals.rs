@@ -1,4 +1,7 @@
 //! The objection to each [`Hazard`].
+//!
+//! Of two places with files, only the user knows the right one: plain Compose may have written to either. So a remedy offers both,
+//! and replaces no files without a backup.
 
 use host::text::some_of;
 use problem::{Problem, shell_word};
@@ -35,7 +38,7 @@ pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Obje
             } else if from.service.is_running {
                 second_copy(plan, name, &from, &place)
             } else {
-                missing_copy(name, &from, &place, gap)
+                missing_copy(plan, name, &from, &place, gap)
             }
         }
         Hazard::Relocation { from, to, gap } => relocation(plan, name, &from, to, gap),
@@ -124,7 +127,13 @@ fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> O
     )
 }
 
-fn missing_copy(name: &str, from: &RemoteData, place: &str, gap: Gap) -> Objection {
+fn missing_copy(
+    plan: &Plan<'_>,
+    name: &str,
+    from: &RemoteData,
+    place: &str,
+    gap: Gap,
+) -> Objection {
     let host = some_of(&from.hosts, NAMED_MAX);
     let (code, remedy) = match gap {
         Gap::Empty => (
@@ -133,13 +142,15 @@ fn missing_copy(name: &str, from: &RemoteData, place: &str, gap: Gap) -> Objecti
         ),
         _ => (
             Code::OutdatedCopy,
-            "unless you have just copied the data here, remove it and copy it anew; then insist",
+            "if this host has the right data, insist, which deletes nothing; otherwise name it on that host, or back up the files here, replace them with a new copy, and insist",
         ),
     };
+    let is_undecided = gap == Gap::Used && plan.home_elsewhere(name).is_none();
+    let has = if is_undecided { "also has" } else { "has its" };
     let problem = Problem::failed(
         PART,
         format!(
-            "{name} has its data on {host}{}",
+            "{name} {has} data on {host}{}",
             earlier_name(name, &from.service.service)
         ),
     )
@@ -173,10 +184,17 @@ fn relocation(plan: &Plan<'_>, name: &str, from: &Usage, to: Option<Place>, gap:
         ),
     );
     let problem = if let Some(to) = &to {
+        let (copy, otherwise) = match gap {
+            Gap::Empty => ("copy the data", "to go on without it"),
+            _ => (
+                "back up the new place and replace its files with a copy",
+                "if the new place has the right data",
+            ),
+        };
         let end = if plan.was_used(to) {
             ", and insist"
         } else {
-            "; to go on without it, insist"
+            ""
         };
         problem
             .because(format!(
@@ -184,7 +202,7 @@ fn relocation(plan: &Plan<'_>, name: &str, from: &Usage, to: Option<Place>, gap:
                 explained(gap)
             ))
             .fix(format!(
-                "mount {place} there; or stop {service}, then empty the new place and copy the data{end}"
+                "mount {place} there; or stop {service}, then {copy}{end}; {otherwise}, insist"
             ))
     } else {
         problem
@@ -217,7 +235,7 @@ fn departure(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
     let problem = Problem::failed(PART, format!("{name} has data on this host"));
     let cause = format!("its callers would no longer see what it may write to {place}");
     let problem = match plan.home_elsewhere(name) {
-        None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first")),
+        None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first; if another host has the right data, insist, which deletes nothing")),
         Some(home) if plan.has_handed_over(name, plan.container(name)) => problem
             .because(format!("its home is {} now, and it may write to {place}", home.host))
             .fix("save what you still need from that volume, and then insist"),
