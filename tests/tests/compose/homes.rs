@@ -20,7 +20,7 @@ const NEW: usize = 1;
 const FRONT: usize = 2;
 
 /// The database answers with the content of its volume.
-fn shop() -> String {
+pub(super) fn shop() -> String {
     format!(
         "volumes: {{ rows: {{}} }}
 services:
@@ -38,7 +38,7 @@ services:
     )
 }
 
-fn store(project: &ProjectDirectory<'_>, rows: &str) {
+pub(super) fn store(project: &ProjectDirectory<'_>, rows: &str) {
     project.types(&format!(
         "docker exec shop-db-1 /bin/busybox sh -c 'echo {rows} > /data/index.html'"
     ));
@@ -49,7 +49,7 @@ fn read(project: &ProjectDirectory<'_>) -> Check<String> {
         .attempts("docker exec shop-web-1 /bin/busybox timeout 3 /bin/busybox wget -qO- http://db/")
 }
 
-fn wait_reads(project: &ProjectDirectory<'_>, rows: &str) {
+pub(super) fn wait_reads(project: &ProjectDirectory<'_>, rows: &str) {
     wait(&format!("the database has {rows}"), || {
         equals(read(project)?, rows)
     });

@@ -108,7 +108,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/guides/your-project.md",
         "sudo sidecar compose --off",
-        "it runs Compose as before the guide",
+        "compose/up/way_back.rs::remedies_keep_the_current_data_beside_an_old_volume",
     ),
     (
         "docs/guides/releases.md",

@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
+#[cfg(target_os = "linux")]
+use api::schema::EngineIdentity;
 use api::schema::{
     Admissions, ClusterProblems, Explanation, Failures, History, Homes, Hosts, Instance,
-    InstanceDetail, InstanceStatus, Instances, Local, Named, Overview, Proxy, Routes, Services,
-    Settings, TrafficSummary, Waited,
+    InstanceDetail, InstanceStatus, Instances, Inventories, Local, Named, Overview, Proxy, Routes,
+    Services, Settings, TrafficSummary, Waited,
 };
-#[cfg(target_os = "linux")]
-use api::schema::{EngineIdentity, Inventories};
 use host::text::values::print_duration;
 use net::percent_encoded;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -232,7 +232,6 @@ impl Agent {
     }
 
     /// Fetches what other hosts have of a project; `None` if the agent is of an earlier version.
-    #[cfg(target_os = "linux")]
     pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Failure> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
         read_if_known(self.get_later(&path, HOMES_PATIENCE).await)

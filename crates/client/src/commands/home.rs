@@ -106,10 +106,14 @@ async fn show(
         "OTHER COPIES",
     ]);
     for home in &known.homes {
-        let state = match runs_on(instances, &home.service, &home.host) {
-            true => "runs",
-            false if home.is_member => "stopped",
-            false => "host away",
+        let state = if runs_on(instances, &home.service, &home.host) {
+            "runs"
+        } else if !home.is_member {
+            "host away"
+        } else if runs_with_plain_compose(agent, home).await {
+            "plain Compose"
+        } else {
+            "stopped"
         };
         let mut others = home.rivals.clone();
         others.extend(other_copies(instances, &home.service, &home.host));
@@ -129,6 +133,21 @@ async fn show(
         tell(&older_agents_problem(&known.older_agents).to_string());
     }
     Ok(Exit::Ok)
+}
+
+/// Whether the engine of a home shows such a container, as after `sidecar compose --off`. It is no instance.
+async fn runs_with_plain_compose(agent: &Agent, home: &Home) -> bool {
+    let Some((project, name)) = home.service.rsplit_once('/') else {
+        return false;
+    };
+    let Ok(Some(inventories)) = agent.inventories(project).await else {
+        return false;
+    };
+    inventories.of(&home.host).is_some_and(|inventory| {
+        let is_chosen = inventory.chosen.iter().any(|chosen| chosen == name);
+        let mut services = inventory.services.iter();
+        !is_chosen && services.any(|service| service.service == name && service.is_running)
+    })
 }
 
 fn running<'a>(instances: &'a [Instance], service: &'a str) -> impl Iterator<Item = &'a Instance> {

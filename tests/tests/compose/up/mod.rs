@@ -3,6 +3,7 @@
 mod database;
 mod order;
 mod shop;
+mod way_back;
 
 use blackbox::Laptop;
 
@@ -17,12 +18,13 @@ pub(super) fn lone_agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
     agents
 }
 
-fn with_logins<'lab>(
+fn with_logins<'lab, const HOSTS: usize>(
     lab: &'lab Lab,
-    engines: &[Engine; 3],
-) -> (Laptop<'lab>, [ProjectDirectory<'lab>; 3]) {
+    engines: &[Engine; HOSTS],
+) -> (Laptop<'lab>, [ProjectDirectory<'lab>; HOSTS]) {
     let mut laptop = Laptop::new(lab, "shop");
-    let hosts = [0, 1, 2].map(|host| ProjectDirectory::new(lab, host, &engines[host], "shop"));
+    let hosts =
+        std::array::from_fn(|host| ProjectDirectory::new(lab, host, &engines[host], "shop"));
     hosts.iter().for_each(|host| laptop.gets_login(host));
     (laptop, hosts)
 }

@@ -239,9 +239,10 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for (name, drawback) in &plan.recreated {
         let reason = drawback.as_ref().map(explained);
+        let is_expendable = || plan.project.services[*name].data_label() == Some(false);
         if plan.relocates(name) {
             notes.push(format!("Warning: Compose recreates {name} with another place for its data. The old one is not deleted."));
-        } else if plan.has_data_here(name) {
+        } else if plan.has_data_here(name) && !is_expendable() {
             let reason = reason.as_deref().unwrap_or("its settings have changed");
             notes.push(format!(
                 "Warning: Compose recreates {name}, which has data: {reason}. Its volumes stay."
@@ -436,10 +437,12 @@ pub(super) fn after_removal(
     if files.is_listed(target) {
         lines.push("Remove it from COMPOSE_FILE too.".to_owned());
     }
-    lines.push("To run ALL services here, without the data of other hosts:".to_owned());
-    lines.push(format!(
-        "  {} up -d --remove-orphans",
-        compose.command_line(files.flagged())
-    ));
+    let command = compose.command_line(files.flagged());
+    lines.extend([
+        "To take the project off this host, and keep its volumes:".to_owned(),
+        format!("  {command} down --remove-orphans"),
+        "Or, to run ALL services here, without the data of other hosts:".to_owned(),
+        format!("  {command} up -d --remove-orphans"),
+    ]);
     lines
 }

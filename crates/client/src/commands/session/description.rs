@@ -1,6 +1,7 @@
 //! What a host knows before it has the release: its cluster, its containers, and the project's directory.
 
 use std::{
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -89,10 +90,7 @@ fn summary(container: &docker::Container, all: &[docker::Container]) -> Containe
         .filter(|other| other.id == container.id || other.label(STAND_IN) == Some(&qualified));
     let mut ports = Vec::new();
     for port in publishers.flat_map(docker::Container::ports) {
-        let text = port
-            .public()
-            .map(|public| format!("{public}->{}/{}", port.private(), port.kind()));
-        ports.extend(text.filter(|text| !ports.contains(text)));
+        ports.extend(binding(port).filter(|text| !ports.contains(text)));
     }
     Container {
         project: label(PROJECT),
@@ -109,6 +107,16 @@ fn summary(container: &docker::Container, all: &[docker::Container]) -> Containe
         ports: ports.join(","),
         other_home: None,
     }
+}
+
+/// Describes a published port. The host's address is left out if the port is open at all of them.
+fn binding(port: &docker::PublishedPort) -> Option<String> {
+    let public = port.public()?;
+    let outer = match port.ip().parse::<IpAddr>() {
+        Ok(address) if !address.is_unspecified() => SocketAddr::new(address, public).to_string(),
+        _ => public.to_string(),
+    };
+    Some(format!("{outer}->{}/{}", port.private(), port.kind()))
 }
 
 /// `present` is the directory of the first Compose file. It may be that of another machine, as with `DOCKER_HOST`.
