@@ -93,7 +93,7 @@ async fn show(
         return Ok(Exit::Ok);
     }
     if known.homes.is_empty() {
-        tell("no service has a home: one with data gets it when `sidecar compose` first runs it");
+        tell("no service has a home: one with data gets it at its first release");
         return Ok(Exit::Ok);
     }
     let overview = agent.overview().await?;
@@ -108,6 +108,8 @@ async fn show(
     for home in &known.homes {
         let state = if runs_on(instances, &home.service, &home.host) {
             "runs"
+        } else if running(instances, &home.service).any(is_without_data) {
+            "unused"
         } else if !home.is_member {
             "host away"
         } else if runs_with_plain_compose(agent, home).await {
@@ -133,6 +135,11 @@ async fn show(
         tell(&older_agents_problem(&known.older_agents).to_string());
     }
     Ok(Exit::Ok)
+}
+
+/// Such an instance gets callers on any host.
+fn is_without_data(instance: &Instance) -> bool {
+    instance.project.as_ref().is_some_and(|part| !part.data)
 }
 
 /// Whether the engine of a home shows such a container, as after `sidecar compose --off`. It is no instance.

@@ -436,7 +436,7 @@ impl ComposeService {
     }
 
     /// Whether the Compose file shows that it stores data. Its image may declare a volume too.
-    pub(crate) fn shows_data(&self) -> bool {
+    pub fn shows_data(&self) -> bool {
         self.data_label()
             .unwrap_or_else(|| self.data_mount().is_some())
     }

@@ -131,14 +131,22 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Failure>
     let store = Store::open(docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
     warn_if_failed(async { store?.clear().await }.await);
-    if target.previous.is_none() {
+    let Some(choice) = &target.previous else {
         output.lines([match was_stored {
             true => "Removed this host's choice. The project has no file of sidecar compose.",
             false => "This project has no file of sidecar compose.",
         }])?;
         return Ok(Exit::Ok);
-    }
+    };
     target.remove()?;
+    for (name, service) in &project.services {
+        if service.shows_data() && choice.stand_ins.contains_key(name) {
+            let risk = format!(
+                "{name} was left to another host, and would start here with old data or none"
+            );
+            warn([Problem::warning("data", risk).fix("if it is to run here, first move its data")]);
+        }
+    }
     output.lines(&report::after_removal(target, files, compose))?;
     Ok(Exit::Ok)
 }

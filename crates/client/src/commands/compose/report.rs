@@ -335,11 +335,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<String> {
         None => std::slice::from_ref(&cluster.hostname),
     };
     let mut services = plan.project.services.values();
-    let has_data = services.any(|service| {
-        service
-            .data_label()
-            .unwrap_or_else(|| service.data_mount().is_some())
-    });
+    let has_data = services.any(|service| service.shows_data());
     // The report of a move names them, too.
     if has_data && !older.is_empty() && plan.new_homes().is_empty() {
         notes.push(format!("Warning: {}.", older_agents_problem(older)));
