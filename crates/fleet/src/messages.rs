@@ -87,6 +87,8 @@ pub struct Description {
     /// The name and address of this host, and then those of all other members, alive or dead.
     pub members: Vec<String>,
     pub directory: String,
+    /// Whether only volumes are left of the project, as after a plain `down`. Then it may have run in another directory.
+    pub was_taken_down: bool,
     /// The services of its last choice, or else those that plain Compose runs.
     pub services: Vec<String>,
     /// Of all projects, without stand-ins.

@@ -49,7 +49,7 @@ fn read(project: &ProjectDirectory<'_>) -> Check<String> {
         .attempts("docker exec shop-web-1 /bin/busybox timeout 3 /bin/busybox wget -qO- http://db/")
 }
 
-pub(super) fn wait_reads(project: &ProjectDirectory<'_>, rows: &str) {
+fn wait_reads(project: &ProjectDirectory<'_>, rows: &str) {
     wait(&format!("the database has {rows}"), || {
         equals(read(project)?, rows)
     });

@@ -39,6 +39,20 @@ pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Failure> 
     listed.map_err(|error| engine_failure("cannot list the containers of this host", &error))
 }
 
+/// Whether Compose has created a volume for a project.
+pub async fn has_volumes(docker: &DockerClient, project: &str) -> Result<bool, Failure> {
+    match docker
+        .volumes(&[Filter::Label(&project_label(project))])
+        .await
+    {
+        Ok(volumes) => Ok(!volumes.is_empty()),
+        Err(error) => Err(engine_failure(
+            "cannot list the volumes of this host",
+            &error,
+        )),
+    }
+}
+
 pub async fn containers(
     docker: &DockerClient,
     project: &str,

@@ -1,6 +1,6 @@
 //! The input of the planner.
 
-use problem::Problem;
+use problem::{Problem, Severity};
 
 use crate::messages::{Action, Container, Data, Description, Service, Survey, Work};
 
@@ -18,6 +18,12 @@ pub struct Wishes {
 impl Wishes {
     pub fn includes(&self, service: &str) -> bool {
         self.services.is_empty() || has(&self.services, service)
+    }
+
+    /// Whether `--force` applies to an objection. A run that promises to move data never leaves it behind instead.
+    pub fn may_overrule(&self, objection: &Problem) -> bool {
+        let is_about_data = !objection.subject.is_empty();
+        !(self.moves_data && is_about_data)
     }
 }
 
@@ -68,6 +74,12 @@ impl Host {
     pub(super) fn data(&self, name: &str) -> Data {
         self.service(name)
             .map_or(Data::None, |service| service.data)
+    }
+
+    /// Whether it has an objection about the data of a service.
+    pub(super) fn objects_to(&self, name: &str) -> bool {
+        let mut problems = self.survey.problems.iter();
+        problems.any(|problem| problem.subject == name && problem.severity == Severity::Failed)
     }
 
     /// The services that it has now and not at the end. Those that the project no longer has are orphans.

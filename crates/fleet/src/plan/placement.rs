@@ -1,5 +1,7 @@
 //! The rules for the whole project: each service has a host, and its data has one.
 
+use std::path::Path;
+
 use host::text::some_of;
 use problem::Problem;
 
@@ -62,6 +64,36 @@ pub fn namesake(hosts: &[Host], project: &str, settings: &Settings) -> Option<Pr
         "add `name: {other}` to {}, or `name: {project}` for a second project",
         settings.title
     )))
+}
+
+/// Only containers show the directory of plain Compose. Without any, a project would leave the data in that directory behind.
+pub fn lost_directory(hosts: &[Host]) -> Option<Problem> {
+    if hosts
+        .iter()
+        .any(|host| !host.description.services.is_empty())
+    {
+        return None;
+    }
+    let mut taken_down = hosts.iter().filter(|host| host.description.was_taken_down);
+    taken_down.find_map(|host| {
+        let directory = &host.description.directory;
+        let services = host.survey.services.iter();
+        let place = services
+            .filter(|service| service.data == Data::Declared)
+            .flat_map(|service| &service.places)
+            .find(|place| Path::new(&place.source).starts_with(directory))?;
+        let problem = Problem::failed(
+            &host.destination,
+            "the project has run here, but no container shows its directory",
+        )
+        .about(&place.service)
+        .because(format!(
+            "{} may have data there, which {} lacks",
+            place.service, place.source
+        ))
+        .fix("run `docker compose up -d` in that directory, and repeat this command");
+        Some(problem)
+    })
 }
 
 /// The faults in the names of services.
@@ -170,59 +202,14 @@ pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> 
                 .filter(|index| is_meant(&hosts[*index]))
                 .collect()
         };
-        let list = |indices: &[usize]| {
-            some_of(
-                indices.iter().map(|index| &hosts[*index].destination),
-                NAMED_MAX,
-            )
-        };
-        let (holders, targets) = (
-            those(&|host| host.data(name) == Data::Here),
-            those(&|host| has(&host.listed, name)),
-        );
-        if hosts.iter().all(|host| host.data(name) == Data::None)
-            || targets.iter().all(|target| holders.contains(target))
-        {
+        let holders = those(&|host| host.data(name) == Data::Here);
+        let targets = those(&|host| has(&host.listed, name));
+        if keeps_its_data(hosts, name, &holders, &targets) {
             continue;
         }
-        let otherwise =
-            format!("if that is no data to keep, set `{name}: {{data: false}}` under `services`");
-        match (&holders[..], &targets[..]) {
-            ([], [_]) => continue,
-            ([_], [_]) if wishes.moves_data => {}
-            (_, [_]) => {
-                let problem = Problem::failed(
-                    "data",
-                    format!(
-                        "{name} has its data on {}, and would start on {} without it",
-                        list(&holders),
-                        list(&targets)
-                    ),
-                );
-                let remedy = if holders.len() == 1 {
-                    "if it has moved there, update your sidecar.yaml; to move it, add --move-data, which stops it for the copy"
-                } else {
-                    "first list it on the host with the right data"
-                };
-                objections.push(problem.fix(format!("{remedy}; {otherwise}")));
-            }
-            _ => {
-                let place = hosts
-                    .iter()
-                    .find_map(|host| host.service(name)?.places.first());
-                let problem = Problem::failed(
-                    "data",
-                    format!("{name} would have different data on {}", list(&targets)),
-                )
-                .because(
-                    place
-                        .map(|place| format!("it may write to {}", place.target))
-                        .unwrap_or_default(),
-                );
-                objections.push(problem.fix(format!(
-                    "list it on one host, or mount settings with :ro; {otherwise}"
-                )));
-            }
+        let is_copied = wishes.moves_data && holders.len() == 1 && targets.len() == 1;
+        if !is_copied {
+            objections.push(objection(hosts, name, &holders, &targets));
         }
         // A forced move copies nothing, but must not leave two homes either.
         if let (&[from], &[to]) = (&holders[..], &targets[..]) {
@@ -250,6 +237,58 @@ pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> 
         objections.extend(open.map(|problem| host.own(problem)));
     }
     moves
+}
+
+/// Whether the callers of a service go on with the data that they have. `holders` have data of it, and `targets` are to run it.
+fn keeps_its_data(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -> bool {
+    if hosts.iter().all(|host| host.data(name) == Data::None) {
+        return true;
+    }
+    match (holders, targets) {
+        ([], [_]) => true,
+        ([holder], [target]) => holder == target,
+        // The hosts know whether the user has chosen among the copies already.
+        (_, [target]) => {
+            holders.contains(target) && !hosts.iter().any(|host| host.objects_to(name))
+        }
+        // Forced copies stay, but an old volume does not become one.
+        _ => targets.iter().all(|target| {
+            holders.contains(target) && has(&hosts[*target].description.services, name)
+        }),
+    }
+}
+
+fn objection(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -> Problem {
+    let [from, to] = [holders, targets].map(|indices| {
+        some_of(
+            indices.iter().map(|index| &hosts[*index].destination),
+            NAMED_MAX,
+        )
+    });
+    let (what, remedy) = match (holders, targets) {
+        ([_], [_]) => (
+            format!("{name} has its data on {from}, and would start on {to} without it"),
+            "if it has moved there, update your sidecar.yaml; to move it, add --move-data, which stops it for the copy",
+        ),
+        (_, [_]) => (
+            format!("{name} has different data on {from}, and would use only that of {to}"),
+            "list it on the host with the right data, and confirm that by a run with --force and without --move-data; all copies stay",
+        ),
+        _ => (
+            format!("{name} would have different data on {to}"),
+            "list it on one host, or mount settings with :ro",
+        ),
+    };
+    let place = hosts
+        .iter()
+        .find_map(|host| host.service(name)?.places.first());
+    let cause = place.map(|place| format!("it may write to {}", place.target));
+    Problem::failed("data", what)
+        .about(name)
+        .because(cause.unwrap_or_default())
+        .fix(format!(
+            "{remedy}; if that is no data to keep, set `{name}: {{data: false}}` under `services`"
+        ))
 }
 
 impl Move {

@@ -1,3 +1,4 @@
+use problem::Problem;
 use proptest::prelude::*;
 
 use super::{
@@ -174,6 +175,73 @@ fn data_has_one_host_and_moves_only_on_request() {
         objections(&[0, 1], true),
         "db would have different data on h0, h1"
     );
+}
+
+/// All sets of hosts with a volume, and of hosts that list the service. No host knows of another.
+#[test]
+fn accepted_run_leads_callers_to_the_only_copy() {
+    let sets = || (1..1 << HOSTS).map(|set| Vec::from_iter(members(set, HOSTS)));
+    for (holders, targets) in sets().flat_map(|one| sets().map(move |other| (one.clone(), other))) {
+        let mut hosts = with_database(&targets);
+        for (index, host) in hosts.iter_mut().enumerate() {
+            let is_holder = holders.contains(&index);
+            host.survey.services[0].data = if is_holder {
+                Data::Here
+            } else {
+                Data::Declared
+            };
+            if is_holder && !targets.contains(&index) {
+                host.survey
+                    .problems
+                    .push(Problem::failed("compose", "db has data on this host").about("db"));
+            }
+        }
+        for moves_data in [false, true] {
+            let case = format!("from {holders:?} to {targets:?}, --move-data={moves_data}");
+            let wishes = Wishes {
+                moves_data,
+                ..Wishes::default()
+            };
+            let mut objections = Vec::new();
+            let moves = placement::moves(&hosts, &wishes, &mut objections);
+            let is_copied = moves_data
+                && moves
+                    .iter()
+                    .any(|one| holders == [one.from] && targets == [one.to]);
+            let is_safe = is_copied || (holders.len() == 1 && holders == targets);
+            assert_eq!(objections.len(), usize::from(!is_safe), "{case}");
+            for objection in objections {
+                assert_eq!(objection.part, "data", "{case}");
+                assert_eq!(wishes.may_overrule(&objection), !moves_data, "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
+    let is_refused = |change: fn(&mut [Host])| {
+        let mut hosts = with_database(&[1]);
+        hosts[1].description.was_taken_down = true;
+        hosts[1].description.directory = "/srv/shop".into();
+        hosts[1].survey.services[0].places[0].source = "/srv/shop/rows".into();
+        change(&mut hosts);
+        placement::lost_directory(&hosts).is_some()
+    };
+    assert!(is_refused(|_| {}));
+    assert!(!is_refused(
+        |hosts| hosts[1].description.was_taken_down = false
+    ));
+    assert!(!is_refused(
+        |hosts| hosts[1].description.directory = "/srv/other".into()
+    ));
+    assert!(!is_refused(
+        |hosts| hosts[1].survey.services[0].data = Data::Here
+    ));
+    assert!(!is_refused(|hosts| hosts[0]
+        .description
+        .services
+        .push("db".into())));
 }
 
 #[test]

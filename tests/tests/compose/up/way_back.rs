@@ -1,7 +1,7 @@
 //! A project returns to plain Compose, and is spread again while another host has an old volume.
 
 use super::*;
-use crate::compose::homes::{shop, store, wait_reads};
+use crate::compose::homes::{shop, store};
 
 #[test]
 fn remedies_keep_the_current_data_beside_an_old_volume() {
@@ -21,7 +21,12 @@ fn remedies_keep_the_current_data_beside_an_old_volume() {
         &["127.0.0.1:8080->80/tcp"],
     );
 
-    two.types("cd ../sidecar-projects/shop && sidecar compose --off | grep ' down ' | sh");
+    assert_says(
+        &two.types(
+            "exec 2>&1; cd ../sidecar-projects/shop; sidecar compose --off | grep ' down ' | sh",
+        ),
+        &["db was left to another host"],
+    );
     assert_eq!(two.types("docker ps --all --quiet"), "");
     two.types("docker compose up -d db");
     store(&two, "old");
@@ -34,17 +39,36 @@ fn remedies_keep_the_current_data_beside_an_old_volume() {
     one.types("sidecar home shop/db --forget");
 
     assert_says(
-        &checkout.attempts("sidecar up").unwrap_err(),
+        &one.attempts("sidecar compose web db").unwrap_err(),
         &[
             "db also has data on two",
             "if this host has the right data, insist",
-            "if another host has the right data, insist",
         ],
     );
+    for (hosts, flags) in [
+        ("{one: [web], two: [db]}", "--move-data --force"),
+        ("{one: [web, db], two: []}", ""),
+    ] {
+        checkout.write("sidecar.yaml", &format!("hosts: {hosts}"));
+        assert_says(
+            &checkout
+                .attempts(&format!("sidecar up {flags}"))
+                .unwrap_err(),
+            &["db has different data on one, two", "nothing was changed"],
+        );
+    }
     checkout.types("sidecar up --force --watch 0s");
-    wait_reads(&one, "current");
+    let read = "sidecar exec web /bin/busybox wget -qO- http://db/ </dev/null";
+    assert_eq!(checkout.types(read), "current");
     assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
-    let old =
-        format!("docker run --rm -v shop_rows:/data {IMAGE} /bin/busybox cat /data/index.html");
-    assert_eq!(two.types(&old), "old");
+
+    checkout.write(
+        "sidecar.yaml",
+        "hosts: {one: [web], two: [db]}\nservices: {db: {data: false}}",
+    );
+    checkout.types("sidecar up --watch 0s");
+    assert_eq!(checkout.types(read), "old");
+    wait("the home has no use", || {
+        contains(one.attempts("sidecar home")?, "unused")
+    });
 }

@@ -67,6 +67,11 @@ pub(super) async fn describe(
         Some(choice) => choice.services.iter().cloned().collect(),
         None => running.map(|container| container.service.clone()).collect(),
     };
+    if choice.is_none() && listed.is_empty() {
+        host.was_taken_down = engine::has_volumes(docker, &opening.project)
+            .await
+            .map_err(Failure::from)?;
+    }
     let newest = listed.iter().max_by_key(|container| container.created);
     let of_choice = choice
         .as_ref()

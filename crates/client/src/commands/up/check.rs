@@ -87,7 +87,7 @@ pub(super) fn all(
         );
     }
 
-    let mut objections = Vec::new();
+    let mut objections = Vec::from_iter(placement::lost_directory(&hosts.facts));
     let mut moves = placement::moves(&hosts.facts, &wishes, &mut objections);
     for one in moves.iter_mut().filter(|_| wishes.moves_data) {
         let obstacles = one.locate(&hosts.facts, &mut |host, place| {
@@ -97,6 +97,8 @@ pub(super) fn all(
             .problems
             .extend(obstacles.unwrap_or_else(|fault| vec![*fault.problem]));
     }
+    let binding = objections.extract_if(.., |objection| !wishes.may_overrule(objection));
+    hosts.problems.extend(binding);
     let may_insist = hosts
         .problems
         .iter()

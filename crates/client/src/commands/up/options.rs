@@ -41,7 +41,7 @@ pub struct Options {
     /// Replace env files and secrets that another checkout has sent.
     #[arg(long)]
     pub(super) replace_secrets: bool,
-    /// Go on although data may be split or left behind, as for a restore.
+    /// Go on although data may be split or left behind, as for a restore; with --move-data, refusals about data stay.
     #[arg(long)]
     force: bool,
     /// Replace outdated stand-ins, as after an upgrade; this ends their open connections.
