@@ -142,7 +142,7 @@ fn missing_copy(
         ),
         _ => (
             Code::OutdatedCopy,
-            "if this host has the right data, insist, which deletes nothing; otherwise name it on that host, or back up the files here, replace them with a new copy, and insist",
+            "if this host has the right data, insist, which keeps all volumes; otherwise name it on that host, or back up the files here, replace them with a new copy, and insist",
         ),
     };
     let is_undecided = gap == Gap::Used && plan.home_elsewhere(name).is_none();
@@ -235,7 +235,7 @@ fn departure(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
     let problem = Problem::failed(PART, format!("{name} has data on this host"));
     let cause = format!("its callers would no longer see what it may write to {place}");
     let problem = match plan.home_elsewhere(name) {
-        None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first; if another host has the right data, insist, which deletes nothing")),
+        None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first; if another host has the right data, insist, which keeps all volumes")),
         Some(home) if plan.has_handed_over(name, plan.container(name)) => problem
             .because(format!("its home is {} now, and it may write to {place}", home.host))
             .fix("save what you still need from that volume, and then insist"),

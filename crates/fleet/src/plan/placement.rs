@@ -259,12 +259,17 @@ fn keeps_its_data(hosts: &[Host], name: &str, holders: &[usize], targets: &[usiz
 }
 
 fn objection(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -> Problem {
-    let [from, to] = [holders, targets].map(|indices| {
-        some_of(
-            indices.iter().map(|index| &hosts[*index].destination),
-            NAMED_MAX,
-        )
-    });
+    // Among several copies, this tells the user which one may be left over.
+    let title = |host: &Host| {
+        let is_idle = holders.len() > 1 && !has(&host.description.services, name);
+        let mark = if is_idle { " (not running)" } else { "" };
+        format!("{}{mark}", host.destination)
+    };
+    let from = some_of(holders.iter().map(|index| title(&hosts[*index])), NAMED_MAX);
+    let to = some_of(
+        targets.iter().map(|index| &hosts[*index].destination),
+        NAMED_MAX,
+    );
     let (what, remedy) = match (holders, targets) {
         ([_], [_]) => (
             format!("{name} has its data on {from}, and would start on {to} without it"),
@@ -272,7 +277,7 @@ fn objection(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -
         ),
         (_, [_]) => (
             format!("{name} has different data on {from}, and would use only that of {to}"),
-            "list it on the host with the right data, and confirm that by a run with --force and without --move-data; all copies stay",
+            "list it on the host with the right data, and confirm that by a run with --force and without --move-data; all volumes stay",
         ),
         _ => (
             format!("{name} would have different data on {to}"),

@@ -54,7 +54,10 @@ fn remedies_keep_the_current_data_beside_an_old_volume() {
             &checkout
                 .attempts(&format!("sidecar up {flags}"))
                 .unwrap_err(),
-            &["db has different data on one, two", "nothing was changed"],
+            &[
+                "db has different data on one, two (not running)",
+                "nothing was changed",
+            ],
         );
     }
     checkout.types("sidecar up --force --watch 0s");

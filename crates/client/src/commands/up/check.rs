@@ -97,8 +97,8 @@ pub(super) fn all(
             .problems
             .extend(obstacles.unwrap_or_else(|fault| vec![*fault.problem]));
     }
-    let binding = objections.extract_if(.., |objection| !wishes.may_overrule(objection));
-    hosts.problems.extend(binding);
+    let standing = objections.extract_if(.., |objection| !wishes.may_overrule(objection));
+    hosts.problems.extend(standing);
     let may_insist = hosts
         .problems
         .iter()
