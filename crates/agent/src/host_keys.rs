@@ -1,6 +1,7 @@
 //! Start-up of the keys: those of gossip, the host's key pair, and the connections in which agents exchange them.
 
 use std::{
+    collections::BTreeMap,
     net::IpAddr,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -10,7 +11,7 @@ use anyhow::Context as _;
 use catalog::{LocalHost, TunnelKey};
 use cluster::peer_query::QueryResponder;
 use config::Config;
-use host::{collect::CollectMap as _, files::state_file::StateDirectory, task::blocking};
+use host::{files::state_file::StateDirectory, task::blocking};
 use keys::{
     background_sync,
     exchange::{KeyServer, compat},
@@ -138,9 +139,7 @@ pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostSettings<'_> {
 fn publish_trust(trust: &Trust, host_tx: &watch::Sender<LocalHost>) {
     let (now, guests) = (SystemTime::now().into(), trust.roster.guests.iter());
     let valid = guests.filter(|(_, guest)| guest.is_valid(now));
-    let guests = valid
-        .map(|(key, guest)| (*key, guest.access.clone()))
-        .collect_map();
+    let guests = BTreeMap::from_iter(valid.map(|(key, guest)| (*key, guest.access.clone())));
     let expelled = trust.roster.expelled();
     host_tx.send_if_modified(|host| {
         let published = &mut host.tunnel_trust;

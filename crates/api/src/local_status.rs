@@ -4,7 +4,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use host::collect::CollectMap as _;
 use tokio::sync::watch;
 
 use cluster::status::ClusterStatus;
@@ -64,7 +63,7 @@ impl LocalStatus {
         let sources = self.sources_rx.borrow().sources.clone().into_iter();
         sources
             .map(|(name, status)| (name.as_str().to_owned(), status))
-            .collect_map()
+            .collect()
     }
 
     /// Current problems, failures first.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
-use host::{collect::CollectMap as _, text::invisible::is_invisible};
+use host::text::invisible::is_invisible;
 use keys::store::join_line_file;
 
 use super::{
@@ -58,7 +58,7 @@ impl FromArgMatches for SettingFlags {
             // An empty flag does not override the variable, as in the original.
             (!values.concat().is_empty()).then_some((name, values))
         });
-        Ok(Self(given.collect_map()))
+        Ok(Self(given.collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -120,7 +120,7 @@ pub fn environment() -> BTreeMap<String, String> {
     normalised(
         std::env::vars_os()
             .map(|(name, value)| (text(name), text(value)))
-            .collect_map(),
+            .collect(),
     )
 }
 
@@ -135,7 +135,7 @@ pub(super) fn normalised(variables: BTreeMap<String, String>) -> BTreeMap<String
         }
         (name, value.to_owned())
     });
-    variables.collect_map()
+    variables.collect()
 }
 
 /// Removes invisible characters at both edges. A value that has no others stays, as an empty one has another meaning.

@@ -6,7 +6,6 @@ use std::{
 };
 
 use client::watch_url;
-use host::collect::CollectMap as _;
 use net::{connector::Dialer, http_client::HttpClient, resolver::Resolver};
 use serde_json::value::RawValue;
 use tokio::sync::mpsc;
@@ -56,7 +55,7 @@ async fn stream_reports(
         let records = records.into_iter().flatten();
         let seen =
             records.map(|record| ((record.hostname, record.id), (record.name, record.status)));
-        let seen = Some(seen.collect_map());
+        let seen = Some(seen.collect());
         *connected = true;
         reports_tx.send(AgentReport { agent, at, seen }).await?;
     }

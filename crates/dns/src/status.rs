@@ -10,7 +10,6 @@ use std::{
 };
 
 use hickory_proto::rr::RecordType;
-use host::collect::CollectMap as _;
 use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -77,10 +76,10 @@ impl SharedStatus {
         let kinds = kinds.chain(["other"]).zip(&self.queries);
         let queries = kinds.map(|(kind, counts)| {
             let outcomes = OUTCOMES.into_iter().zip(counts.iter().map(count));
-            (kind, outcomes.collect_map())
+            (kind, outcomes.collect())
         });
         DnsStatus {
-            queries: queries.collect_map(),
+            queries: queries.collect(),
             truncated: count(&self.truncated),
             unsent: count(&self.unsent),
             ..self.lock().clone()

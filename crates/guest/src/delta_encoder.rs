@@ -1,9 +1,8 @@
 //! The news for one guest: the differences between what it has and what the member knows, within its invitation. Pure.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use catalog::{DepartedHost, Homes, LocalHost, Service, Silence, Snapshot, json};
-use host::collect::CollectMap as _;
 
 use memberlist::Member;
 use serde_json::value::RawValue;
@@ -139,10 +138,7 @@ impl DeltaEncoder {
 }
 
 fn add_members(news: &mut News, before: &[Member], after: &[Member]) {
-    let mut former = before
-        .iter()
-        .map(|member| (&*member.name, member))
-        .collect_map();
+    let mut former = BTreeMap::from_iter(before.iter().map(|member| (&*member.name, member)));
     for member in after {
         let known = former.remove(&*member.name);
         if known.is_none_or(|known| known.addr != member.addr || known.meta != member.meta) {

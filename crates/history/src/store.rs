@@ -87,7 +87,7 @@ impl History {
                 missed.push(Event { delay_us, ..event });
             }
         }
-        missed.sort_by_cached_key(|event| event.at);
+        missed.sort_by_key(|event| event.at);
         missed
     }
 

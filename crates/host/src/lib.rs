@@ -1,7 +1,6 @@
 //! Files, child processes, tasks and the values that users write: what all parts need from their host, apart from the network.
 
 pub mod backoff;
-pub mod collect;
 pub mod files;
 pub mod journal;
 pub mod json;

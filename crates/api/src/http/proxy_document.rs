@@ -1,6 +1,5 @@
 //! `/api/v2/proxy`: traffic of the built-in data plane, by ServicePort and endpoint.
 
-use host::collect::CollectMap as _;
 use proxy::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
     TunnelStatus,
@@ -28,7 +27,7 @@ pub(super) fn document(plane: &PlaneStatus) -> Proxy {
         access_lines_dropped: plane.access_lines_dropped,
         ports: tcp.collect(),
         udp_ports: udp.collect(),
-        stand_ins: stand_ins.collect_map(),
+        stand_ins: stand_ins.collect(),
         tunnels: plane.tunnels.as_ref().map(tunnels),
     }
 }
@@ -96,7 +95,7 @@ fn requests(requests: &RequestStatus) -> Requests {
     let count: u64 = requests.buckets.iter().sum();
     let mean = requests.sum_micros as f64 / 1e3 / count as f64;
     Requests {
-        by_class: classes.into_iter().zip(requests.by_class).collect_map(),
+        by_class: classes.into_iter().zip(requests.by_class).collect(),
         failed: requests.failed,
         mean_ms: (count > 0).then_some((mean * 1e3).round() / 1e3),
         p50_ms: quantile(&requests.buckets, 0.5),

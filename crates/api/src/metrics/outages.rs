@@ -29,7 +29,7 @@ pub(super) fn render(view: &View, text: &mut MetricsText) {
     let omitted = services.len().saturating_sub(SERVICES_MAX);
     if omitted > 0 {
         // Alerts need the services that are down, and then those with failing checks.
-        services.sort_by_cached_key(|(_, counts)| (counts.alive > 0, counts.unhealthy == 0));
+        services.sort_by_key(|(_, counts)| (counts.alive > 0, counts.unhealthy == 0));
         services.truncate(SERVICES_MAX);
     }
     text.help("Healthy instances in the cluster: 0 while the service is down, no series once it is removed.")

@@ -6,12 +6,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::{
-    collect::CollectMap as _,
-    programs::{
-        program_output::{output_within, piped},
-        shell_words,
-    },
+use host::programs::{
+    program_output::{output_within, piped},
+    shell_words,
 };
 
 use super::SETTINGS_FILE;
@@ -105,7 +102,7 @@ fn assignments<'a>(texts: impl Iterator<Item = &'a str>) -> BTreeMap<String, Str
     let pairs = texts.filter_map(|text| text.split_once('='));
     pairs
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .collect_map()
+        .collect()
 }
 
 #[cfg(test)]

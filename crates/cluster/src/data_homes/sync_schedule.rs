@@ -76,7 +76,7 @@ impl Rounds {
             self.known = partners.iter().map(|member| member.name.clone()).collect();
         }
         partners.shuffle(rng);
-        partners.sort_by_cached_key(|member| !new.contains(&member.name));
+        partners.sort_by_key(|member| !new.contains(&member.name));
         partners.truncate(match std::mem::take(&mut self.is_urgent) {
             true => URGENT_PARTNERS,
             false => ROUTINE_PARTNERS,

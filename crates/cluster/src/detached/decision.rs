@@ -314,15 +314,13 @@ impl Decision {
             }
             // The peers come first whose success would count, and is likely.
             Doubtful => {
-                peers.sort_by_cached_key(|peer| {
-                    (!is_needed(peer), !self.reached_by.contains(&peer.name))
-                });
+                peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
                 PEERS_IN_DOUBT
             }
             Detached if self.seen.has_instances() => PEERS_PER_ROUND,
             // This is the lasting state of a laptop, so it has to be cheap.
             Detached => {
-                peers.sort_by_cached_key(|peer| !is_needed(peer));
+                peers.sort_by_key(|peer| !is_needed(peer));
                 1
             }
         };

@@ -16,10 +16,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::{
-    collect::CollectMap as _,
-    files::state_file::{Kind, StateDirectory, StateFile, is_copied},
-};
+use host::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
 use memberlist::{ClusterId, Handle, Lost, Member, Membership};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -255,7 +252,7 @@ impl KnownMembers {
                 };
                 (lost.name, entry)
             });
-            entries.collect_map()
+            entries.collect::<BTreeMap<_, _>>()
         };
         let left = entries(left, &self.written.left);
         let mut members = entries(failed, &self.written.members);

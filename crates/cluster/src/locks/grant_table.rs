@@ -5,7 +5,6 @@ use std::{
     net::SocketAddr,
 };
 
-use host::collect::CollectMap as _;
 use serde::{Deserialize, Serialize};
 
 /// Seconds without a renewal after which a lock ends.
@@ -90,7 +89,7 @@ impl Table {
         let silent = locks.filter(|lock| lock.silent_seconds >= SILENCE_PROBED);
         silent
             .map(|lock| (lock.holder.clone(), lock.address))
-            .collect_map()
+            .collect()
     }
 
     /// Lets a second pass. The hosts `without_agent` may still run their jobs. Returns the ended locks, as job and holder.

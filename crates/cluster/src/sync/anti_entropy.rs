@@ -46,7 +46,6 @@ use catalog::{
     Snapshot, Timestamp, bucket_of, decode_buckets, encode_buckets, json,
 };
 use data_encoding::BASE64;
-use host::collect::CollectMap as _;
 use memberlist::STREAM_USER_BYTES_MAX;
 
 /// First byte of the messages between agents. Neither JSON nor a Serf message begins with it: Serf
@@ -574,7 +573,7 @@ fn offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> 
     let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> = differing
         .iter()
         .map(|bucket| (*bucket, Vec::new()))
-        .collect_map();
+        .collect();
     let records = ours.records_in(differing);
     for record in records.filter(|record| !record.is_tombstone()) {
         by_bucket.entry(bucket_of(record)).or_default().push(record);

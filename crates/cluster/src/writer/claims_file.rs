@@ -7,7 +7,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use catalog::PortClaim;
 use host::{
-    collect::CollectMap as _,
     files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
@@ -52,7 +51,7 @@ pub fn load(directory: &StateDirectory) -> StoredClaims {
     let entries = document.into_iter().flat_map(|document| document.claims);
     entries
         .map(|entry| (entry.claim, entry.local_state))
-        .collect_map()
+        .collect()
 }
 
 /// Stores the newest states until `shutdown`, and the last ones then.

@@ -9,7 +9,6 @@ use discovery::docker::choice::{
     ChoiceBody, ChoiceHead, DataService, LABEL, Peer, StoredChoice, VERSION, VOLUME_PREFIX,
 };
 use docker::{DockerClient, Filter, within};
-use host::collect::CollectMap as _;
 use serde::Deserialize as _;
 use serde_json::json;
 
@@ -128,7 +127,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
         tools: tools.map(owned).collect(),
         has_data: services
             .map(|(name, service)| (name.clone(), service.shows_data()))
-            .collect_map(),
+            .collect(),
         decisions: json!(plan.choice),
         data: data_services(&plan.choice),
         ..ChoiceBody::default()

@@ -10,7 +10,7 @@ use std::{
 };
 
 use discovery::docker::project::STAND_IN;
-use host::{collect::CollectMap as _, programs::shell_words};
+use host::programs::shell_words;
 use problem::Problem;
 
 use self::{files::Files, process::run, variables::Variables};
@@ -186,7 +186,7 @@ impl Compose {
         let pairs = listed.lines().filter_map(|line| line.split_once(' '));
         Ok(pairs
             .map(|(name, hash)| (name.to_owned(), hash.to_owned()))
-            .collect_map())
+            .collect())
     }
 
     async fn config(&self, files: &[PathBuf]) -> Result<Project, String> {

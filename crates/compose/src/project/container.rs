@@ -18,7 +18,6 @@ use discovery::{
 };
 use docker::{ContainerMount, ContainerState, Description, HealthState};
 use documents::selection::short_id;
-use host::collect::CollectMap as _;
 
 use crate::project::{
     contents::{may_hold_data, resolved},
@@ -148,7 +147,7 @@ impl LocalContainer {
             links: networks
                 .links()
                 .filter_map(|link| targets::parse_link(link, project))
-                .collect_map(),
+                .collect(),
             targets: networks
                 .aliases()
                 .filter_map(|alias| targets::parse_alias(alias, project))

@@ -23,7 +23,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::collect::CollectMap as _;
 use xxhash_rust::xxh3::Xxh3;
 
 use self::kind_state::{ClientState, KindState, ResourceChange};
@@ -419,7 +418,7 @@ impl Subscription {
                     ClientState::Resource(resource) => Some((name.clone(), resource.clone())),
                     ClientState::Version(_) | ClientState::Nothing => None,
                 });
-                let mut all: BTreeMap<Arc<str>, Arc<Resource>> = applied.collect_map();
+                let mut all: BTreeMap<Arc<str>, Arc<Resource>> = applied.collect();
                 for (name, resource) in &changes {
                     match resource {
                         Some(resource) => all.insert(name.clone(), resource.clone()),

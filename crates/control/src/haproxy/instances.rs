@@ -20,7 +20,6 @@ use std::{
 };
 
 use catalog::{ProxyMode, Service, Snapshot};
-use host::collect::CollectMap as _;
 
 use routes::Routes;
 
@@ -124,7 +123,7 @@ impl TemplateCatalog {
         let mut catalog = Self {
             vacant: vacant
                 .map(|(port, route)| (*port, harmless(&route.service)))
-                .collect_map(),
+                .collect(),
             ..Self::default()
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
@@ -208,7 +207,7 @@ impl TemplateCatalog {
         let ports = first.routed.iter().map(|(port, at)| (*port, at.port()));
         Some(TemplateService {
             mode: reference.mode().unwrap_or_default(),
-            ports: ports.collect_map(),
+            ports: ports.collect(),
             instances,
         })
     }

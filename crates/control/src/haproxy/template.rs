@@ -13,7 +13,6 @@ use std::{
 
 use catalog::Timestamp;
 use gotemplate::{Functions, Parameter, Record, Template, Value};
-use host::collect::CollectMap as _;
 use problem::shell_word;
 
 use super::{capacity::Capacity, instances::TemplateCatalog};
@@ -174,7 +173,7 @@ impl<'a> InstanceAddresses<'a> {
             let key = (&*record.name, &*record.hostname, &*record.id);
             (key, &instance.routed)
         });
-        Self(places.collect_map())
+        Self(places.collect())
     }
 
     /// Returns the address of an instance for a ServicePort: the routed one, or the first matching port

@@ -9,7 +9,6 @@ use std::{
 
 use aya::maps::{MapData, MapError};
 use catalog::{Protocol, ProxyMode, Snapshot};
-use host::collect::CollectMap as _;
 use tracing::debug;
 
 use super::{
@@ -149,7 +148,7 @@ impl Balancer {
         let ineligible = self.ineligible.iter();
         let tcp = ineligible.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         tcp.map(|((_, port), reason)| (*port, reason.to_string()))
-            .collect_map()
+            .collect()
     }
 
     /// Connections by ServicePort.
@@ -171,7 +170,7 @@ impl Balancer {
             };
             (port.1, status)
         });
-        ports.collect_map()
+        ports.collect()
     }
 
     /// Route of a port, if it is in tcp mode.

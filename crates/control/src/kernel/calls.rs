@@ -18,7 +18,7 @@ use routes::{PortKey, Routes};
 use super::tables::{
     CALLS, ENDPOINTS, EndpointKey, OVERFLOW_CALLS, Table, decode_endpoint, decode_service_key, open,
 };
-use host::{collect::CollectMap as _, lock};
+use host::lock;
 use proxy::{
     calls::{Calls, Increase, InstanceCalls, InstanceName, Reading, Readout, Source, Unseen},
     plane::Counters,
@@ -121,10 +121,7 @@ impl Reader {
     fn read_instances(&mut self, routes: &Routes) -> Result<Vec<InstanceCalls>, MapError> {
         let keys = self.endpoints.keys()?.into_iter();
         let totals = keys.filter_map(|key| Some((key, self.endpoints.get(&key).ok()?)));
-        let increases = self
-            .endpoint_totals
-            .advance(totals.collect_map())
-            .into_iter();
+        let increases = self.endpoint_totals.advance(totals.collect()).into_iter();
         let instances = increases.filter_map(|(key, total)| {
             let (port, address) = decode_endpoint(&key);
             Some(InstanceCalls {

@@ -10,7 +10,6 @@ use std::{
 };
 
 use catalog::{LocalHost, Service, Snapshot, Status};
-use host::collect::CollectMap as _;
 
 use routes::PortKey;
 
@@ -101,11 +100,7 @@ impl RemovedEndpoints {
         if self.dead.len() > DEAD_ENDPOINTS_MAX {
             let mut dead = Vec::from_iter(std::mem::take(&mut self.dead));
             dead.sort_by_key(|(_, since)| *since);
-            self.dead = dead
-                .into_iter()
-                .rev()
-                .take(DEAD_ENDPOINTS_MAX)
-                .collect_map();
+            self.dead = dead.into_iter().rev().take(DEAD_ENDPOINTS_MAX).collect();
         }
     }
 

@@ -7,8 +7,6 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use host::collect::CollectMap as _;
-
 /// Maximum number of turns per cycle, unless there are more endpoints. Weights that need more are
 /// rounded.
 const TURNS_MAX: u64 = 1024;
@@ -67,7 +65,7 @@ fn lowest(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
             };
             (*address, weight.max(1))
         })
-        .collect_map()
+        .collect()
 }
 
 fn gcd(a: u64, b: u64) -> u64 {

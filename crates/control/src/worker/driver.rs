@@ -30,8 +30,8 @@ use super::{
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
+use host::process::ends_with_parent;
 use host::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
-use host::{collect::CollectMap as _, process::ends_with_parent};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     plane::Predecessor,
@@ -314,7 +314,7 @@ pub async fn predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
         .filter(|(_, port)| port.listen == ListenState::Listening);
     Predecessor::Running(
         open.map(|(number, port)| (*number, port.intake()))
-            .collect_map(),
+            .collect(),
     )
 }
 

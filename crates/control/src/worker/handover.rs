@@ -22,7 +22,6 @@ use std::{
 use serde::Deserialize;
 
 use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
-use host::collect::CollectMap as _;
 use net::linux::unix_socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors};
 use proxy::builtin::Listeners;
 use routes::{Endpoint, Route, Routes};
@@ -76,11 +75,11 @@ pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedStat
     let mut sockets = sockets.into_iter();
     let control = sockets.next().ok_or(io::ErrorKind::UnexpectedEof)?;
     let tcp = state.ports.iter().copied();
-    let tcp = tcp.zip(sockets.by_ref().map(Into::into)).collect_map();
+    let tcp = tcp.zip(sockets.by_ref().map(Into::into)).collect();
     let udp = state.udp_ports.iter().copied();
-    let udp = udp.zip(sockets.by_ref().map(Into::into)).collect_map();
+    let udp = udp.zip(sockets.by_ref().map(Into::into)).collect();
     let redirected_udp = state.redirected_udp_ports.iter().copied();
-    let redirected_udp = redirected_udp.zip(sockets.map(Into::into)).collect_map();
+    let redirected_udp = redirected_udp.zip(sockets.map(Into::into)).collect();
     Ok(InheritedState {
         control,
         listeners: Listeners {

@@ -14,7 +14,6 @@ use std::{
     sync::Arc,
 };
 
-use host::collect::CollectMap as _;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -107,9 +106,7 @@ impl HandoverState {
             let wanted = routes
                 .iter()
                 .filter(|(_, route)| route.placement != Placement::External && is_wanted(route));
-            wanted
-                .map(|(port, route)| (*port, route.clone()))
-                .collect_map()
+            wanted.map(|(port, route)| (*port, route.clone())).collect()
         };
         let direct = routes.without_tunnels();
         Self {
@@ -210,7 +207,7 @@ impl RoutesChange {
             homes: (before.homes != new.homes).then(|| new.homes.clone()),
             named: named
                 .map(|(name, service)| (name.clone(), service.clone()))
-                .collect_map(),
+                .collect(),
             unnamed: unnamed.cloned().collect(),
             set,
             remove,

@@ -10,7 +10,6 @@ use std::{
 };
 
 use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction};
-use host::collect::CollectMap as _;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -130,7 +129,7 @@ fn job_containers(containers: &[Container]) -> Listed {
         };
         is_job.then(|| (container.id.clone(), described))
     };
-    containers.iter().filter_map(describe).collect_map()
+    containers.iter().filter_map(describe).collect()
 }
 
 impl Jobs {

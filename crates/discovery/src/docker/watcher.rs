@@ -39,11 +39,8 @@ use self::{
 };
 use super::{DockerConfig, choice::Projects, looks::Rechecks, observation::Turns, stop, summary};
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
+use host::backoff::{Backoff, jittered};
 use host::task::until;
-use host::{
-    backoff::{Backoff, jittered},
-    collect::CollectMap as _,
-};
 use net::resolver::Resolver;
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
@@ -488,10 +485,10 @@ impl DockerWatcher {
             instances.extend(self.skip_unreadable(skipped));
         }
         instances.extend(self.kept_crashes(&instances));
-        let instances = instances
+        let instances: BTreeMap<_, _> = instances
             .into_iter()
             .map(|instance| (instance.service.id.clone(), instance))
-            .collect_map();
+            .collect();
         if !self.is_summary_logged {
             self.is_summary_logged = true;
             let software = self.client.software();

@@ -6,7 +6,6 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use catalog::{Protocol, Timestamp};
-use host::collect::CollectMap as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -238,7 +237,7 @@ fn labels(object: &Value) -> Labels {
     let labels = object.as_object().into_iter().flatten();
     labels
         .map(|(name, value)| (name.clone(), text(value)))
-        .collect_map()
+        .collect()
 }
 
 fn text(value: &Value) -> String {

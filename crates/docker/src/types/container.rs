@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::{mount::ContainerMount, state::ContainerState};
-use host::{collect::CollectMap as _, text::invisible::is_invisible};
+use host::text::invisible::is_invisible;
 
 /// Prefix of the labels for a container's ports.
 pub const SERVICE_PORT: &str = "ServicePort_";
@@ -61,7 +61,7 @@ fn visible_labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<L
     };
     let labels: Option<Labels> = Option::deserialize(deserializer)?;
     let trimmed = |(name, value): (String, Option<String>)| (visible(name), value.map(visible));
-    Ok(labels.map(|labels| labels.into_iter().map(trimmed).collect_map()))
+    Ok(labels.map(|labels| labels.into_iter().map(trimmed).collect()))
 }
 
 #[derive(Debug, Clone, Deserialize)]

@@ -11,7 +11,7 @@ use futures_util::{
     future::{BoxFuture, join_all},
     stream::FuturesUnordered,
 };
-use host::{collect::CollectMap as _, task::blocking};
+use host::task::blocking;
 
 use crate::{
     exchange::{ExchangeError, ExpectedHost, Extent, Holding, compat},
@@ -50,12 +50,9 @@ impl KeyRenewal for SeedKeys {
                 // For a host with keys, the absence of its inviter explains nothing.
                 Err(Unadmitted::Unanswered(_)) if !self.is_due() => Renewal::Unchanged(reasons),
                 Err(Unadmitted::Refused(error) | Unadmitted::Unanswered(error)) => {
-                    Renewal::Unchanged(
-                        seeds
-                            .iter()
-                            .map(|seed| (*seed, error.clone()))
-                            .collect_map(),
-                    )
+                    Renewal::Unchanged(BTreeMap::from_iter(
+                        seeds.iter().map(|seed| (*seed, error.clone())),
+                    ))
                 }
             }
         })
@@ -120,7 +117,7 @@ impl SeedKeys {
             };
             Some((*seed, error))
         });
-        Renewal::Unchanged(reasons.collect_map())
+        Renewal::Unchanged(BTreeMap::from_iter(reasons))
     }
 }
 

@@ -19,7 +19,6 @@ use std::{
 };
 
 use catalog::Protocol;
-use host::collect::CollectMap as _;
 use routes::PortKey;
 use tokio::sync::watch;
 use tracing::debug;
@@ -84,7 +83,7 @@ impl Redirects {
             guard: Guard::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
-            last_udp: udp_redirections(&inherited).collect_map(),
+            last_udp: udp_redirections(&inherited).collect(),
             fault: None,
             changes: None,
             sweeps_tx: None,
@@ -335,7 +334,7 @@ fn read_targets(table: &str) -> Result<Targets, NftError> {
             read_location(value)?.port(),
         ))
     });
-    Ok(targets.collect_map())
+    Ok(targets.collect())
 }
 
 fn fill(ruleset: &Ruleset, batch: &mut Batch) {

@@ -14,7 +14,6 @@ use std::{
 };
 
 use catalog::Protocol;
-use host::collect::CollectMap as _;
 use tracing::debug;
 
 use super::table_names::{owner_comment, table_name};
@@ -70,7 +69,7 @@ impl Guard {
             return;
         };
         let element = |port: &u16| (protocol_and_port(TCP, *port), Vec::new());
-        let elements: Elements = self.contested.iter().map(element).collect_map();
+        let elements: Elements = self.contested.iter().map(element).collect();
         if let Err(error) = table.update((!elements.is_empty()).then_some(elements)) {
             debug!(%error, "cannot guard the steered ports");
             self.table = None;

@@ -24,7 +24,6 @@ use std::{
 use catalog::{
     Access, Change, ClaimState, LocalHost, Now, Port, PortClaim, Service, Status, Timestamp,
 };
-use host::collect::CollectMap as _;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -161,7 +160,7 @@ impl LocalClaims {
             hostname: hostname.to_owned(),
             entries: entries
                 .map(|(claim, state)| (claim, entry(state)))
-                .collect_map(),
+                .collect(),
             ..Self::default()
         }
     }

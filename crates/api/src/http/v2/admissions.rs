@@ -50,11 +50,9 @@ pub(super) fn document(api: &Api) -> Admissions {
     };
     admissions
         .invitations
-        .sort_by_cached_key(|invitation| invitation.at);
-    admissions
-        .expulsions
-        .sort_by_cached_key(|expulsion| expulsion.at);
-    admissions.guests.sort_by_cached_key(|guest| guest.at);
+        .sort_by_key(|invitation| invitation.at);
+    admissions.expulsions.sort_by_key(|expulsion| expulsion.at);
+    admissions.guests.sort_by_key(|guest| guest.at);
     admissions
 }
 

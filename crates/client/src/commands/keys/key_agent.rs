@@ -133,7 +133,7 @@ impl KeyAgent {
         let exclusion = agent.exclusion().await.unwrap_or_default();
         let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
-        hosts.sort_by_cached_key(|host| !host.own);
+        hosts.sort_by_key(|host| !host.own);
         // In another network, the port belongs to the forwarder of the container engine.
         let process = AgentProcess::of(&config).filter(|_| !settings.is_of_another_network());
         Ok(Self {

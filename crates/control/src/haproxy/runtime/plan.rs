@@ -15,7 +15,6 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use host::collect::CollectMap as _;
 
 use super::super::template::sanitized;
 use routes::{Endpoint, Route, Routes};
@@ -136,7 +135,7 @@ pub(super) fn wanted(routes: &Routes) -> DesiredBackends {
     let by_port = routes.by_port.iter();
     by_port
         .map(|(port, route)| (*port, desired_backend(route)))
-        .collect_map()
+        .collect()
 }
 
 /// Merges instances that share an address into one server, with the name of the first and their largest
@@ -469,7 +468,7 @@ pub(super) fn expected_state(
     pools: impl Iterator<Item = Pool>,
 ) -> ObservedState {
     let mut start = ObservedState {
-        pools: pools.map(|pool| (pool, BTreeMap::new())).collect_map(),
+        pools: pools.map(|pool| (pool, BTreeMap::new())).collect(),
         ..ObservedState::default()
     };
     // Keep the pools of ports and the names of servers where the new HAProxy has them as well.

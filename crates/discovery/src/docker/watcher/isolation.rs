@@ -283,9 +283,7 @@ impl DockerWatcher {
     ) -> PrivatePorts {
         let mut addresses: Vec<_> = container.subnets().collect();
         // A task's address in the routing mesh drops even the connections of the task itself.
-        addresses.sort_by_cached_key(|(network, address)| {
-            (*network == INGRESS, address.addr().is_ipv6())
-        });
+        addresses.sort_by_key(|(network, address)| (*network == INGRESS, address.addr().is_ipv6()));
         let ips: Vec<IpAddr> = addresses
             .iter()
             .map(|(_, address)| address.addr())

@@ -1,8 +1,9 @@
 //! The [`Residence`] of containers with private ports, by which the proxy tells them from later ones at their addresses.
 
+use std::collections::BTreeMap;
+
 use catalog::Residence;
 use docker::{EngineError, Inspected};
-use host::collect::CollectMap as _;
 
 use hyper::StatusCode;
 
@@ -60,7 +61,7 @@ impl DockerWatcher {
     pub(super) fn publish_residences(&self) {
         let announced = self.announced_private();
         let containers = announced.map(|(id, private)| (id.to_owned(), private.container()));
-        let containers = containers.collect_map();
+        let containers: BTreeMap<_, _> = BTreeMap::from_iter(containers);
         self.config.host_tx.send_if_modified(|host| {
             let is_changed = host.containers != containers;
             host.containers = containers;

@@ -17,7 +17,7 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use host::{collect::CollectMap as _, log::repeated_failure::RepeatedFailure};
+use host::log::repeated_failure::RepeatedFailure;
 use routes::{Destination, Endpoint, Route};
 use tokio::sync::watch;
 
@@ -278,7 +278,7 @@ impl ServedPort {
                 .zip(&counts.own_answers)
                 .map(|(code, count)| (*code, count.load(Relaxed)))
                 .filter(|(_, count)| *count > 0)
-                .collect_map(),
+                .collect(),
             endpoints: endpoints.collect(),
             ..PortStatus::default()
         }

@@ -42,7 +42,6 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use host::collect::CollectMap as _;
 use net::host_key::Pass;
 use tokio::sync::watch;
 
@@ -191,7 +190,7 @@ impl Tunnels {
             streams_refused: self.counts.unserved.load(Relaxed),
             to_instances_bytes: self.counts.to_endpoints_bytes.load(Relaxed),
             to_hosts_bytes: self.counts.to_clients_bytes.load(Relaxed),
-            failures: failures.collect_map(),
+            failures: failures.collect(),
             called,
         })
     }

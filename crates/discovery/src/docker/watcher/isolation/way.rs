@@ -191,7 +191,7 @@ impl WayTarget {
             .filter(is_on_bridge)
             .map(IpNet::addr)
             .collect();
-        ips.sort_by_cached_key(|ip| Some(*ip) != current);
+        ips.sort_by_key(|ip| Some(*ip) != current);
         let faults = |answers: &[ConnectOutcome]| {
             [
                 ConnectOutcome::Silent,
