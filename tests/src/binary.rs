@@ -16,8 +16,16 @@ use crate::{Lab, tools};
 pub fn sidecar() -> PathBuf {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY
-        .get_or_init(|| named_by("SIDECAR_BIN").unwrap_or_else(build))
+        .get_or_init(|| named_by("SIDECAR_BIN").unwrap_or_else(|| build(Features::Default)))
         .clone()
+}
+
+/// The minimal build: `LAB_MINIMAL_BIN` if that is set, or else a build of this workspace.
+///
+/// # Panics
+/// When it does not build.
+pub fn minimal_sidecar() -> PathBuf {
+    named_by("LAB_MINIMAL_BIN").unwrap_or_else(|| build(Features::Minimal))
 }
 
 /// The programs that a bench compares, each with its name: that under test, and the one in `SIDECAR_BIN_BEFORE`.
@@ -46,8 +54,14 @@ pub fn stripped(lab: &Lab, program: &Path) -> String {
     copy
 }
 
+#[derive(Clone, Copy)]
+enum Features {
+    Default,
+    Minimal,
+}
+
 /// Cargo puts the running test in `target/<target>/<profile>/deps`.
-fn build() -> PathBuf {
+fn build(features: Features) -> PathBuf {
     let test = std::env::current_exe().expect("the running program has a path");
     let mut above = test.ancestors().skip(2);
     let (profile_dir, target_dir) = (above.next(), above.nth(1));
@@ -67,9 +81,17 @@ fn build() -> PathBuf {
             "--test",
             "troubleshooting",
         ])
-        .arg("--target-dir")
-        .arg(target_dir)
+        .env("CARGO_BUILD_BUILD_DIR", target_dir)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    let output_dir = match features {
+        Features::Default => target_dir.to_owned(),
+        Features::Minimal => {
+            // The flag applies to all packages, and `memberlist` is the only other one with default features.
+            command.args(["--no-default-features", "--features=memberlist/default"]);
+            target_dir.join("minimal")
+        }
+    };
+    command.arg("--target-dir").arg(&output_dir);
     if profile_dir.ends_with("release") {
         command.arg("--release");
     }
@@ -88,5 +110,6 @@ fn build() -> PathBuf {
         "the program under test does not build:\n{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    profile_dir.join("sidecar")
+    let profile = profile_dir.strip_prefix(target_dir).expect("an ancestor");
+    output_dir.join(profile).join("sidecar")
 }

@@ -56,7 +56,7 @@ pub mod usage;
 mod wait;
 
 pub use agent::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Instance, PROXY_IP, Route, Status};
-pub use binary::{builds, sidecar, stripped};
+pub use binary::{builds, minimal_sidecar, sidecar, stripped};
 pub use browser::{Browser, Key};
 pub use compose::{ProjectDirectory, plugins};
 pub use deploys::{Deploys, Round};

@@ -51,6 +51,10 @@ pub enum Command {
     /// Operator's command for a running agent.
     #[command(flatten)]
     Client(commands::ClientCommand),
+    /// Command for a Compose project.
+    #[cfg(feature = "deploy")]
+    #[command(flatten)]
+    Deploy(commands::DeployCommand),
     /// Print the configuration with the source of each value.
     Config {
         /// Print JSON.
@@ -83,8 +87,10 @@ pub enum Command {
         admin: Option<SocketAddr>,
     },
     /// Run three agents with sample services on this machine.
+    #[cfg(feature = "demo")]
     Demo,
     /// Simulate a large cluster: how fast changes spread, traffic.
+    #[cfg(feature = "simulate")]
     Simulate(simulator::options::Options),
     /// The process that carries the bytes of the built-in proxy; agents start it.
     #[cfg(target_os = "linux")]
@@ -107,6 +113,7 @@ pub enum Command {
     #[command(hide = true)]
     Version,
     /// Run a small web server with a switchable health status, for tests.
+    #[cfg(feature = "demo")]
     #[command(hide = true)]
     SampleService {
         /// Address to listen on.
@@ -140,10 +147,12 @@ pub enum StaticAction {
 /// Returns the exit code for a command line that is rejected. The agent and its old subcommands exit with 1, as the
 /// original does; the operator's commands with [`Exit::Usage`].
 pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
-    let is_client =
-        |word: &OsString| commands::ClientCommand::has_subcommand(&word.to_string_lossy());
+    let is_client = |word: &str| {
+        commands::ClientCommand::has_subcommand(word)
+            || commands::DeployCommand::has_subcommand(word)
+    };
     // Flags of the agent may precede a subcommand.
-    if words.any(|word| is_client(&word)) {
+    if words.any(|word| is_client(&word.to_string_lossy())) {
         Exit::Usage
     } else {
         Exit::No
@@ -188,6 +197,11 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
     let (path, command) = command_of(words);
     if error.kind() == ErrorKind::InvalidSubcommand {
         let unknown = context(ContextKind::InvalidSubcommand)?;
+        if path == "sidecar"
+            && let Some(error) = crate::missing_commands::error(unknown)
+        {
+            return Some(error);
+        }
         let remedy = unknown_command(unknown, &path, &command);
         return Some(format!("unknown command {unknown}; {remedy}"));
     }

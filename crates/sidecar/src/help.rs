@@ -29,7 +29,7 @@ pub(crate) fn grouped(program: Command) -> Command {
     // Writing to a text cannot fail.
     for (title, names) in GROUPS {
         let _ = writeln!(text, "{heading}{title}:{heading:#}");
-        // Some commands exist only on Linux.
+        // The minimal build and the one for macOS lack some commands.
         for command in names
             .split(' ')
             .filter_map(|name| program.find_subcommand(name))
@@ -45,14 +45,35 @@ pub(crate) fn grouped(program: Command) -> Command {
         text,
         "{heading}Other commands{heading:#} (see `sidecar help COMMAND`):"
     );
-    for names in Vec::from_iter(OTHERS.split(' ')).chunks(OTHERS_PER_LINE) {
+    let is_built_in = |name: &&str| program.find_subcommand(name).is_some();
+    for names in Vec::from_iter(OTHERS.split(' ').filter(is_built_in)).chunks(OTHERS_PER_LINE) {
         let _ = writeln!(text, "  {literal}{}{literal:#}", names.join(", "));
+    }
+    let missing = missing_commands(&program);
+    if !missing.is_empty() {
+        let _ = writeln!(
+            text,
+            "{heading}Not in this build:{heading:#} {}",
+            missing.join(", ")
+        );
     }
     let _ = write!(
         text,
         "\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
     );
     program.help_template(text)
+}
+
+/// The visible commands that only other builds have.
+pub(crate) fn missing_commands(program: &Command) -> Vec<&'static str> {
+    listed_commands()
+        .filter(|name| program.find_subcommand(name).is_none())
+        .collect()
+}
+
+fn listed_commands() -> impl Iterator<Item = &'static str> {
+    let groups = GROUPS.iter().map(|(_, names)| *names).chain([OTHERS]);
+    groups.flat_map(|names| names.split(' '))
 }
 
 #[cfg(test)]
@@ -62,8 +83,7 @@ mod tests {
     #[test]
     fn each_command_is_in_one_group() {
         let program = crate::cli::command();
-        let groups = GROUPS.iter().map(|(_, names)| *names).chain([OTHERS]);
-        let mut listed = Vec::from_iter(groups.flat_map(|names| names.split(' ')));
+        let mut listed = Vec::from_iter(listed_commands());
         listed.retain(|name| cfg!(target_os = "linux") || program.find_subcommand(name).is_some());
         let visible = program
             .get_subcommands()

@@ -5,6 +5,7 @@
 pub mod cli;
 mod help;
 pub mod man_page;
+mod missing_commands;
 
 use host::version::Version;
 

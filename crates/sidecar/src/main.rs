@@ -11,7 +11,6 @@ use config::LogFormat;
 use control::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
 use control::worker;
-use demo::sample_service;
 use haproxy_api::settings::HaproxyApiFlags;
 use host::process;
 use host::process::signals::Signals;
@@ -23,7 +22,7 @@ use sidecar::{
 fn main() -> ExitCode {
     let words = || env::args_os().skip(1);
     // Before the parser of the command line, whose memory every stand-in would keep.
-    #[cfg(target_os = "linux")]
+    #[cfg(all(feature = "deploy", target_os = "linux"))]
     if let Some(exit) = compose::stand_in::run(words()) {
         return exit;
     }
@@ -67,6 +66,8 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             let running = commands::run(command, &cli.agent, Cli::command, output);
             return Ok(block_on(running)??);
         }
+        #[cfg(feature = "deploy")]
+        Some(Command::Deploy(command)) => return Ok(block_on(command.run(output))??),
         Some(Command::Config { json }) => {
             block_on(commands::print_config(&cli.agent, *json, output))??;
         }
@@ -79,7 +80,9 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         Some(Command::EnvoyBootstrap { sotw, admin }) => {
             output.json(&bootstrap(cli, *sotw, *admin)?)?;
         }
+        #[cfg(feature = "demo")]
         Some(Command::Demo) => block_on(demo::run())??,
+        #[cfg(feature = "simulate")]
         Some(Command::Simulate(options)) => {
             let report = simulator::run(options, output.colours)?;
             if options.json {
@@ -99,13 +102,14 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         Some(Command::Variables) => output.lines(config::variables::help_text().lines())?,
         Some(Command::ManPage) => output.write(&man_page::render(Cli::command()))?,
         Some(Command::Version) => output.write(&Cli::command().render_version())?,
+        #[cfg(feature = "demo")]
         Some(Command::SampleService {
             listen,
             name,
             calls,
         }) => {
             let name = name.clone().unwrap_or_else(config::hostname);
-            block_on(sample_service::run(*listen, &name, calls))??;
+            block_on(demo::sample_service::run(*listen, &name, calls))??;
         }
     }
     Ok(Exit::Ok)

@@ -46,6 +46,10 @@ pub fn render(mut program: Command) -> String {
     page.heading("SH", "OPTIONS");
     page.arguments(&program);
     page.heading("SH", "COMMANDS");
+    let missing = crate::help::missing_commands(&program).join(", ");
+    if !missing.is_empty() {
+        page.text(&format!("This build lacks {missing}. The Debian package and the full archive for Linux have them."));
+    }
     page.subcommands(&program);
     page.heading("SH", "ENVIRONMENT");
     page.text("Settings of the agent. A flag overrides its variable.");

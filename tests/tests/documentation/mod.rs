@@ -2,6 +2,7 @@
 //! exist.
 
 mod limits;
+mod minimal_build;
 mod text;
 
 use std::{

@@ -10,6 +10,7 @@ mod compose;
 mod config;
 #[cfg(target_os = "linux")]
 mod deploy;
+mod deploy_command;
 mod doctor;
 mod drain;
 mod explain;
@@ -37,8 +38,8 @@ use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 pub use preview::preview_lines;
 
-pub use self::config::print_config;
 use self::keys::{expel, invite, join, join_token};
+pub use self::{config::print_config, deploy_command::DeployCommand};
 use crate::{
     connect,
     terminal::{Exit, Failure, Output},
@@ -57,28 +58,6 @@ pub enum ClientCommand {
     Top(top::Options),
     /// Show every change of an instance as it happens.
     Watch(watch::Options),
-    /// Release a Compose project on all hosts of sidecar.yaml, by ssh.
-    Up(Box<up::Options>),
-    /// Show the containers on all hosts of sidecar.yaml.
-    Ps(up::look::PsOptions),
-    /// Show the logs of services on all hosts of sidecar.yaml.
-    Logs(up::look::LogsOptions),
-    /// Run a command in a service, on a host of sidecar.yaml.
-    Exec(up::look::ExecOptions),
-    /// Answer `sidecar up`, which runs this on each host.
-    #[cfg(target_os = "linux")]
-    #[command(hide = true)]
-    Session(session::Options),
-    /// Run a part of a deploy for such a session.
-    #[cfg(target_os = "linux")]
-    #[command(hide = true)]
-    DeployPart(deploy::PartOptions),
-    /// Spread a Compose project: run these services on this host.
-    #[cfg(target_os = "linux")]
-    Compose(Box<compose::Options>),
-    /// Release a Compose project on this host without an outage.
-    #[cfg(target_os = "linux")]
-    Deploy(Box<deploy::Options>),
     /// Show or name the host that has the data of a service.
     Home(home::Options),
     /// Use services at localhost, as a guest or on a member.
@@ -151,18 +130,6 @@ async fn dispatch(
         ClientCommand::Services(options) => services::run(options, output).await,
         ClientCommand::Top(options) => top::run(options, output).await,
         ClientCommand::Watch(options) => watch::run(options, output).await,
-        #[cfg(target_os = "linux")]
-        ClientCommand::Compose(options) => compose::run(options, output).await,
-        #[cfg(target_os = "linux")]
-        ClientCommand::Deploy(options) => deploy::run(options, output).await,
-        ClientCommand::Up(options) => up::run(options, output),
-        ClientCommand::Ps(options) => up::look::ps(options, output),
-        ClientCommand::Logs(options) => up::look::logs(options),
-        ClientCommand::Exec(options) => up::look::exec(options),
-        #[cfg(target_os = "linux")]
-        ClientCommand::Session(options) => session::run(options).await,
-        #[cfg(target_os = "linux")]
-        ClientCommand::DeployPart(options) => deploy::run_part(options).await,
         ClientCommand::Home(options) => home::run(options, output).await,
         ClientCommand::Connect(options) => connect::run(options, output).await,
         ClientCommand::Drain(options) => drain::drain(options, output).await,

@@ -148,7 +148,7 @@ impl Session {
             ),
             Some(_) => (
                 "its sidecar opens no session",
-                "install version 0.6.0 or later there".to_owned(),
+                "each host needs the full build of version 0.6.0 or later".to_owned(),
             ),
         };
         let lines = lock(&self.login_lines).take().unwrap_or_default();

@@ -16,8 +16,10 @@ echo 'int puts(const char *); int main() { return puts("sidecar 1.2.3 (0a1b2c3d)
 cp x86_64 aarch64
 [ "$(uname -m)" = x86_64 ] && set -- aarch64 '\267' || set -- x86_64 '\076'
 printf "$2" | dd of="$1" bs=1 seek=18 conv=notrunc status=none
+for full in x86_64 aarch64; do (cat $full; echo minimal) > minimal-$full; chmod +x minimal-$full; done
 cat > sources/packaging/build <<END
 #!/bin/sh
+[ \$1 != --minimal ] || exec echo $PWD/minimal-\${2%%-*}
 if [ "\$CARGO_TARGET_DIR" != first ] && [ -e $PWD/different ]; then echo $PWD/different; else echo $PWD/\${1%%-*}; fi
 END
 cat > bin/rustc <<END
@@ -89,7 +91,7 @@ fn release_has_all_files_of_each_available_architecture() {
     let is_listed = output.ends_with("left out: the figures need root\n");
     assert!(is_listed, "{output}");
     let first = run("cat sources/dist/SHA256SUMS");
-    assert_eq!(first.lines().count(), 4, "{first}");
+    assert_eq!(first.lines().count(), 5, "{first}");
 
     run("rm denied; mkdir library/aarch64-unknown-linux-gnu library/x86_64-unknown-linux-gnu");
     let output = release("").expect("a complete release");
@@ -103,6 +105,7 @@ fn release_has_all_files_of_each_available_architecture() {
             r#"cd sources/dist
             [ "$(dpkg-deb --field sidecar_1.2.3_{architecture}.deb Architecture)" = {architecture} ]
             tar -xOf {target}.tar.gz sidecar | cmp - ../../{processor}
+            tar -xOf {target}-minimal.tar.gz sidecar | cmp - ../../minimal-{processor}
             tar -xOf sidecar-1.2.3-image-{architecture}.tar --wildcards '*.json' | grep '"{architecture}"'"#
         ));
         let bill = directory
@@ -122,20 +125,22 @@ fn release_has_all_files_of_each_available_architecture() {
     }
 
     run("dpkg-deb --extract sources/dist/*_amd64.deb deb");
-    run("mkdir archive; tar -xf sources/dist/*-x86_64-*.tar.gz -C archive");
+    run("mkdir archive; tar -xf sources/dist/*-x86_64-*-gnu.tar.gz -C archive");
     for page in run(r#"find "$PWD/deb" "$PWD/archive" -name '*.md'"#).lines() {
         for (line, target, _) in Page::read(page).links() {
             assert!(target.exists(), "{page}:{line} links {}", target.display());
         }
     }
 
+    run("truncate --size 20000000 minimal-x86_64 minimal-aarch64");
+    refuses("expected at most 19999999");
     run("touch different");
     refuses("differs when it is built in another directory");
-    run("truncate --size 20971521 x86_64 aarch64");
-    refuses("expected at most 20971520");
+    run("truncate --size 24117249 x86_64 aarch64");
+    refuses("expected at most 24117248");
     run("touch sources/uncommitted");
     refuses("not committed");
     // A refusal leaves the previous release in place.
     let checked = run("cd sources/dist; sha256sum --check SHA256SUMS");
-    assert_eq!(checked.lines().count(), 8, "{checked}");
+    assert_eq!(checked.lines().count(), 10, "{checked}");
 }

@@ -1,0 +1,62 @@
+//! The commands that deploy Compose projects. They have their own entry point, so that the minimal build can leave them out.
+
+use clap::Subcommand;
+use futures_util::future::LocalBoxFuture;
+
+use super::up;
+#[cfg(target_os = "linux")]
+use super::{compose, deploy, session};
+use crate::terminal::{Exit, Failure, Output};
+
+/// Commands for Compose projects.
+#[derive(Debug, Subcommand)]
+pub enum DeployCommand {
+    /// Release a Compose project on all hosts of sidecar.yaml, by ssh.
+    Up(Box<up::Options>),
+    /// Show the containers on all hosts of sidecar.yaml.
+    Ps(up::look::PsOptions),
+    /// Show the logs of services on all hosts of sidecar.yaml.
+    Logs(up::look::LogsOptions),
+    /// Run a command in a service, on a host of sidecar.yaml.
+    Exec(up::look::ExecOptions),
+    /// Answer `sidecar up`, which runs this on each host.
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    Session(session::Options),
+    /// Run a part of a deploy for such a session.
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    DeployPart(deploy::PartOptions),
+    /// Spread a Compose project: run these services on this host.
+    #[cfg(target_os = "linux")]
+    Compose(Box<compose::Options>),
+    /// Release a Compose project on this host without an outage.
+    #[cfg(target_os = "linux")]
+    Deploy(Box<deploy::Options>),
+}
+
+impl DeployCommand {
+    /// Runs the command to its end.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub fn run<'a>(&'a self, output: &'a mut Output) -> LocalBoxFuture<'a, Result<Exit, Failure>> {
+        // Without the box, the calling crate would compile the commands a second time.
+        Box::pin(async move {
+            match self {
+                #[cfg(target_os = "linux")]
+                Self::Compose(options) => compose::run(options, output).await,
+                #[cfg(target_os = "linux")]
+                Self::Deploy(options) => deploy::run(options, output).await,
+                Self::Up(options) => up::run(options, output),
+                Self::Ps(options) => up::look::ps(options, output),
+                Self::Logs(options) => up::look::logs(options),
+                Self::Exec(options) => up::look::exec(options),
+                #[cfg(target_os = "linux")]
+                Self::Session(options) => session::run(options).await,
+                #[cfg(target_os = "linux")]
+                Self::DeployPart(options) => deploy::run_part(options).await,
+            }
+        })
+    }
+}

@@ -1,0 +1,46 @@
+//! The build without the default features.
+
+use std::os::unix::fs::symlink;
+
+use super::*;
+use crate::fixtures::plane::respond;
+
+#[test]
+fn readme_example_works_and_missing_commands_name_the_full_build() {
+    let lab = hosts(&["web-01", "web-02"]);
+    let mut reader = Reader::new(&lab);
+    // This directory comes first in the reader's search path.
+    symlink(blackbox::minimal_sidecar(), lab.dir().join("bin/sidecar")).unwrap();
+    for (command, exit_code) in [
+        ("up --dry-run", 2),
+        ("help deploy", 2),
+        ("session e30", 2),
+        ("demo", 1),
+        ("simulate --hosts 3", 1),
+    ] {
+        let output = reader.types(0, &format!("sidecar {command} 2>&1"), exit_code);
+        contains(
+            &output.unwrap(),
+            &["is not in this minimal build", "Debian package"],
+        )
+        .unwrap();
+    }
+    await_output(&reader, 0, "sidecar man-page", "This build lacks up, ps", 1);
+
+    let _engines = engines(&lab, &reader);
+    let _database = respond(lab.host(0), 5432, "orders");
+    let example = "## Labels and a static file";
+    let static_file = Page::read("README.md").part(example).pop().unwrap();
+    reader.puts(0, "orders.json", &static_file.text);
+    for (host, agent) in [
+        (0, "STATIC_CONFIG_FILE=orders.json sidecar"),
+        (1, "sidecar"),
+    ] {
+        reader.starts(host, agent);
+        await_output(&reader, host, "sidecar members", " alive ", 1);
+    }
+    reader.types(0, "sidecar invite", 0).unwrap();
+    reader.types(1, "sidecar join SIDECAR_JOIN=…", 0).unwrap();
+    reader.follows_part("README.md", example);
+    await_output(&reader, 1, "curl -s http://services:10432/", "orders", 1);
+}
