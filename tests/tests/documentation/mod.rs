@@ -38,7 +38,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "README.md",
-        "sudo apt-get install ~/sidecar_0.6.0_amd64.deb",
+        "sudo apt-get install ~/sidecar_0.7.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
@@ -73,7 +73,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/start/install.md",
-        "sudo apt-get install ./sidecar_0.6.0_amd64.deb",
+        "sudo apt-get install ./sidecar_0.7.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (

@@ -9,7 +9,7 @@ use std::{
 
 use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, Release, sidecar};
 
-use super::{before, replace};
+use super::replace;
 use crate::{
     fixtures::{check::*, plane::*},
     keys::join_token::{join_token, private},
@@ -41,8 +41,17 @@ fn deploy(project: &ProjectDirectory<'_>, build: &Path, services: &str) {
 
 #[test]
 fn project_of_a_release_loses_no_call_and_keeps_its_database() {
+    upgrade_project_of(Release::selected());
+}
+
+#[test]
+fn outdated_stand_in_is_kept_until_it_is_renewed() {
+    upgrade_project_of(Release::up_to("0.4.0"));
+}
+
+fn upgrade_project_of(earlier: Release) {
     let lab = Lab::new(&["front", "back"]);
-    let (host, release) = (lab.host(0), before());
+    let (host, release) = (lab.host(0), earlier.program());
     let engines = [
         Engine::start_newest(&lab, host, "front"),
         Engine::start(&lab, lab.host(1), "back"),
@@ -98,12 +107,17 @@ fn project_of_a_release_loses_no_call_and_keeps_its_database() {
     // Only now does the stand-in depend on this proxy for its health.
     front.types("docker restart shop-db-1 && docker compose up -d --wait");
     let version = front.types("docker exec shop-db-1 /sidecar --version");
-    assert_eq!(contains(version, Release::selected().version), Ok(()));
+    assert_eq!(contains(version, earlier.version), Ok(()));
     let answer = front.types("docker exec shop-web-1 /bin/busybox wget -qO- http://db/");
     assert_eq!(answer, "back");
 
     // An upgrade keeps the program of stand-ins, until the user asks.
     deploy(&front, &sidecar(), "--renew-stand-ins");
     let version = front.types("docker exec shop-db-1 /sidecar --version");
-    assert_eq!(contains(version, env!("CARGO_PKG_VERSION")), Ok(()));
+    // The stand-in image last changed in 0.6.0, so later stand-ins are not outdated.
+    let expected = match earlier.is_before("0.6.0") {
+        true => env!("CARGO_PKG_VERSION"),
+        false => earlier.version,
+    };
+    assert_eq!(contains(version, expected), Ok(()));
 }
