@@ -52,9 +52,14 @@ fn quick() -> Limits {
 
 /// Returns a free port at a loopback address that no other test uses.
 fn free_address() -> SocketAddr {
+    /// 127.96.0.0/11, in blocks of 256 addresses.
+    const NETWORK: Ipv4Addr = Ipv4Addr::new(127, 96, 0, 0);
+    const BLOCKS: u32 = 1 << 13;
     static NEXT: AtomicU16 = AtomicU16::new(1);
-    let [high, low] = NEXT.fetch_add(1, Relaxed).to_be_bytes();
-    free_port([127, 78, high, low].into())
+    // nextest runs each test in its own process, so the counter alone would give all of them the same address.
+    let block = std::process::id() % BLOCKS;
+    let offset = block * 256 + u32::from(NEXT.fetch_add(1, Relaxed));
+    free_port(Ipv4Addr::from_bits(NETWORK.to_bits() + offset).into())
 }
 
 fn free_port(ip: IpAddr) -> SocketAddr {
