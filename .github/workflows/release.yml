@@ -8,7 +8,11 @@ permissions:
   contents: write
 
 jobs:
+  suite:
+    uses: ./.github/workflows/suite.yml
+
   release:
+    needs: suite
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:

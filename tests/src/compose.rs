@@ -6,11 +6,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{Engine, Host, Lab, engine::newest_programs, sidecar, tools};
+use crate::{
+    Engine, Host, Lab,
+    engine::{fetched, newest_programs},
+    gate::is_gate,
+    sidecar, tools,
+};
 
 /// The directory with the `docker-compose` of all tests of projects.
 pub fn plugins() -> PathBuf {
-    std::env::var_os("LAB_COMPOSE").map_or_else(|| newest_programs().join("compose"), PathBuf::from)
+    match std::env::var_os("LAB_COMPOSE") {
+        Some(directory) => directory.into(),
+        None if is_gate() => stable_plugins(),
+        None => newest_programs().join("compose"),
+    }
+}
+
+/// Fetches the Compose of `tests/scripts/stable-compose`, and returns its directory.
+pub(crate) fn stable_plugins() -> PathBuf {
+    fetched("stable-compose", "stable-compose")
 }
 
 /// A project on one host.
@@ -22,8 +36,7 @@ pub struct ProjectDirectory<'lab> {
 }
 
 impl<'lab> ProjectDirectory<'lab> {
-    /// Creates an empty directory with this name. Its commands have `sidecar`, and `docker` with the newest Compose.
-    /// `LAB_COMPOSE` names a directory with another `docker-compose`.
+    /// Creates an empty directory with this name. Its commands have `sidecar`, and `docker` with the Compose of [`plugins`].
     ///
     /// # Panics
     /// When the lab's directory is not writable.

@@ -75,7 +75,7 @@ impl Engine {
         Self::launch(lab, host, options).with_page(lab, page)
     }
 
-    /// Starts the engine of `tests/scripts/newest-docker`, which is Docker 28 or later.
+    /// Starts the engine of `tests/scripts/newest-docker`, which is Docker 28 or later. The gate uses the system's engine.
     ///
     /// # Panics
     /// As [`Engine::start`], and when that engine cannot be fetched.
@@ -85,6 +85,9 @@ impl Engine {
 
     /// Starts that engine without any image, and does not wait for it.
     pub(crate) fn launch_newest(lab: &Lab, host: &Host, options: &[&str]) -> Self {
+        if crate::gate::is_gate() {
+            return Self::launch(lab, host, options);
+        }
         let programs = newest_programs();
         let path = format!("PATH={}:{}", programs.display(), tools::search_path());
         let mut engine = Self::launch_program(lab, host, &["env", &path, "dockerd"], options);

@@ -23,6 +23,7 @@ mod engine;
 mod envoy;
 mod events;
 pub mod faults;
+mod gate;
 mod grpc;
 mod haproxy;
 mod hook;

@@ -17,13 +17,13 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 /// message has the last one. On drop, the lab adds the logs of all programs.
 ///
 /// # Panics
-/// When the condition does not hold `within` the time given.
+/// When the condition does not hold `within` the time given. The gate allows at least [`SETTLED`].
 pub fn eventually<T>(
     what: &str,
     within: Duration,
     mut look: impl FnMut() -> Result<T, String>,
 ) -> T {
-    let start = Instant::now();
+    let (start, within) = (Instant::now(), crate::gate::deadline(within));
     loop {
         let missing = match look() {
             Ok(value) => return value,

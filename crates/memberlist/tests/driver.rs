@@ -76,6 +76,7 @@ async fn metadata_and_broadcasts_arrive_unchanged() {
 }
 
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn leave_ends_at_its_timeout() {
     // Gossip is off, so the leave message is never used up.
     let (a, _a_events_rx) = start_a(|config| {

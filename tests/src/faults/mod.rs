@@ -47,7 +47,7 @@ use crate::Lab;
 /// Names of the hosts that the lab needs.
 pub const HOSTS: &[&str] = &layout::HOSTS;
 
-/// Default seed, and that of CI.
+/// Default seed, and that of the full suite.
 const SEED: u64 = 1;
 /// Timeout of each step. A flapping instance stays out of the routes for up to 90 s, and the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(150);

@@ -2,7 +2,7 @@
 
 use std::{env, path::PathBuf};
 
-use crate::{compose, engine::fetched, tools};
+use crate::{compose, engine::newest_programs, tools};
 
 /// The image store of the two hosts over which a project is spread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,15 +28,14 @@ pub(super) struct Plugins {
 
 impl Plugins {
     pub(super) fn of(seed: u64) -> Self {
-        let packaged = fetched("docker-plugins", "plugins");
         let directory = match (seed % 3, env::var_os("SPREAD_COMPOSE")) {
-            (1, _) => packaged.clone(),
+            (1, _) => compose::stable_plugins(),
             (0, Some(directory)) => directory.into(),
             _ => compose::plugins(),
         };
         Self {
             compose: directory.join("docker-compose"),
-            buildx: packaged.join("docker-buildx"),
+            buildx: newest_programs().join("docker-buildx"),
         }
     }
 

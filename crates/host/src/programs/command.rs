@@ -297,6 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "asserts a wall-clock time; tests/run runs it"]
     async fn child_that_keeps_the_output_open_causes_no_delay() {
         let witness = Witness::new();
         let fifo = witness.directory.path().join("fifo");

@@ -10,6 +10,7 @@ const BOMBS: u8 = 30;
 /// Compressed messages are opened on blocking threads: on a connection's own task they would occupy
 /// a thread that answers pings.
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn compression_bombs_do_not_delay_acks() {
     // The bombs are opened one after the other, in a slow build: none may time out meanwhile.
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = 2 * PATIENCE).await;

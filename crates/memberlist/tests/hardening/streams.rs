@@ -23,6 +23,7 @@ async fn drip(mut stream: TcpStream, bytes: Vec<u8>) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn slow_senders_are_closed_at_the_deadline() {
     let timeout = 2 * SECOND;
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = timeout).await;

@@ -238,6 +238,7 @@ async fn refused_connection_error_names_the_address() {
 }
 
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn large_and_endless_bodies_do_not_delay_the_status() {
     let (url, _heads) = serve(&[ok(&"x".repeat(8 * BODY_BYTES_MAX))]).await;
     let response = get(&url).await.unwrap();

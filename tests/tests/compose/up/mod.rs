@@ -1,6 +1,7 @@
 //! `sidecar up`, `ps`, `logs` and `exec`, through real OpenSSH servers.
 
 mod database;
+mod lifecycle;
 mod order;
 mod shop;
 mod way_back;

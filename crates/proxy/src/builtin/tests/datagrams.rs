@@ -83,6 +83,7 @@ async fn clients_take_turns_and_each_keeps_its_endpoint() {
 }
 
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn waiting_sessions_end_before_the_drain_deadline() {
     let mut rig = Rig::udp(quick(), &[echo("A").await]).await;
     assert_eq!(query(&rig.udp_client().await, "1").await, "A1");
@@ -157,6 +158,7 @@ async fn new_clients_replace_idle_sessions_and_leave_room_for_connections() {
 }
 
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn idle_session_of_a_full_proxy_ends_early_and_leaves_no_connection() {
     let mut limits = quick();
     limits.connections_max = 1;

@@ -5,6 +5,7 @@ use super::*;
 const EVENTS: &str = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n";
 
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn disconnect_of_a_client_reaches_the_endpoint() {
     let (rig, mut peer) = Rig::scripted(quick()).await;
     for (begun, is_reset) in [(false, false), (true, false), (false, true), (true, true)] {

@@ -181,6 +181,7 @@ async fn large_heads_pass_up_to_a_limit_that_ejects_no_endpoint() {
 }
 
 #[tokio::test]
+#[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn body_after_the_head_is_not_delayed() {
     const REQUESTS: usize = 20;
     let (rig, mut peer) = Rig::scripted(quick()).await;

@@ -1,0 +1,22 @@
+name: Full suite
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  suite:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The tests build earlier releases from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/run

@@ -1,0 +1,49 @@
+//! The main paths of `sidecar up` on a small project, for the gate.
+
+use super::*;
+use crate::compose::homes::{shop, store};
+
+#[test]
+fn project_is_deployed_rolled_back_and_moved_with_its_data() {
+    let lab = Lab::new(&["one", "two", "laptop"]);
+    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &engines);
+    let (laptop, [one, two]) = with_logins(&lab, &engines);
+    let checkout = &laptop.project;
+    // A stateful service is rolled back only on request.
+    let file = shop() + "    deploy: { update_config: { failure_action: rollback } }\n";
+    let call = |service: &str| {
+        checkout.types(&format!(
+            "sidecar exec web /bin/busybox wget -qO- http://{service}/ </dev/null"
+        ))
+    };
+
+    checkout.write("compose.yaml", &file);
+    checkout.write("sidecar.yaml", "hosts: {one: [web], two: [db]}");
+    assert_says(
+        &checkout.types("sidecar up --watch 0s"),
+        &["Deployed shop on 2 hosts"],
+    );
+    store(&two, "orders");
+    assert_eq!([call("web"), call("db")], ["page", "orders"]);
+
+    // A database stops before its replacement starts, so this failure needs a rollback.
+    checkout.write("compose.yaml", &file.replace("httpd,", "'false',"));
+    assert_says(
+        &checkout.types("sidecar up || echo exit code $?"),
+        &["the old db serves again", "exit code 6"],
+    );
+    assert_eq!(call("db"), "orders");
+
+    checkout.write("compose.yaml", &file);
+    checkout.write("sidecar.yaml", "hosts: {one: [web, db], two: []}");
+    assert_says(
+        &checkout.attempts("sidecar up").unwrap_err(),
+        &["--move-data"],
+    );
+    checkout.types("sidecar up --move-data --watch 0s");
+    assert_eq!(call("db"), "orders");
+    store(&one, "more orders");
+    assert_eq!(call("db"), "more orders");
+    assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
+}
