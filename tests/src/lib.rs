@@ -42,6 +42,7 @@ mod profile;
 mod prometheus;
 pub mod protocols;
 mod reader;
+pub mod record_up;
 mod recording;
 mod relay;
 mod release;

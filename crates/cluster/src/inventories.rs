@@ -128,3 +128,16 @@ impl Inventories {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use host::released::{assert_messages_survive, gossip};
+
+    use super::*;
+
+    #[test]
+    fn messages_of_releases_are_read_and_written_whole() {
+        assert_messages_survive::<PeerQuestion>(gossip("inventory-question"));
+        assert_messages_survive::<Option<Inventory>>(gossip("inventory-answer"));
+    }
+}

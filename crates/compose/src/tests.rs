@@ -566,7 +566,11 @@ fn override_files_of_released_versions_are_read_and_written() {
             &cluster,
             &containers,
         );
+        // The command sets these, from its flags and from the disk.
         plan.choice.profiles.clone_from(&previous.profiles);
+        plan.choice.directory.clone_from(&previous.directory);
+        plan.choice.files.clone_from(&previous.files);
+        plan.choice.usages.clone_from(&previous.usages);
         let ours = override_file::render(&plan, "/run/alpha/stand-ins");
 
         let body = |file: &str| file.split_once("\nservices:\n").unwrap().1.to_owned();

@@ -9,4 +9,6 @@ pub mod files;
 pub mod messages;
 pub mod plan;
 pub mod project;
+#[cfg(test)]
+mod released;
 pub mod transport;

@@ -1,28 +1,40 @@
 //! The recordings of released versions in `tests/vectors/released`, for the tests of all crates.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::files::state_file::{StateDirectory, StateFile};
 
+/// Returns the commit and the path of a file or directory, for each release that has it.
+///
+/// # Panics
+/// If none has it.
+pub fn paths(name: &str) -> Vec<(String, PathBuf)> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/released");
+    let mut paths = Vec::new();
+    for release in fs::read_dir(root).expect("the vectors exist").flatten() {
+        let path = release.path().join(name);
+        if path.exists() {
+            paths.push((release.file_name().to_string_lossy().into_owned(), path));
+        }
+    }
+    assert!(!paths.is_empty(), "no release has {name}");
+    paths
+}
+
 /// Returns the commit and the text of a file, for each release that has it.
 ///
 /// # Panics
 /// If none has it.
 pub fn files(name: &str) -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/released");
-    let mut files = Vec::new();
-    for release in fs::read_dir(root).expect("the vectors exist").flatten() {
-        let path = release.path().join(name);
-        if path.exists() {
-            let text = fs::read_to_string(path).expect("a vector is text");
-            files.push((release.file_name().to_string_lossy().into_owned(), text));
-        }
-    }
-    assert!(!files.is_empty(), "no release has {name}");
-    files
+    let read = |(commit, path)| (commit, fs::read_to_string(path).expect("a vector is text"));
+    paths(name).into_iter().map(read).collect()
 }
 
 /// Returns the lines of a list, of all releases.

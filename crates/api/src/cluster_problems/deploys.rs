@@ -58,6 +58,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn files_of_releases_open_whole() {
+        host::released::assert_state_survives(FILE, |directory| {
+            let deploys: Deploys = directory.load_json(FILE).unwrap();
+            FILE.encode(&deploys)
+        });
+    }
+
+    #[test]
     fn commit_applies_only_to_the_images_of_the_last_deploy() {
         let mut deploys = Deploys::default();
         for (commit, image) in [("first", "a"), ("second", "b")] {

@@ -205,3 +205,16 @@ impl ProblemReader {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use host::released::{assert_messages_survive, gossip};
+
+    use super::*;
+
+    #[test]
+    fn messages_of_releases_are_read_and_written_whole() {
+        assert_messages_survive::<PeerQuestion>(gossip("problems-question"));
+        assert_messages_survive::<HostReport>(gossip("problems-answer"));
+    }
+}

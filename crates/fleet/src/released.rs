@@ -1,0 +1,135 @@
+//! Tests with the files and SSH sessions that released versions have recorded.
+
+use std::{collections::HashSet, fs, process::Command};
+
+use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use host::{
+    json,
+    released::{self, assert_messages_survive},
+};
+use serde_json::Value;
+
+use crate::{
+    files::directory::{Directory, Event},
+    messages::{Description, Extent, Fault, Opening, Request, Survey, Work},
+    project::settings::Settings,
+    transport::frames::{Frame, GREETING, PROTOCOL},
+};
+
+#[test]
+fn every_key_of_sidecar_yaml_keeps_its_meaning() {
+    for (release, text) in released::files("sidecar.yaml") {
+        let settings = Settings::parse(&release, &text);
+        assert_eq!(settings.faults, []);
+        assert_eq!(settings.name.as_deref(), Some("shop"));
+        assert_eq!(settings.files, ["compose.yaml"]);
+        assert_eq!(settings.env_files, ["production.env"]);
+        assert_eq!(settings.profiles, ["tools"]);
+        assert_eq!(settings.exclude, ["notes"]);
+        let hosts = [
+            ("one".into(), vec!["web".into(), "admin".into()]),
+            ("root@two".into(), vec!["db".into()]),
+        ];
+        assert_eq!(settings.hosts, hosts);
+        let labels = [
+            ["web", "ProxyMode", "http"],
+            ["web", "SidecarIngress", "true"],
+            ["admin", "SidecarDirect", "true"],
+            ["admin", "SidecarData", "false"],
+            ["db", "SidecarData", "true"],
+        ];
+        assert_eq!(settings.labels, labels);
+    }
+}
+
+#[test]
+fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_rolled_back() {
+    for (release, recorded) in released::paths("deployed") {
+        let home = tempfile::tempdir().unwrap();
+        let root = home.path().join("shop");
+        let copied = Command::new("cp")
+            .arg("-R")
+            .args([&recorded, &root])
+            .status();
+        assert!(copied.unwrap().success());
+        let read = |path| fs::read_to_string(root.join(path)).unwrap();
+        let record = || json::decode::<Value>(&read(".sidecar-up/sent.json")).unwrap();
+        let (old_record, old_file) = (record(), read("start"));
+
+        let mut directory = Directory::open(&root).unwrap();
+        directory.save().unwrap();
+        assert_eq!(
+            released::lost(&old_record, &record(), Value::eq),
+            [""; 0],
+            "{release}"
+        );
+        directory.follow(Event::Start, None).unwrap();
+        assert_eq!(read("start"), "exit 3\n");
+        directory.follow(Event::Rollback, None).unwrap();
+        assert_eq!(read("start"), old_file);
+    }
+}
+
+/// Reads a recorded frame from its bytes on the wire, and asserts that this version writes the same bytes.
+fn frame(line: &str) -> Frame {
+    let (kind, content) = line.as_bytes().split_at(1);
+    let content = match kind {
+        b"C" => HEXLOWER.decode(content).unwrap(),
+        _ => content.to_vec(),
+    };
+    let length = u32::try_from(content.len()).unwrap().to_be_bytes();
+    let bytes = [kind, &length, &content].concat();
+    let (frame, mut written) = (Frame::read(&mut &bytes[..]).unwrap(), Vec::new());
+    frame.write(&mut written).unwrap();
+    assert_eq!(written, bytes);
+    frame
+}
+
+fn assert_answer_survives(request: &Request, answer: String) {
+    let assert_survives = match request {
+        Request::Describe => assert_messages_survive::<Description>,
+        Request::Lock => assert_messages_survive::<bool>,
+        // The second answer is empty.
+        Request::Offer(_) => assert_messages_survive::<Option<Vec<String>>>,
+        Request::Check(_) => assert_messages_survive::<Survey>,
+        Request::Prepare => assert_messages_survive::<Work>,
+        Request::Measure(_) => assert_messages_survive::<Extent>,
+        Request::Invite | Request::Send(_) | Request::Receive(_) => {
+            assert_messages_survive::<String>
+        }
+        _ => assert_messages_survive::<()>,
+    };
+    assert_survives([answer]);
+}
+
+#[test]
+fn every_message_of_a_session_is_read_and_written_whole() {
+    /// The number of requests that 0.6.0 has.
+    const REQUEST_KINDS: usize = 16;
+    for (release, text) in released::files("sessions") {
+        let (mut request, mut kinds) = (Request::Describe, HashSet::new());
+        for line in text.lines() {
+            match line.split_once(' ').unwrap() {
+                ("ssh", command) => {
+                    let (_, argument) = command.split_once(" sidecar session ").unwrap();
+                    Opening::decode(argument).unwrap();
+                    let opening = BASE64URL_NOPAD.decode(argument.as_bytes()).unwrap();
+                    assert_messages_survive::<Opening>([String::from_utf8(opening).unwrap()]);
+                    request = Request::Describe;
+                }
+                ("greeting", greeting) => assert_eq!(greeting, format!("{GREETING}{PROTOCOL}")),
+                (direction, content) => match frame(content) {
+                    Frame::Message(message) if direction == ">" => {
+                        request = json::decode(&message).unwrap();
+                        kinds.insert(std::mem::discriminant(&request));
+                        assert_messages_survive::<Request>([message]);
+                    }
+                    Frame::Message(answer) => assert_answer_survives(&request, answer),
+                    Frame::Fault(error) => assert_messages_survive::<Fault>([error]),
+                    Frame::Chunk(_) | Frame::Heartbeat => {}
+                },
+            }
+        }
+        assert!(kinds.len() >= REQUEST_KINDS, "{release}: {kinds:?}");
+    }
+}

@@ -1,0 +1,169 @@
+//! Records the files and SSH sessions of `sidecar up` in a release: `lab-record-up COMMIT`, with that release in `SIDECAR_BIN`.
+//! See `tests/vectors/released/README.md`.
+//!
+//! The laptop's `ssh` is `lab-record-up --relay DIRECTORY SSH ARGUMENT…`, which writes a file for each session.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufRead as _, BufReader, Read, Write},
+    path::Path,
+    process::{Command, Stdio},
+    thread,
+};
+
+use crate::{Engine, IMAGE, Lab, Laptop, ProjectDirectory, SETTLED, eventually, project};
+
+/// Uses every key.
+const SETTINGS: &str = "\
+name: shop
+files: [compose.yaml]
+env_files: [production.env]
+profiles: [tools]
+exclude: [notes]
+x-front: &front [web, admin]
+hosts:
+  one: *front
+  root@two: [db]
+services:
+  web: { http: true, ingress: true }
+  admin: { direct: true, data: false }
+  db: { data: true }
+";
+
+fn compose_file() -> String {
+    format!(
+        "volumes: {{ rows: {{}} }}
+x-box: &box {{ image: {IMAGE}, stop_signal: SIGKILL }}
+services:
+  web:
+    <<: *box
+    command: /bin/busybox sh /start
+    volumes: ['./start:/start:ro']
+    ports: ['8080:80']
+    depends_on: {{ migrate: {{ condition: service_completed_successfully }} }}
+  migrate: {{ <<: *box, command: /bin/busybox true, depends_on: [db] }}
+  admin: {{ <<: *box, profiles: [tools] }}
+  db: {{ <<: *box, volumes: ['rows:/data'] }}
+"
+    )
+}
+
+/// Runs the command line of `lab-record-up`.
+///
+/// # Errors
+/// If it is invalid, or a session cannot be relayed.
+pub fn main() -> io::Result<()> {
+    let arguments = Vec::from_iter(std::env::args().skip(1));
+    match arguments.as_slice() {
+        [flag, directory, ssh @ ..] if flag == "--relay" => relay(Path::new(directory), ssh),
+        [commit] => record(&project().join("tests/vectors/released").join(commit)),
+        _ => Err(io::Error::other("usage: lab-record-up COMMIT")),
+    }
+}
+
+fn record(result: &Path) -> io::Result<()> {
+    let lab = Lab::new(&["one", "two", "laptop"]);
+    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
+    let agents = [0, 1].map(|host| {
+        engines[host]
+            .agent(&lab, host)
+            .without("SIDECAR_SEEDS")
+            .start()
+    });
+    let hosts = [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let mut laptop = Laptop::new(&lab, "shop");
+    for (agent, host) in agents.iter().zip(&hosts) {
+        eventually("the agent is ready", SETTLED, || agent.expect_ready());
+        laptop.gets_login(host);
+    }
+    let (checkout, result, directory) = (&laptop.project, result.display(), lab.dir().display());
+    checkout.types(&format!(
+        "mv ../ssh ../real-ssh; mkdir -p ../sessions {result}/state {result}/deployed"
+    ));
+    let itself = std::env::current_exe()?;
+    let relay = format!(
+        "{} --relay {directory}/laptop/sessions {directory}/laptop/real-ssh",
+        itself.display()
+    );
+    lab.script("laptop/ssh", &format!("#!/bin/sh\nexec {relay} \"$@\"\n"));
+
+    checkout.write("sidecar.yaml", SETTINGS);
+    checkout.write("compose.yaml", &compose_file());
+    checkout.write("start", "exec /bin/busybox httpd -f -h /www\n");
+    checkout.types(&format!(
+        "cp sidecar.yaml {result}; echo TAG=1 >production.env; echo production.env >.gitignore; touch notes; ln -s start run
+        git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm first
+        sidecar up --watch 0s; sidecar ps; sidecar logs db
+        sidecar exec db /bin/busybox sh -c 'echo order >/data/rows' </dev/null
+        cp {directory}/state-one/deploys.json {result}/state"
+    ));
+    // After a rollback, the host still has both versions of the mounted file.
+    checkout.types("echo 'exit 3' >start; ! sidecar up");
+    hosts[0].types(&format!(
+        "cd ../sidecar-projects/shop; cp -r start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore"
+    ));
+    checkout.write(
+        "sidecar.yaml",
+        &SETTINGS
+            .replace("[db]", "[]")
+            .replace("admin]", "admin, db]"),
+    );
+    checkout.types(&format!(
+        "git checkout start; sidecar up --move-data --watch 0s; cd ../sessions; cat $(ls -rt) >{result}/sessions"
+    ));
+    Ok(())
+}
+
+fn relay(directory: &Path, ssh: &[String]) -> io::Result<()> {
+    let path = directory.join(std::process::id().to_string());
+    let remote = ssh
+        .rsplit(|argument| argument == "--")
+        .next()
+        .unwrap_or_default();
+    fs::write(&path, format!("ssh {}\n", remote.join(" ")))?;
+    let mut log = File::options().append(true).open(path)?;
+    let mut child = Command::new(&ssh[0])
+        .args(&ssh[1..])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let input = child.stdin.take().expect("it is piped");
+    let mut output = BufReader::new(child.stdout.take().expect("it is piped"));
+
+    let input_log = log.try_clone()?;
+    thread::spawn(move || relay_frames('>', io::stdin(), input, input_log));
+    // `exec` has no greeting.
+    if let Some(greeting) = (&mut output)
+        .lines()
+        .map_while(Result::ok)
+        .find(|line| !line.is_empty())
+    {
+        writeln!(log, "greeting {greeting}")?;
+        writeln!(io::stdout(), "{greeting}")?;
+    }
+    relay_frames('<', output, io::stdout(), log)?;
+    std::process::exit(child.wait()?.code().unwrap_or(1))
+}
+
+/// Logs each frame before it is passed on, so that an answer follows its request.
+fn relay_frames(
+    direction: char,
+    mut source: impl Read,
+    mut sink: impl Write,
+    mut log: File,
+) -> io::Result<()> {
+    let mut head = [0; 5];
+    while source.read_exact(&mut head).is_ok() {
+        let [kind, length @ ..] = head;
+        let mut content = vec![0; u32::from_be_bytes(length) as usize];
+        source.read_exact(&mut content)?;
+        let text = match kind {
+            b'C' => content.iter().map(|byte| format!("{byte:02x}")).collect(),
+            _ => String::from_utf8_lossy(&content).into_owned(),
+        };
+        log.write_all(format!("{direction} {}{text}\n", char::from(kind)).as_bytes())?;
+        sink.write_all(&[&head[..], &content].concat())?;
+        sink.flush()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,13 @@
+name: shop
+files: [compose.yaml]
+env_files: [production.env]
+profiles: [tools]
+exclude: [notes]
+x-front: &front [web, admin]
+hosts:
+  one: *front
+  root@two: [db]
+services:
+  web: { http: true, ingress: true }
+  admin: { direct: true, data: false }
+  db: { data: true }
