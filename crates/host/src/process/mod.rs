@@ -15,9 +15,13 @@ use tracing::warn;
 /// usual soft limit of 1,024 exists for programs that use `select`.
 pub fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    /// The highest soft limit that every version of macOS accepts.
+    const OPEN_MAX: u64 = 10_240;
     let limit = getrlimit(Resource::Nofile);
+    // Unlike Linux, macOS reports no hard limit by default, although its kernel enforces one.
+    let fallback = limit.current.unwrap_or(0).max(OPEN_MAX);
     let raised = Rlimit {
-        current: limit.maximum,
+        current: Some(limit.maximum.unwrap_or(fallback)),
         maximum: limit.maximum,
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
