@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Instant,
 };
@@ -163,6 +163,12 @@ pub(in crate::builtin) async fn close(listeners: impl IntoIterator<Item = Listen
 
 /// Opens a TCP socket at this address.
 pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    if cfg!(target_os = "macos")
+        && address.ip() == Ipv4Addr::LOCALHOST
+        && is_bound_on_wildcard(address.port())
+    {
+        return Err(io::ErrorKind::AddrInUse.into());
+    }
     let (socket, _) = net::namespace::tcp_socket(address, None)?;
     // Otherwise connections of a former process in TIME_WAIT keep the port for a minute.
     socket.set_reuseaddr(true)?;
@@ -171,6 +177,20 @@ pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     }
     socket.bind(address)?;
     socket.listen(BACKLOG.cast_unsigned())
+}
+
+/// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would let the proxy bind
+/// 127.0.0.1 anyway, and take over that socket's local clients.
+fn is_bound_on_wildcard(port: u16) -> bool {
+    let probe = |address: SocketAddr| -> io::Result<()> {
+        let (socket, _) = net::namespace::tcp_socket(address, None)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)
+    };
+    let is_in_use =
+        |address| probe(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    is_in_use(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)))
+        || is_in_use(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
 }
 
 pub(in crate::builtin) fn adopt(listener: std::net::TcpListener) -> Option<TcpListener> {
@@ -353,4 +373,18 @@ fn is_client_abort(error: &io::Error) -> bool {
         error.kind(),
         ConnectionAborted | ConnectionRefused | ConnectionReset
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn port_of_a_wildcard_listener_is_not_taken_over_on_loopback() {
+        let database = std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+        let port = database.local_addr().unwrap().port();
+        assert!(is_bound_on_wildcard(port));
+        let error = bind((Ipv4Addr::LOCALHOST, port).into()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+    }
 }
