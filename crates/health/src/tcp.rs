@@ -149,6 +149,9 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.3:0".parse().unwrap()).unwrap();
         let refusing = socket.local_addr().unwrap();
+        // macOS drops SYNs to a bound port instead of refusing them.
+        #[cfg(not(target_os = "linux"))]
+        drop(socket);
         let (present, absent) = (ListenerState::Present, ListenerState::Absent(refusing));
         for (published, endpoints, expected) in [
             // A server that closes every connection at once.

@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn udp_socket_takes_only_the_ports_that_need_udp() {
-        let taken = UdpSocket::bind("127.77.9.4:0").unwrap();
+        let taken = UdpSocket::bind("127.0.0.245:0").unwrap();
         let address = taken.local_addr().unwrap();
         AgentPort::Api.try_bind(address).unwrap();
         AgentPort::Gossip.try_bind(address).unwrap_err();

@@ -20,6 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs a failed accept() to leave the connection queued"
+)]
 #[tokio::test]
 async fn proxy_without_free_descriptors_waits_and_then_serves() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();

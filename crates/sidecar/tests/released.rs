@@ -59,7 +59,11 @@ fn released_variables_are_read() {
 fn released_commands_and_flags_exist() {
     let program = Cli::command();
     for line in released::lines("flags") {
-        if line.contains("proxy-worker") && !cfg!(target_os = "linux") {
+        let needs_linux = matches!(
+            line.split(' ').nth(1),
+            Some("compose" | "deploy" | "proxy-worker" | "session")
+        );
+        if needs_linux && !cfg!(target_os = "linux") {
             continue;
         }
         let mut command = &program;

@@ -115,6 +115,7 @@ mod tests {
         }
     }
 
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     #[test]
     fn limit_of_a_running_process_is_read() {
         let own = Pid::from_raw(std::process::id().cast_signed());

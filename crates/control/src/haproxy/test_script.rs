@@ -20,7 +20,7 @@ pub(super) fn haproxy(dir: &Path, text: &str) -> PathBuf {
     let (draft, script) = (dir.join("draft"), dir.join("haproxy"));
     fs::write(&draft, text).unwrap();
     let mut install = Command::new("install");
-    let installed = install.arg("--mode=755").args([&draft, &script]).status();
+    let installed = install.arg("-m755").args([&draft, &script]).status();
     assert!(installed.unwrap().success());
     script
 }

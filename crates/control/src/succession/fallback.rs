@@ -300,7 +300,7 @@ mod tests {
 
     #[tokio::test]
     async fn udp_routes_are_served_once_the_proxy_has_opened_their_ports() {
-        let proxy = BuiltinPlane::new(&Options::default(), [127, 77, 2, 1].into(), None);
+        let proxy = BuiltinPlane::new(&Options::default(), [127, 0, 0, 243].into(), None);
         let (status_rx, mut fallback) = (
             proxy.status(),
             Fallback::new(
@@ -331,7 +331,7 @@ mod tests {
 
     #[tokio::test]
     async fn port_that_answers_503_is_free_when_its_route_goes_to_the_other_proxy() {
-        let address = std::net::SocketAddr::from(([127, 77, 2, 2], 25_080));
+        let address = std::net::SocketAddr::from(([127, 0, 0, 244], 25_080));
         let proxy = BuiltinPlane::new(&Options::default(), address.ip(), None);
         let predecessor_rx = watch::channel(Predecessor::Absent).1;
         let mut fallback = Fallback::new(proxy, BuiltinPorts::Fallback, 0, predecessor_rx);

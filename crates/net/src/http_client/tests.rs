@@ -233,6 +233,9 @@ async fn refused_connection_error_names_the_address() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let address = socket.local_addr().unwrap();
+    // macOS drops SYNs to a bound port instead of refusing them.
+    #[cfg(not(target_os = "linux"))]
+    drop(socket);
     let error = get(&format!("http://{address}/x")).await.unwrap_err();
     assert_contains(&error.to_string(), &format!("cannot connect to {address}"));
 }

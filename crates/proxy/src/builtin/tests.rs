@@ -13,7 +13,7 @@ use std::{
     io::ErrorKind,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU16, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -32,7 +32,7 @@ use routes::{Route, Routes, View};
 
 use super::{proxy_state::Shared, served_port::ServedPort, *};
 use crate::{
-    is_listener, lock,
+    is_listener,
     plane::Planes,
     test_data::{PATIENCE, assert_contains, eventually, route, soon},
 };
@@ -56,6 +56,10 @@ fn free_address() -> SocketAddr {
     const NETWORK: Ipv4Addr = Ipv4Addr::new(127, 96, 0, 0);
     const BLOCKS: u32 = 1 << 13;
     static NEXT: AtomicU16 = AtomicU16::new(1);
+    if !cfg!(target_os = "linux") {
+        // Only Linux can bind all of 127.0.0.0/8, so tests share one address elsewhere.
+        return free_port(Ipv4Addr::LOCALHOST.into());
+    }
     // nextest runs each test in its own process, so the counter alone would give all of them the same address.
     let block = std::process::id() % BLOCKS;
     let offset = block * 256 + u32::from(NEXT.fetch_add(1, Relaxed));
@@ -313,6 +317,10 @@ async fn echo(name: &'static str) -> SocketAddr {
 /// guard lives, and nothing else here uses the address.
 fn dead_endpoint() -> (SocketAddr, tokio::net::TcpSocket) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    if !cfg!(target_os = "linux") {
+        // macOS drops SYNs to a bound port instead of refusing them, so the port stays unbound.
+        return (free_address(), socket);
+    }
     socket.bind((free_address().ip(), 0).into()).unwrap();
     (socket.local_addr().unwrap(), socket)
 }
@@ -399,6 +407,8 @@ async fn client_is_reset_when_no_endpoint_answers() {
     let port = rig.port(|port| port.connections_unserved == 1).await;
     assert_eq!(port.connect_failures, 2, "each endpoint was tried once");
 
+    #[cfg(not(target_os = "linux"))]
+    socket.bind(one).unwrap();
     // There is no other endpoint, so one that returns gets connections although it is selected
     // last.
     let returned = socket.listen(1).unwrap();
@@ -555,6 +565,7 @@ async fn routes_outlive_their_sender() {
     rig.stop().await;
 }
 
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a full backlog to drop SYNs")]
 #[tokio::test]
 async fn silent_endpoint_times_out_and_the_next_is_tried() {
     // A listener that accepts nothing, its backlog full: the kernel drops further requests.

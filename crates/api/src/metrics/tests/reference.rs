@@ -161,6 +161,7 @@ fn name_and_labels(family: &str) -> (&str, BTreeSet<&str>) {
     (parts.next().unwrap(), parts.collect())
 }
 
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[tokio::test]
 async fn released_metrics_are_exported_with_their_types_and_labels() {
     // Direct connections are not counted by packet, so these families have no samples, and thus no labels.
@@ -193,6 +194,7 @@ async fn released_statsd_metrics_are_read() {
     }
 }
 
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[tokio::test]
 async fn every_metric_is_documented_with_its_type() {
     let text = full_scrape().await;

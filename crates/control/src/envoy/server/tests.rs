@@ -23,7 +23,7 @@ struct Server {
 impl Server {
     async fn start() -> Self {
         // No other test uses this address, so the port stays free.
-        let free = std::net::TcpListener::bind("127.77.4.1:0")
+        let free = std::net::TcpListener::bind("127.0.0.241:0")
             .unwrap()
             .local_addr();
         let mut server = XdsServer::new(free.unwrap(), "here".to_owned());

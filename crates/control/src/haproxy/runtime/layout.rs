@@ -250,8 +250,9 @@ pub(super) mod tests {
     }
 
     /// An address where all ports are free.
-    const FREE: [u8; 4] = [127, 77, 0, 1];
+    const FREE: [u8; 4] = [127, 0, 0, 242];
 
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs shutdown() on a listener")]
     #[test]
     fn port_of_another_program_is_left_out() {
         // The other tests need all ports of their address.

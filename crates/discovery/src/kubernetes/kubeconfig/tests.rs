@@ -137,7 +137,7 @@ async fn exec_plugin_runs_again_after_a_rejected_token() {
     // Records its input, and prints its first argument at the first run, later the second one.
     let script = r#"
         echo "$KUBERNETES_EXEC_INFO" >> "$RUNS"
-        [ "$(wc -l < "$RUNS")" = 1 ] || shift
+        [ $(wc -l < "$RUNS") -eq 1 ] || shift
         echo "a warning" >&2
         echo "{\"status\": {\"token\": \"$1\", \"expirationTimestamp\": \"$END\"}}""#;
     let runs = async |first: &str, end: &str, faults: &[&'static str]| {

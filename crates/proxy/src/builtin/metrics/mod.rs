@@ -3,6 +3,6 @@
 pub(super) mod call;
 pub(super) mod call_meter;
 pub(super) mod port_counters;
-#[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+#[cfg_attr(not(any(test, target_os = "linux")), expect(dead_code))]
 pub(super) mod refusals;
 pub(super) mod requests;

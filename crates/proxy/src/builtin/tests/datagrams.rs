@@ -99,6 +99,10 @@ async fn refusing() -> (SocketAddr, UdpSocket) {
     (address, socket)
 }
 
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs synchronous ICMP errors on loopback"
+)]
 #[tokio::test]
 async fn refused_datagrams_go_to_another_endpoint() {
     let alive = echo("A").await;

@@ -167,7 +167,7 @@ impl Pair {
 #[cfg(target_os = "linux")]
 struct Firewall {
     address: SocketAddr,
-    connections: Arc<Mutex<Vec<socket2::Socket>>>,
+    connections: Arc<std::sync::Mutex<Vec<socket2::Socket>>>,
     _accepting: AbortOnDropHandle<()>,
 }
 
@@ -175,11 +175,11 @@ struct Firewall {
 impl Firewall {
     async fn before(host: &Host) -> Self {
         let (listener, address) = listen().await;
-        let connections = Arc::<Mutex<Vec<_>>>::default();
+        let connections = Arc::<std::sync::Mutex<Vec<_>>>::default();
         let (acceptor, known) = (host.rig.acceptor.clone(), connections.clone());
         let accepting = tokio::spawn(async move {
             while let Ok((tunnel, _)) = listener.accept().await {
-                lock(&known).push(socket2::SockRef::from(&tunnel).try_clone().unwrap());
+                crate::lock(&known).push(socket2::SockRef::from(&tunnel).try_clone().unwrap());
                 acceptor.accept(tunnel).await;
             }
         });
@@ -193,7 +193,7 @@ impl Firewall {
     fn forget(&self) {
         // `BPF_RET`, with no byte of the packet.
         let drop_all = [socket2::SockFilter::new(6, 0, 0, 0)];
-        for connection in lock(&self.connections).iter() {
+        for connection in crate::lock(&self.connections).iter() {
             connection.attach_filter(&drop_all).unwrap();
         }
     }
@@ -622,7 +622,13 @@ async fn udp_sessions_share_a_stream_and_skip_refusing_instances() {
     near.rig.route_udp(route).await;
     let (mut buffer, mut sources) = (vec![0; 65_536], BTreeSet::new());
     let mut clients = Vec::new();
-    for length in [5, 0, 1400, 60_000] {
+    // macOS limits datagrams to 9,216 bytes by default.
+    let largest = if cfg!(target_os = "linux") {
+        60_000
+    } else {
+        9000
+    };
+    for length in [5, 0, 1400, largest] {
         let client = near.rig.udp_client().await;
         for _ in 0..2 {
             client.send(&pattern(length)).await.unwrap();

@@ -243,6 +243,7 @@ mod tests {
 
     use super::*;
 
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs a full backlog to drop SYNs")]
     #[tokio::test]
     async fn refusing_host_is_alive_and_unresponsive_host_is_silent() {
         const LIMIT: Duration = Duration::from_millis(200);
