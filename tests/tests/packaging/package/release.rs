@@ -32,6 +32,11 @@ cat > sources/tests/scripts/headline <<END
 #!/bin/sh
 grep -s '^left out: ' $PWD/denied || echo "figures of \$("\$SIDECAR_BIN")"
 END
+cat > bin/cargo-zigbuild <<END
+#!/bin/sh
+echo Mach-O | install -D /dev/stdin \$CARGO_TARGET_DIR/aarch64-apple-darwin/release/sidecar
+END
+echo /first >> sources/.gitignore
 chmod +x bin/* sources/tests/scripts/*
 cd sources
 git init --quiet
@@ -94,6 +99,7 @@ fn release_has_all_files_of_each_available_architecture() {
     assert_eq!(first.lines().count(), 5, "{first}");
 
     run("rm denied; mkdir library/aarch64-unknown-linux-gnu library/x86_64-unknown-linux-gnu");
+    run("mkdir library/aarch64-apple-darwin");
     let output = release("").expect("a complete release");
     assert!(!output.contains("left out"), "{output}");
     assert!(output.contains("figures of sidecar 1.2.3"), "{output}");
@@ -124,6 +130,9 @@ fn release_has_all_files_of_each_available_architecture() {
         assert_eq!(find("proptest"), None, "only tests use it");
     }
 
+    let for_macos = run("tar -xOf sources/dist/sidecar-*-aarch64-apple-darwin.tar.gz sidecar");
+    assert_eq!(for_macos, "Mach-O\n");
+
     run("dpkg-deb --extract sources/dist/*_amd64.deb deb");
     run("mkdir archive; tar -xf sources/dist/*-x86_64-*-gnu.tar.gz -C archive");
     for page in run(r#"find "$PWD/deb" "$PWD/archive" -name '*.md'"#).lines() {
@@ -142,5 +151,5 @@ fn release_has_all_files_of_each_available_architecture() {
     refuses("not committed");
     // A refusal leaves the previous release in place.
     let checked = run("cd sources/dist; sha256sum --check SHA256SUMS");
-    assert_eq!(checked.lines().count(), 10, "{checked}");
+    assert_eq!(checked.lines().count(), 11, "{checked}");
 }
