@@ -10,6 +10,8 @@ pub mod programs;
 #[cfg(any(test, feature = "testing"))]
 pub mod released;
 pub mod task;
+#[cfg(feature = "testing")]
+pub mod test_effort;
 pub mod text;
 pub mod version;
 

@@ -328,7 +328,13 @@ fn nested_cycles_are_found_through_re_exports() {
 /// Clippy's `disallowed_names` skips tests.
 #[test]
 fn variables_are_named_after_their_content() {
-    let name = r"[(&]*(mut )?(it|told|shown|held|said|asked)\b";
+    let names = ["it", "told", "shown", "held", "said", "asked"];
+    let name = format!(r"[(&]*(mut )?({})\b", names.join("|"));
+    // The pattern is slow without optimisation, and few lines have such a word.
+    let has_name = |line: &&str| {
+        let mut words = line.split(|char: char| !char.is_ascii_lowercase());
+        words.any(|word| !word.is_empty() && names.contains(&word))
+    };
     let pattern = format!(r"(\b(let|for) (Some|Ok|Err)?|[(, ]\|)(\(?\w+, )*{name}");
     let binding = regex::Regex::new(&pattern).expect("a pattern");
     let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")), Vec::new());
@@ -343,7 +349,7 @@ fn variables_are_named_after_their_content() {
         let code = source
             .lines()
             .filter_map(|line| line.split(['/', '"']).next());
-        let lines = code.filter(|line| binding.is_match(line));
+        let lines = code.filter(has_name).filter(|line| binding.is_match(line));
         bindings.extend(lines.map(|line| format!("{}: {line}", file.display())));
     }
     assert!(bindings.is_empty(), "{}", bindings.join("\n"));

@@ -1,6 +1,6 @@
 //! Randomised tests: a small cluster goes through a time of random faults, then a quiet time, after
-//! which every host must list exactly the services that run. `STORY_SEEDS` (default 5, and more in the modules below) sets the
-//! number of runs, `STORY_FIRST` (default 1) the first seed.
+//! which every host must list exactly the services that run. `STORY_SEEDS` sets the number of runs (see [`seeds`]),
+//! and `STORY_FIRST` (default 1) the first seed.
 
 mod detachment;
 mod locks_and_homes;
@@ -10,6 +10,7 @@ mod two_clusters;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use ::host::test_effort::sample_or_full;
 use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
@@ -190,13 +191,22 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
 }
 
+/// Returns the seeds of a plain `cargo test`, or of the full suite.
+fn seeds(sample_count: usize, full_count: usize) -> Vec<u64> {
+    let default = sample_or_full(sample_count, full_count) as u64;
+    let first = number("STORY_FIRST", 1);
+    Vec::from_iter(first..first + number("STORY_SEEDS", default))
+}
+
 #[test]
 fn all_hosts_list_running_services_after_any_fault() {
+    const SEEDS: usize = 5;
+    // Each run simulates more than an hour.
+    let seeds = seeds(1, SEEDS);
     let mut kinds = BTreeSet::new();
-    let first = number("STORY_FIRST", 1);
     let mut bad = Vec::new();
     let mut logs = String::new();
-    for seed in first..first + number("STORY_SEEDS", 5) {
+    for &seed in &seeds {
         let mut run = FaultRun::new(seed);
         let steps = run.rng.random_range(5..40);
         for _ in 0..steps {
@@ -221,7 +231,7 @@ fn all_hosts_list_running_services_after_any_fault() {
     }
     assert_eq!(bad, [], "seed, converged, audit{logs}");
     kinds.remove("heal");
-    assert_eq!(kinds.len(), 8, "{kinds:?}");
+    assert!(seeds.len() < SEEDS || kinds.len() == 8, "{kinds:?}");
 }
 
 /// Parses a command line.

@@ -1,4 +1,4 @@
-//! The rule on data against a model: all sequences of up to five steps on two hosts.
+//! The rule on data against a model: all sequences of a few steps on two hosts.
 //!
 //! Each start of the database writes one order. The model knows which orders each place has, and which place the callers of
 //! each host use. The command sees only what engines and agents would show.
@@ -9,8 +9,6 @@ use std::collections::HashSet;
 
 use self::world::{HOSTS, Storage, World};
 use super::*;
-
-const STEPS_MAX: usize = 5;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -94,9 +92,10 @@ fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(),
 }
 
 fn explore(storage: Storage) {
+    let (steps_max, outcomes_min) = host::test_effort::sample_or_full((4, 100), (5, 1000));
     let (mut tally, mut seen) = (Tally::default(), HashSet::new());
     let mut level = vec![(World::new(storage), Vec::new())];
-    for _ in 0..STEPS_MAX {
+    for _ in 0..steps_max {
         for (start, path) in std::mem::take(&mut level) {
             for step in steps() {
                 let (mut world, path) = (start.clone(), [&path[..], &[step]].concat());
@@ -115,7 +114,7 @@ fn explore(storage: Storage) {
                 match outcome {
                     Err(fault) => tally.faults.push(format!("{path:?}: {fault}")),
                     // Sequences that lead to the same state have the same future.
-                    Ok(()) if path.len() < STEPS_MAX && seen.insert(format!("{world:?}")) => {
+                    Ok(()) if path.len() < steps_max && seen.insert(format!("{world:?}")) => {
                         level.push((world, path));
                     }
                     Ok(()) => {}
@@ -135,7 +134,10 @@ fn explore(storage: Storage) {
         faults.len(),
         accepted + refused
     );
-    assert!(accepted > 1000 && refused > 1000, "{accepted}, {refused}");
+    assert!(
+        accepted > outcomes_min && refused > outcomes_min,
+        "{accepted}, {refused}"
+    );
 }
 
 #[test]

@@ -17,12 +17,13 @@ fn callers_of_bus(label: &str) -> Project {
     }))
 }
 
-/// Each history has four deploys, each with or without the label, and with `bus` on this host or on another.
+/// Each history has several deploys, each with or without the label, and with `bus` on this host or on another.
 #[test]
 fn name_leads_to_the_service_or_its_stand_in_after_any_history() {
-    for history in 0..1_u32 << 8 {
+    let deploys = host::test_effort::sample_or_full(3, 4);
+    for history in 0..1_u32 << (2 * deploys) {
         let mut host = Host::default();
-        for step in 0..4 {
+        for step in 0..deploys {
             let [is_labelled, is_local] = [0, 1].map(|bit| history >> (2 * step + bit) & 1 == 1);
             let project = callers_of_bus(&is_labelled.to_string());
             let chosen = if is_local {

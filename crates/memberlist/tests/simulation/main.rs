@@ -10,7 +10,8 @@
 //!
 //! | variable | effect |
 //! | --- | --- |
-//! | `SIM_SEEDS` | number of seeds in the band, default 18 |
+//! | `SIM_SEEDS` | number of seeds in the band, default 3 |
+//! | `FULL_SUITE` | raises that default to 18 |
 //! | `SIM_FIRST` | first seed of the band, default 0 |
 //! | `SIM_ALL` | continue after a failure, to report all of them |
 //! | `SIM_SEED` | the seed that `replay` prints in full; without it `replay` is ignored |
@@ -28,8 +29,9 @@ use memberlist::sim::Tally;
 use self::fault_scenarios::FaultScenario;
 use self::scenario::{Report, Scenario};
 
-/// Number of seeds in the band of every test run.
-const BAND: u64 = 18;
+/// Number of seeds in the band of a plain `cargo test`, and of the full suite.
+const BAND: u64 = 3;
+const FULL_BAND: u64 = 18;
 /// With at least this many seeds, every kind of fault must occur in the band.
 const BAND_MIN: u64 = 36;
 
@@ -73,7 +75,8 @@ fn reports(seeds: Range<u64>) -> impl Iterator<Item = Report> {
 #[test]
 fn band() {
     let first = number("SIM_FIRST").unwrap_or(0);
-    let seeds = number("SIM_SEEDS").unwrap_or(BAND);
+    let is_full = std::env::var_os("FULL_SUITE").is_some();
+    let seeds = number("SIM_SEEDS").unwrap_or(if is_full { FULL_BAND } else { BAND });
     let begin = Instant::now();
     let mut total = Tally::default();
     let mut virtual_seconds = 0.0;

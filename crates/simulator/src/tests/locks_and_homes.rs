@@ -17,7 +17,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use routes::{Router, View};
 
-use super::{SECOND, machines::Machines, number, pick};
+use super::{SECOND, machines::Machines, pick, seeds};
 use crate::formation::{instance, name};
 
 /// Resolution of timers and delays.
@@ -360,15 +360,15 @@ fn run(seed: u64) -> Counts {
 
 #[test]
 fn jobs_overlap_only_as_documented_and_hosts_agree_on_homes() {
-    const SEEDS: u64 = 10;
-    let (first, seeds) = (number("STORY_FIRST", 1), number("STORY_SEEDS", SEEDS));
+    const SEEDS: usize = 10;
+    let seeds = seeds(3, SEEDS);
     let mut counts = Counts::new();
-    for (kind, count) in (first..first + seeds).flat_map(run) {
+    for (kind, count) in seeds.iter().copied().flat_map(run) {
         *counts.entry(kind).or_default() += count;
     }
-    println!("{seeds} seeds: {counts:?}");
+    println!("{} seeds: {counts:?}", seeds.len());
     // A few runs need not have events of each kind.
-    let expected: &[&str] = if seeds < SEEDS {
+    let expected: &[&str] = if seeds.len() < SEEDS {
         &["rounds"]
     } else {
         &[

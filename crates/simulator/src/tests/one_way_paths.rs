@@ -9,7 +9,7 @@ use memberlist::sim::{Firewall, HostId};
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_pcg::Pcg64Mcg;
 
-use super::{SECOND, detachment::Tasks, machines::Machines, number};
+use super::{SECOND, detachment::Tasks, machines::Machines, seeds};
 use crate::formation::name;
 
 const STEP: Duration = Duration::from_millis(100);
@@ -252,9 +252,10 @@ impl Site {
 
 #[test]
 fn working_paths_keep_their_services_and_a_repair_unites_all() {
-    let (first, count) = (number("STORY_FIRST", 1), number("STORY_SEEDS", 40));
+    let seeds = seeds(3, 40);
+    let count = seeds.len();
     let (mut failures, mut detaching, mut slowest) = (Vec::new(), 0, Duration::ZERO);
-    for seed in first..first + count {
+    for seed in seeds {
         let mut site = Site::random(seed);
         match site.play() {
             Ok(took) => slowest = slowest.max(took),
@@ -266,7 +267,7 @@ fn working_paths_keep_their_services_and_a_repair_unites_all() {
                 ));
             }
         }
-        detaching += u64::from(site.has_detached);
+        detaching += usize::from(site.has_detached);
     }
     println!("{count} seeds, {detaching} with a detached host; slowest repair: {slowest:?}");
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));

@@ -12,7 +12,7 @@ use rand::{
 };
 use rand_pcg::Pcg64Mcg;
 
-use super::{CALM, SECOND, machines::Machines, number};
+use super::{CALM, SECOND, machines::Machines, seeds};
 use crate::formation::name;
 
 const HOSTS: usize = 12;
@@ -306,16 +306,19 @@ fn run(seed: u64, has_identities: bool) -> Result<Vec<Fault>, String> {
 
 #[test]
 fn clusters_stay_apart_and_partitions_heal() {
-    let (first, count) = (number("STORY_FIRST", 1), number("STORY_SEEDS", 20));
+    let seeds = seeds(3, 20);
     let (mut faults, mut failures) = (BTreeSet::new(), Vec::new());
-    for seed in first..first + count {
+    for &seed in &seeds {
         match run(seed, true) {
             Ok(injected) => faults.extend(injected),
             Err(failure) => failures.push(failure),
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert!(count < 20 || faults.len() == FAULTS.len(), "{faults:?}");
+    assert!(
+        seeds.len() < 20 || faults.len() == FAULTS.len(),
+        "{faults:?}"
+    );
 }
 
 #[test]

@@ -185,14 +185,33 @@ pub(super) fn violations(schema: &str) -> impl Fn(&Value) -> Vec<String> {
         "$ref": format!("#/components/schemas/{schema}"),
         "components": DESCRIPTION["components"],
     });
-    let validator = jsonschema::validator_for(&schema).unwrap();
+    // A validator crate would add 40 packages to every `cargo test`, and change the features of `regex`.
     move |document| {
-        let errors = validator.iter_errors(document);
-        Vec::from_iter(errors.map(|error| format!("{}: {error}", error.instance_path)))
+        let directory = tempfile::tempdir().unwrap();
+        for (name, content) in [("schema", &schema), ("document", document)] {
+            fs::write(directory.path().join(name), content.to_string()).unwrap();
+        }
+        let output = std::process::Command::new("jsonschema")
+            .args([
+                "--error-format",
+                "violation {error.json_path}: {error.message}\n",
+            ])
+            .args(["--instance", "document", "schema"])
+            .current_dir(&directory)
+            .output()
+            .expect("this test needs jsonschema: apt-get install -y python3-jsonschema");
+        let log = String::from_utf8_lossy(&output.stderr);
+        let violations = log
+            .lines()
+            .filter_map(|line| line.strip_prefix("violation "));
+        let violations = Vec::from_iter(violations.map(str::to_owned));
+        assert_eq!(output.status.success(), violations.is_empty(), "{log}");
+        violations
     }
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs jsonschema; tests/run runs it"]
 async fn responses_match_their_schemas() {
     let (handler, mut agent) = handler(cluster().snapshot().clone());
     // A wait ends at once.

@@ -205,6 +205,7 @@ async fn agent_status_is_sent_at_once_and_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs jsonschema; tests/run runs it"]
 async fn events_match_their_schemas() {
     let (handler, agent) = handler(cluster().snapshot().clone());
     let path = "/api/v2/events?topics=changes,hosts,agent,traffic";

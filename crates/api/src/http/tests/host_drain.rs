@@ -61,6 +61,7 @@ impl Agent {
 }
 
 #[tokio::test]
+#[ignore = "needs jsonschema; tests/run runs it"]
 async fn host_must_confirm_every_batch_and_unseen_connections_are_null() {
     let (handler, mut agent) = started(catalog(300, Status::Alive));
     let (reply, ()) = tokio::join!(
