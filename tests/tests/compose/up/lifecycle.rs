@@ -46,4 +46,11 @@ fn project_is_deployed_rolled_back_and_moved_with_its_data() {
     store(&one, "more orders");
     assert_eq!(call("db"), "more orders");
     assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
+
+    // The laptop has no SSH server.
+    checkout.write("sidecar.yaml", "hosts: {laptop: [web]}");
+    assert_says(
+        &checkout.attempts("sidecar exec web true").unwrap_err(),
+        &["cannot log in", "any host that answered"],
+    );
 }

@@ -150,7 +150,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Failure> 
         .as_deref()
         .map(|word| hosts::named(&checkout, word))
         .transpose()?;
-    let (mut hosts, _) = open(&checkout, &options.target, service)?;
+    let (mut hosts, completeness) = open(&checkout, &options.target, service)?;
     hosts.close();
     // A host that has returned may run an outdated copy, whatever this checkout's file says.
     let is_meant = |(host, container): &(&Host, &Container)| {
@@ -165,11 +165,16 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Failure> 
         host.containers(&checkout.references.name)
             .map(move |container| (host, container))
     });
+    let searched = match (only, completeness) {
+        (None, Ok(())) => "any host".to_owned(),
+        (None, Err(_)) => "any host that answered".to_owned(),
+        (Some(host), Ok(())) => host.to_owned(),
+        (Some(host), Err(_)) => format!("{host}, or that host did not answer"),
+    };
     let (host, container) = all.find(is_meant).ok_or_else(|| {
         Failure::no(format!(
-            "{} does not serve on {}; see `sidecar ps`",
+            "{} does not serve on {searched}; see `sidecar ps`",
             service[0],
-            only.unwrap_or("any host")
         ))
     })?;
 
