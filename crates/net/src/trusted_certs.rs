@@ -67,8 +67,10 @@ impl CertPaths {
     }
 
     fn of_system() -> Self {
+        // The probe does not know the file of macOS.
+        let on_macos = || cfg!(target_os = "macos").then(|| "/etc/ssl/cert.pem".into());
         Self {
-            file: openssl_probe::probe().cert_file,
+            file: openssl_probe::probe().cert_file.or_else(on_macos),
             directories: openssl_probe::candidate_cert_dirs()
                 .map(Path::to_owned)
                 .collect(),
