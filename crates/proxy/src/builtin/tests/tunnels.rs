@@ -380,7 +380,9 @@ async fn expelled_host_loses_its_streams_and_gets_no_others_despite_a_valid_key(
         let status = pair.near.until(|status| !status.failures.is_empty()).await;
         let reason = &status.failures[&pair.far.gossip];
         assert!(reason.contains("expelled"), "{reason}");
-        assert_eq!(pair.far.until(|_| true).await.streams_total, 1);
+        // Each proxy publishes its status at its own interval, so this one may lag.
+        let status = pair.far.until(|status| status.streams_total > 0).await;
+        assert_eq!(status.streams_total, 1);
     }
 }
 
