@@ -31,6 +31,16 @@ pub(super) fn of_directory(directory: &Path) -> Option<String> {
     Some(format!("{}{mark}", head.get(..COMMIT_DIGITS)?))
 }
 
+/// Whether the repository around a directory tracks files below a path in it. Blocks.
+#[cfg(target_os = "linux")]
+pub(super) fn is_tracked(directory: &Path, path: &str) -> bool {
+    // The host may have a clone, but no Git that reads it.
+    git(directory, &["ls-files", "--", path]).map_or_else(
+        || directory.join(".git").exists(),
+        |files| !files.is_empty(),
+    )
+}
+
 /// Tells the agent that its host has deployed a project. The release is complete without that.
 #[cfg(target_os = "linux")]
 pub(super) async fn note(agent: &Agent, project: &str, commit: Option<&str>) {

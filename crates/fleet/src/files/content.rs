@@ -5,7 +5,7 @@ use std::{
     io::{self, ErrorKind, Read},
     os::unix::{
         ffi::OsStringExt as _,
-        fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown, symlink},
+        fs::{MetadataExt as _, PermissionsExt as _, lchown},
     },
     path::Path,
 };
@@ -14,13 +14,11 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use serde::{Deserialize, Serialize};
 
-use super::tree::{at, walk};
+use super::tree::at;
 
 /// Git's mode of a symbolic link.
 pub const LINK: u32 = 0o120_000;
 pub(crate) const EXECUTABLE: u32 = 0o100;
-/// The name of a file while it is written.
-pub(super) const DRAFT: &str = ".sidecar-up-draft";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
@@ -73,42 +71,6 @@ pub(crate) fn add_to_hash(hash: &mut Context, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Replaces a file at once, so that a container which mounts it keeps the old one. The file keeps its owner. A new one gets that
-/// of its directory, also under `sudo`.
-pub(super) fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
-    let draft = path.with_file_name(DRAFT);
-    let mut write = || {
-        let directory = path.parent().unwrap_or(path);
-        make_directory(directory)?;
-        remove(&draft)?;
-        if mode == LINK {
-            symlink(io::read_to_string(&mut *source)?, &draft)?;
-        } else {
-            let mut file = File::options()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&draft)?;
-            io::copy(source, &mut file)?;
-            file.set_permissions(Permissions::from_mode(mode))?;
-            if path.exists() {
-                file.sync_all()?;
-            }
-        }
-        copy_owner(if path.is_file() { path } else { directory }, &draft);
-        remove_empty_directories(path)?;
-        fs::rename(&draft, path)
-    };
-    write().map_err(at(path))
-}
-
-pub(super) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if !is_absence(&error) => Err(at(path)(error)),
-        _ => Ok(()),
-    }
-}
-
 /// Creates a directory and those above it. Containers of any user can read them, whatever the umask is.
 pub fn make_directory(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
@@ -128,21 +90,9 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o700))
 }
 
-fn copy_owner(model: &Path, path: &Path) {
+pub(super) fn copy_owner(model: &Path, path: &Path) {
     if let Ok(model) = model.metadata() {
         // Only root can do this, and only root needs it.
         let _ = lchown(path, Some(model.uid()), Some(model.gid()));
     }
-}
-
-/// Docker creates a directory in the place of a missing file, and a release may turn a directory into a file.
-fn remove_empty_directories(root: &Path) -> io::Result<()> {
-    let mut entries = Vec::new();
-    if root.is_dir() && !root.is_symlink() {
-        walk(root, &mut |path, _| {
-            entries.push(path.to_owned());
-            Ok(true)
-        })?;
-    }
-    entries.iter().rev().try_for_each(fs::remove_dir)
 }

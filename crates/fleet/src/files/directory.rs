@@ -4,8 +4,10 @@
 //! has passed, and each change is recorded before it is made. So any later deploy can finish or undo it.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use host::{
@@ -17,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     content::{self, Content},
     manifest::Manifest,
+    root::Root,
     tree::{OWN_DIRECTORY, at},
 };
 
@@ -51,6 +54,30 @@ pub(super) struct Change {
     pub(super) after: Option<Content>,
     /// The services that mount the file, and have not passed with it.
     pub(super) services: Vec<String>,
+}
+
+impl Record {
+    pub(super) fn unfinished(&self, path: &str) -> Option<&Change> {
+        let position = self
+            .changes
+            .binary_search_by(|change| change.path.as_str().cmp(path));
+        Some(&self.changes[position.ok()?])
+    }
+
+    pub(super) fn was_sent(&self, path: &str, found: &Content) -> bool {
+        self.manifest
+            .entry(path)
+            .is_some_and(|entry| entry.content.id == found.id)
+            || self
+                .unfinished(path)
+                .is_some_and(|change| change.knows(&found.id))
+    }
+
+    /// The paths of the sent files, and those that a rollback would restore.
+    pub(super) fn paths(&self) -> BTreeSet<String> {
+        let changed = self.changes.iter().map(|change| change.path.clone());
+        self.manifest.paths().chain(changed).collect()
+    }
 }
 
 impl Change {
@@ -99,15 +126,18 @@ impl Directory {
         root.map(Self::open).transpose()
     }
 
+    pub(super) fn last_saved(&self) -> Option<SystemTime> {
+        let file = self.root.join(OWN_DIRECTORY).join(FILE.name);
+        file.metadata().ok()?.modified().ok()
+    }
+
     /// Writes the record, and drops the contents that it no longer names.
     pub fn save(&self) -> io::Result<()> {
-        let own = self.own_directory()?;
-        content::put(
-            &own.join(FILE.name),
-            &mut &FILE.encode(&self.record)[..],
-            0o600,
-        )?;
-        for stored in own
+        self.own_directory()?
+            .put(FILE.name, &mut &FILE.encode(&self.record)[..], 0o600)?;
+        for stored in self
+            .root
+            .join(OWN_DIRECTORY)
             .join(CONTENTS)
             .read_dir()
             .into_iter()
@@ -168,30 +198,31 @@ impl Directory {
         due: &[(&Change, Option<&Content>)],
         source: &dyn Fn(&str, &Content) -> PathBuf,
     ) -> io::Result<()> {
+        let root = Root::new(self.root.clone(), self.record.paths());
         // A deleted file may be in the way of a directory.
         let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
         for (change, wanted) in deleted.chain(due.iter().filter(|(_, wanted)| wanted.is_some())) {
-            let path = self.root.join(&change.path);
-            let found = Content::of(&path)?;
+            let found = root.content(&change.path)?;
             // The service or a user may have written to it since the check.
             if found.as_ref() == *wanted || found.is_some_and(|found| !change.knows(&found.id)) {
                 continue;
             }
             match wanted {
-                Some(wanted) => content::put(
-                    &path,
+                Some(wanted) => root.put(
+                    &change.path,
                     &mut content::open(&source(&change.path, wanted))?,
                     wanted.mode,
                 )?,
-                None => content::remove(&path)?,
+                None => root.remove(&change.path)?,
             }
         }
         Ok(())
     }
 
     pub(super) fn store(&self, content: &Content, source: &Path) -> io::Result<()> {
-        self.own_directory()?;
-        content::put(&self.stored(content), &mut content::open(source)?, 0o600)
+        let path = format!("{CONTENTS}/{}", content.id);
+        self.own_directory()?
+            .put(&path, &mut content::open(source)?, 0o600)
     }
 
     fn stored(&self, content: &Content) -> PathBuf {
@@ -201,11 +232,12 @@ impl Directory {
             .join(&content.id)
     }
 
-    fn own_directory(&self) -> io::Result<PathBuf> {
-        let own = self.root.join(OWN_DIRECTORY);
-        if !own.is_dir() {
-            content::make_private_directory(&own)?;
-            content::put(&own.join(".gitignore"), &mut &b"*\n"[..], 0o644)?;
+    fn own_directory(&self) -> io::Result<Root> {
+        let path = self.root.join(OWN_DIRECTORY);
+        let own = Root::new(path.clone(), BTreeSet::new());
+        if !path.join(FILE.name).exists() {
+            content::make_private_directory(&path)?;
+            own.put(".gitignore", &mut &b"*\n"[..], 0o644)?;
         }
         Ok(own)
     }

@@ -70,6 +70,11 @@ pub(crate) fn untracked(directory: &Path) -> io::Result<Vec<String>> {
     list(directory, &["--others", "--exclude-standard"])
 }
 
+/// Whether Git tracks this very path, and not just files below it.
+pub(super) fn tracks(directory: &Path, path: &str) -> bool {
+    is_in_repository(directory) && list(directory, &["--", path]).is_ok_and(|files| files == [path])
+}
+
 /// Whether the repository around a directory has this content.
 pub fn has(directory: &Path, id: &str) -> bool {
     let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());

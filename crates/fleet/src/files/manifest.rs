@@ -5,9 +5,9 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::Content,
+    content::{Content, LINK},
     mount::Mount,
-    tree::{below, is_placeholder},
+    tree::{below, is_placeholder, parents},
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,14 @@ pub struct Entry {
     pub sender: Option<String>,
 }
 
+/// A file whose path in the checkout passes a symbolic link of the project.
+#[derive(Debug)]
+pub(super) struct LinkedEntry {
+    pub(super) offered: Entry,
+    /// `None` if the link leaves the project.
+    pub(super) real_path: Option<String>,
+}
+
 impl Manifest {
     pub fn entry(&self, path: &str) -> Option<&Entry> {
         Some(&self.entries[self.position(path).ok()?])
@@ -51,6 +59,54 @@ impl Manifest {
     pub(super) fn position(&self, path: &str) -> Result<usize, usize> {
         self.entries
             .binary_search_by(|entry| entry.path.as_str().cmp(path))
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = String> {
+        self.entries.iter().map(|entry| entry.path.clone())
+    }
+
+    /// The path in the project to which a link leads, if this path passes one.
+    fn behind_link(&self, path: &str) -> Option<String> {
+        self.links.iter().find_map(|[link, target]| {
+            let rest = below(Path::new(link), Path::new(path))?;
+            Some(format!("{target}/{rest}").trim_matches('/').to_owned())
+        })
+    }
+
+    /// Compose may name a file through a link of the project, and nothing is written through those. This moves such entries to
+    /// their real paths, or drops them if those are outside the project.
+    pub(super) fn resolve_links(&mut self) -> Vec<LinkedEntry> {
+        let is_link = |path| {
+            self.entry(path)
+                .is_some_and(|entry| entry.content.mode == LINK)
+        };
+        let linked = self
+            .entries
+            .iter()
+            .filter(|entry| parents(&entry.path).any(is_link));
+        let linked: Vec<_> = linked
+            .map(|entry| LinkedEntry {
+                offered: entry.clone(),
+                real_path: self.behind_link(&entry.path),
+            })
+            .collect();
+        for LinkedEntry { offered, real_path } in &linked {
+            self.entries.retain(|entry| entry.path != offered.path);
+            let Some(path) = real_path.clone() else {
+                continue;
+            };
+            match self.position(&path) {
+                Ok(position) => self.entries[position].is_setting |= offered.is_setting,
+                Err(position) => self.entries.insert(
+                    position,
+                    Entry {
+                        path,
+                        ..offered.clone()
+                    },
+                ),
+            }
+        }
+        linked
     }
 
     pub(crate) fn excludes(&self, path: &str) -> bool {
@@ -62,12 +118,9 @@ impl Manifest {
     /// Adds the paths to which links lead Docker.
     pub fn follow_links(&self, mounts: &mut Vec<Mount>) {
         let behind = |mount: &Mount| {
-            self.links.iter().find_map(|[link, target]| {
-                let rest = below(Path::new(link), Path::new(&mount.path))?;
-                Some(Mount {
-                    path: format!("{target}/{rest}").trim_matches('/').to_owned(),
-                    ..mount.clone()
-                })
+            Some(Mount {
+                path: self.behind_link(&mount.path)?,
+                ..mount.clone()
             })
         };
         let linked: Vec<_> = mounts.iter().filter_map(behind).collect();

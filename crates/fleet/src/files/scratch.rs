@@ -44,8 +44,10 @@ impl Scratch {
             Some((parent, name)) => self.view(parent)?.join(name),
             None => self.path.join(VIEW),
         };
-        if view.is_symlink() || !view.is_dir() {
-            content::remove(&view)?;
+        if view.is_symlink() {
+            fs::remove_file(&view).map_err(at(&view))?;
+        }
+        if !view.is_dir() {
             fs::create_dir(&view).map_err(at(&view))?;
             for entry in directory.read_dir().into_iter().flatten().flatten() {
                 symlink(entry.path(), view.join(entry.file_name()))?;

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
 
@@ -11,10 +12,11 @@ use tempfile::TempDir;
 
 use super::{
     Mount,
-    content::Content,
+    content::{self, Content},
     directory::{Directory, Event},
     manifest::{Entry, Manifest},
     scratch::Scratch,
+    tree::{OWN_DIRECTORY, below, walk},
     upload::Upload,
 };
 
@@ -32,9 +34,32 @@ fn files(all: &[(&'static str, &str)]) -> Files {
         .collect()
 }
 
+/// Precedes the target of a symbolic link, in place of a file's text.
+const ARROW: &str = "-> ";
+
 fn write(path: &Path, text: &str) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
-    fs::write(path, text).unwrap();
+    match text.strip_prefix(ARROW) {
+        Some(target) => symlink(target, path).unwrap(),
+        None => fs::write(path, text).unwrap(),
+    }
+}
+
+/// The files and links in a directory.
+fn listing(root: &Path) -> BTreeMap<String, String> {
+    let mut listing = BTreeMap::new();
+    walk(root, &mut |path, metadata| {
+        if !metadata.is_dir() {
+            let link = fs::read_link(path).map(|target| format!("{ARROW}{}", target.display()));
+            listing.insert(
+                below(root, path).unwrap(),
+                link.or_else(|_| fs::read_to_string(path))?,
+            );
+        }
+        Ok(!path.ends_with(OWN_DIRECTORY))
+    })
+    .unwrap();
+    listing
 }
 
 impl Site {
@@ -52,6 +77,18 @@ impl Site {
 
     fn read(&self, path: &str) -> Option<String> {
         fs::read_to_string(self.root().join(path)).ok()
+    }
+
+    fn receive(&self, manifest: Manifest, checkout: &Path) -> Upload {
+        let scratch = Scratch::create(self.home.path().join("scratch")).unwrap();
+        let received = scratch.path.join("received");
+        let upload = Upload::begin(&self.root(), scratch, manifest).unwrap();
+        for entry in upload.lacking() {
+            let source = content::open(&checkout.join(upload.offered_path(entry)));
+            fs::write(&received, std::io::read_to_string(source.unwrap()).unwrap()).unwrap();
+            upload.accept(entry, &received).unwrap();
+        }
+        upload
     }
 
     /// `web` mounts `conf`, and `db` may write to `data`. The error is the first conflict.
@@ -73,19 +110,9 @@ impl Site {
                 sender,
             });
         }
-        let mut upload = Upload::begin(
-            &self.root(),
-            Scratch::create(self.home.path().join("scratch")).unwrap(),
-            manifest,
-        )
-        .unwrap();
-        for entry in upload.lacking() {
-            upload
-                .accept(entry, &laptop.path().join(&entry.path))
-                .unwrap();
-        }
+        let mut upload = self.receive(manifest, laptop.path());
         let view = upload.view().unwrap();
-        for (path, text) in files {
+        for (path, text) in files.iter().filter(|(_, text)| !text.starts_with(ARROW)) {
             assert_eq!(&fs::read_to_string(view.join(path)).unwrap(), text);
         }
         let mounts = [("web", "conf"), ("db", "data")].map(|(service, path)| Mount {
@@ -127,17 +154,20 @@ enum Action {
     WriteOnHost(usize),
 }
 
-fn action() -> impl Strategy<Value = Action> {
+fn events() -> impl Strategy<Value = Vec<Event>> {
     use Event::*;
-    let events = prop::sample::select(vec![
+    prop::sample::select(vec![
         vec![],
         vec![Start],
         vec![Start, Rollback],
         vec![Start, Success],
-    ]);
+    ])
+}
+
+fn action() -> impl Strategy<Value = Action> {
     let release = (
         prop::collection::vec(prop::option::of(0..3_u8), PATHS.len() - 1),
-        events,
+        events(),
     );
     prop_oneof![6 => release.prop_map(|(versions, events)| Action::Release(versions, events)), 1 => (0..PATHS.len()).prop_map(Action::WriteOnHost)]
 }
@@ -180,6 +210,140 @@ proptest! {
             }
         }
     }
+}
+
+/// The types that one path may have. Both links lead to files with the same names and contents as those of the directories.
+fn shapes([path, key, deep]: [&'static str; 3]) -> impl Strategy<Value = Files> {
+    prop::sample::select(vec![
+        files(&[]),
+        files(&[(path, "1")]),
+        files(&[(key, "1")]),
+        files(&[(key, "2"), (deep, "1")]),
+        files(&[(path, "-> ../../outside")]),
+        files(&[(path, "-> ../own")]),
+        files(&[(key, "-> ../../../outside/key")]),
+    ])
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(host::test_effort::sample_or_full(64, 2000)))]
+
+    #[test]
+    fn links_and_changes_of_type_touch_nothing_outside_the_sent_files(
+        releases in prop::collection::vec(
+            (shapes(["conf/tls", "conf/tls/key", "conf/tls/ca/key"]), shapes(["code/tls", "code/tls/key", "code/tls/ca/key"]), events()),
+            2..6,
+        ),
+    ) {
+        let (site, mut passed) = (Site::new(), Files::new());
+        let of_host = files(&[("../outside/key", "1"), ("../outside/ca/key", "1"), ("own/key", "1"), ("own/ca/key", "1")]);
+        fs::create_dir(site.root()).unwrap();
+        of_host.iter().for_each(|(path, text)| write(&site.root().join(path), text));
+        let untouched = listing(site.home.path());
+        for (mounted, code, events) in releases {
+            site.send(&mounted.clone().into_iter().chain(code.clone()).collect()).unwrap();
+            events.iter().for_each(|event| site.follow(*event));
+            if events.contains(&Event::Success) {
+                passed.clone_from(&mounted);
+            }
+            let (mut found, mut expected) = (listing(site.home.path()), untouched.clone());
+            let mounted = match events.last() {
+                Some(Event::Rollback) => passed.clone(),
+                Some(_) => mounted,
+                None => {
+                    found.retain(|path, _| !path.starts_with("shop/conf/"));
+                    Files::new()
+                }
+            };
+            expected.extend(mounted.into_iter().chain(code).map(|(path, text)| (format!("shop/{path}"), text)));
+            prop_assert_eq!(found, expected);
+        }
+    }
+}
+
+#[test]
+fn link_made_on_the_host_is_followed() {
+    let site = Site::new();
+    let disk = site.home.path().join("disk");
+    fs::create_dir(&disk).unwrap();
+    write(&site.root().join("conf"), "-> ../disk");
+    for name in ["conf/a", "conf/b"] {
+        site.send(&files(&[(name, "1")])).unwrap();
+        site.follow(Event::Success);
+    }
+    assert_eq!(listing(&disk), [("b".into(), "1".into())].into());
+}
+
+#[test]
+fn link_that_the_checkout_on_the_host_tracks_is_replaced() {
+    let site = Site::new();
+    fs::create_dir(site.home.path().join("outside")).unwrap();
+    write(&site.root().join("certs"), "-> ../outside");
+    for args in [["init", "--quiet"], ["add", "certs"]] {
+        let git = std::process::Command::new("git")
+            .current_dir(site.root())
+            .args(args)
+            .output();
+        assert!(git.unwrap().status.success());
+    }
+    site.send(&files(&[("certs/key", "1")])).unwrap();
+    assert_eq!(
+        [site.read("certs/key"), site.read("../outside/key")],
+        [Some("1".into()), None]
+    );
+}
+
+#[test]
+fn directory_that_was_moved_out_on_the_host_keeps_its_files() {
+    let site = Site::new();
+    site.send(&files(&[("certs/key", "1")])).unwrap();
+    let record = fs::File::open(site.root().join(".sidecar-up/sent.json"));
+    record.unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    fs::rename(site.root().join("certs"), site.home.path().join("certs")).unwrap();
+    write(&site.root().join("certs"), "-> ../certs");
+    site.send(&Files::new()).unwrap();
+    assert_eq!(site.read("../certs/key").unwrap(), "1");
+}
+
+#[test]
+fn secret_behind_a_link_is_sent_only_within_the_project() {
+    for (target, is_inside) in [("production", true), ("../vault", false)] {
+        let (site, laptop) = (Site::new(), Site::new());
+        write(&laptop.root().join("secrets"), &format!("{ARROW}{target}"));
+        write(&laptop.root().join(target).join("key"), "1");
+        let entries = ["secrets", "secrets/key"].map(|path| Entry {
+            path: path.into(),
+            content: Content::of(&laptop.root().join(path)).unwrap().unwrap(),
+            ..Entry::default()
+        });
+        let manifest = Manifest {
+            entries: entries.into(),
+            links: Vec::from_iter(is_inside.then(|| ["secrets".into(), target.into()])),
+            ..Manifest::default()
+        };
+        let mut upload = site.receive(manifest, &laptop.root());
+        upload.view().unwrap();
+        assert_eq!(upload.judge(&[], &[], &[]).is_empty(), is_inside);
+        upload.install().unwrap();
+        assert_eq!(site.read("secrets/key").is_some(), is_inside);
+    }
+}
+
+#[test]
+fn walk_skips_entries_that_are_deleted_meanwhile() {
+    let site = Site::new();
+    let segments = ["wal/1", "wal/2"].map(|path| site.root().join(path));
+    segments.iter().for_each(|path| write(path, ""));
+    let mut files = 0;
+    walk(&site.root(), &mut |_, metadata| {
+        if metadata.is_file() {
+            files += 1;
+            segments.iter().try_for_each(fs::remove_file)?;
+        }
+        Ok(true)
+    })
+    .unwrap();
+    assert_eq!(files, 1);
 }
 
 #[test]

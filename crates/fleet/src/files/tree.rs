@@ -34,22 +34,36 @@ pub fn is_incidental(path: &Path) -> bool {
 }
 
 /// Visits a tree in an order that depends only on its names, and follows no link. The visitor returns whether to enter a directory.
+///
+/// Entries that vanish meanwhile are skipped, since a running database deletes files all the time.
 pub fn walk(
     root: &Path,
     visit: &mut dyn FnMut(&Path, &Metadata) -> io::Result<bool>,
 ) -> io::Result<()> {
     let mut open = vec![root.to_owned()];
     while let Some(path) = open.pop() {
-        let metadata = path.symlink_metadata().map_err(at(&path))?;
-        if visit(&path, &metadata)? && metadata.is_dir() {
-            let mut entries = BTreeSet::<PathBuf>::new();
-            for entry in path.read_dir().map_err(at(&path))? {
-                entries.insert(entry?.path());
+        let mut visit_entry = || {
+            let metadata = path.symlink_metadata().map_err(at(&path))?;
+            if visit(&path, &metadata)? && metadata.is_dir() {
+                let mut entries = BTreeSet::<PathBuf>::new();
+                for entry in path.read_dir().map_err(at(&path))? {
+                    entries.insert(entry?.path());
+                }
+                open.extend(entries);
             }
-            open.extend(entries);
+            io::Result::Ok(())
+        };
+        match visit_entry() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && path != root => {}
+            outcome => outcome?,
         }
     }
     Ok(())
+}
+
+/// The parent directories of a path in a manifest, the outermost first.
+pub(super) fn parents(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(|(end, _)| &path[..end])
 }
 
 /// Adds a path to an error.

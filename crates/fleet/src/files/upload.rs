@@ -1,23 +1,25 @@
 //! The way of one release into the project's directory. Only [`Upload::install`] changes that.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use problem::Problem;
 
 use super::{
-    content::{self, Content, DRAFT},
+    content::{self, Content},
     directory::{Change, Directory, Record},
     git,
-    manifest::{Entry, Manifest},
+    manifest::{Entry, LinkedEntry, Manifest},
     mount::Mount,
+    root::{DRAFT, Root},
     rule::{Case, Conflict, Verdict, Writable},
-    scratch::Scratch,
-    tree::{OWN_DIRECTORY, below, is_incidental, walk},
+    scratch::{FILES, Scratch},
+    tree::{OWN_DIRECTORY, below, is_incidental, parents, walk},
 };
 
 #[derive(Debug)]
@@ -25,7 +27,11 @@ pub struct Upload {
     /// As it was at the beginning.
     pub directory: Directory,
     pub scratch: Scratch,
+    /// The project directory, and the copy of the release in the scratch directory.
+    installed: Root,
+    received: Root,
     manifest: Manifest,
+    linked: Vec<LinkedEntry>,
     /// What the host has at the paths of this release and of the last one. An unreadable file has no ID.
     found: Vec<(String, Option<Content>)>,
     /// Each with whether it waits for the turn of its services.
@@ -35,12 +41,11 @@ pub struct Upload {
 
 impl Upload {
     pub fn begin(root: &Path, scratch: Scratch, mut manifest: Manifest) -> io::Result<Self> {
-        let directory = Directory::open(root)?;
-        let Record {
-            manifest: old,
-            changes,
-            ..
-        } = &directory.record;
+        let mut directory = Directory::open(root)?;
+        // Version 0.6.0 recorded the paths as they were offered.
+        directory.record.manifest.resolve_links();
+        let linked = manifest.resolve_links();
+        let old = &directory.record.manifest;
         if !old.project.is_empty() && old.project != manifest.project {
             return Err(io::Error::other(format!(
                 "{} has the files of the project {} too; give each its own directory",
@@ -48,24 +53,18 @@ impl Upload {
                 old.project
             )));
         }
-        let mut paths = BTreeSet::new();
-        paths.extend(changes.iter().map(|change| change.path.clone()));
-        paths.extend(
-            old.entries
-                .iter()
-                .chain(&manifest.entries)
-                .map(|entry| entry.path.clone()),
-        );
+        manifest
+            .entries
+            .retain(|entry| !Path::new(&entry.path).starts_with(OWN_DIRECTORY));
+        let mut paths = directory.record.paths();
+        paths.extend(manifest.paths());
+        if old.project.is_empty() {
+            paths.extend(outdated_links(root, &manifest));
+        }
+        let installed = Root::new(root.to_owned(), paths.clone());
         let mut found = Vec::new();
         for path in paths {
-            if !Path::new(&path)
-                .components()
-                .all(|part| matches!(part, Component::Normal(_)))
-            {
-                return Err(io::Error::other(format!(
-                    "{path:?} is no path in the project"
-                )));
-            }
+            let file = installed.resolve(&path)?;
             let earlier = old.entry(&path);
             // The host may have the only copy of a secret.
             let stays = manifest.excludes(&path)
@@ -76,16 +75,22 @@ impl Upload {
                     manifest.entries.insert(position, earlier.clone());
                 }
                 (Err(_), None) if stays => {}
+                (Err(_), _)
+                    if is_relocated(root, &path, directory.last_saved()) && file.is_some() => {}
                 _ => {
-                    let content = find(&root.join(&path), manifest.entry(&path));
+                    let content =
+                        file.and_then(|file| find(&file, manifest.entry(&path), &directory.record));
                     found.push((path, content));
                 }
             }
         }
         Ok(Self {
             directory,
+            installed,
+            received: Root::new(scratch.path.join(FILES), manifest.paths().collect()),
             scratch,
             manifest,
+            linked,
             found,
             changes: Vec::new(),
             is_installed: false,
@@ -107,11 +112,25 @@ impl Upload {
         lacking.map(|(entry, _)| entry).collect()
     }
 
-    /// Takes one of these from a file with its bytes.
+    /// The path under which the sender knows a file.
+    pub fn offered_path<'a>(&'a self, entry: &'a Entry) -> &'a str {
+        let mut linked = self.linked.iter();
+        let linked = linked.find(|linked| linked.real_path.as_ref() == Some(&entry.path));
+        &linked
+            .filter(|linked| linked.offered.content.id == entry.content.id)
+            .map_or(entry, |linked| &linked.offered)
+            .path
+    }
+
+    /// Stores a lacking file, whose bytes are in `received`.
     pub fn accept(&self, entry: &Entry, received: &Path) -> io::Result<()> {
-        let path = self.scratch.file(&entry.path);
-        content::put(&path, &mut File::open(received)?, entry.content.mode)?;
-        if Content::of(&path)?.is_none_or(|content| content.id != entry.content.id) {
+        self.received
+            .put(&entry.path, &mut File::open(received)?, entry.content.mode)?;
+        if self
+            .received
+            .content(&entry.path)?
+            .is_none_or(|content| content.id != entry.content.id)
+        {
             return Err(io::Error::other(format!(
                 "{} has changed while it was sent; repeat the command",
                 entry.path
@@ -146,7 +165,7 @@ impl Upload {
         let record = Record {
             manifest: self.manifest.clone(),
             changes: Vec::new(),
-            copies: self.directory.record.copies.clone(),
+            ..self.directory.record.clone()
         };
         let view = Directory {
             root: self.scratch.view(root)?,
@@ -171,14 +190,19 @@ impl Upload {
             .map(|(entry, _)| (&entry.path, entry.content.mode));
         let of_host = self.own_files().map(|(path, content)| (path, content.mode));
         for (path, mode) in of_release.chain(of_host) {
-            let (source, copy) = (self.source(path), self.scratch.file(path));
-            if source != copy {
+            let source = self.source(path);
+            if self
+                .received
+                .resolve(path)?
+                .is_some_and(|copy| source != copy)
+            {
                 let source = if mode == content::LINK {
                     source
                 } else {
                     source.canonicalize()?
                 };
-                content::put(&copy, &mut content::open(&source)?, mode)?;
+                self.received
+                    .put(path, &mut content::open(&source)?, mode)?;
             }
         }
         Ok(())
@@ -212,7 +236,7 @@ impl Upload {
                 found: found.as_ref(),
                 was_sent: found
                     .as_ref()
-                    .is_some_and(|found| self.was_sent(path, found)),
+                    .is_some_and(|found| self.directory.record.was_sent(path, found)),
                 writable: Mount::writable(mounts, path).map(|mount| Writable {
                     path: &mount.path,
                     is_used_here: users().any(|mount| chosen.contains(&&*mount.service)),
@@ -229,7 +253,8 @@ impl Upload {
             let after = match verdict {
                 Verdict::Put(after) => after,
                 Verdict::Keep
-                    if self.unfinished(path).is_some() && (case.was_sent || found.is_none()) =>
+                    if self.directory.record.unfinished(path).is_some()
+                        && (case.was_sent || found.is_none()) =>
                 {
                     found.clone()
                 }
@@ -244,8 +269,28 @@ impl Upload {
             self.changes.push((change, waits));
         }
         self.manifest = manifest;
+        align_type_changes(&mut self.changes);
+        conflicts.extend(
+            self.linked
+                .iter()
+                .filter_map(|linked| self.outside_file(linked)),
+        );
         conflicts.dedup_by(|one, other| one.problem == other.problem);
         conflicts
+    }
+
+    /// Refuses to deploy with another file than the sender has behind a link that leaves the project.
+    fn outside_file(&self, LinkedEntry { offered, real_path }: &LinkedEntry) -> Option<Conflict> {
+        let path = &offered.path;
+        let view = self.scratch.view(&self.directory.root).ok();
+        let on_host = view.and_then(|view| behind_links(&view.join(path)));
+        let differs = on_host.is_none_or(|content| content.id != offered.content.id);
+        (real_path.is_none() && differs).then(|| {
+            Problem::failed("files", format!("{path} differs on the host, and cannot be sent"))
+                .because("a symbolic link in its path leaves the project directory")
+                .fix("copy it to the host yourself; to use the host's version, list it under `exclude` in sidecar.yaml")
+                .into()
+        })
     }
 
     /// A change needs a way back only if a running service mounts the file.
@@ -259,6 +304,8 @@ impl Upload {
     ) -> Change {
         let found = case.found.cloned();
         let before = self
+            .directory
+            .record
             .unfinished(case.path)
             .map_or(&found, |change| &change.before)
             .clone();
@@ -284,29 +331,12 @@ impl Upload {
                 .any(|mount| !self.directory.root.join(&mount.path).exists())
     }
 
-    fn unfinished(&self, path: &str) -> Option<&Change> {
-        let changes = &self.directory.record.changes;
-        Some(
-            &changes[changes
-                .binary_search_by(|change| change.path.as_str().cmp(path))
-                .ok()?],
-        )
-    }
-
-    fn was_sent(&self, path: &str, found: &Content) -> bool {
-        let old = self.directory.record.manifest.entry(path);
-        old.is_some_and(|old| old.content.id == found.id)
-            || self
-                .unfinished(path)
-                .is_some_and(|change| change.knows(&found.id))
-    }
-
     fn is_of_project(&self, path: &str) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.is_declared)
             || self.directory.record.manifest.entry(path).is_some()
-            || self.unfinished(path).is_some()
+            || self.directory.record.unfinished(path).is_some()
     }
 
     /// A file that makes a mount a directory of data.
@@ -339,9 +369,12 @@ impl Upload {
 
     /// A file of the host where the release has a directory, or the reverse.
     fn obstacle(&self, path: &str) -> Option<Conflict> {
-        let mut above = Path::new(path).ancestors().filter_map(Path::to_str);
-        let file = above.find(|above| self.directory.root.join(above).is_file());
-        let foreign = self.other_file(file.unwrap_or(path), &|file| self.is_of_project(file))?;
+        // A link of the project makes room, whatever is behind it.
+        self.installed.resolve(path).ok()??;
+        let file = parents(path).find(|parent| self.directory.root.join(parent).is_file());
+        let is_deleted =
+            |file: &str| self.is_of_project(file) && self.manifest.entry(file).is_none();
+        let foreign = self.other_file(file.unwrap_or(path), &is_deleted)?;
         Some(
             Problem::failed("files", format!("{foreign} is in the way of {path}"))
                 .fix("move it away on the host")
@@ -355,7 +388,7 @@ impl Upload {
             let Ok(Some(found)) = Content::of(&self.directory.root.join(file)) else {
                 return false;
             };
-            self.was_sent(file, &found)
+            self.directory.record.was_sent(file, &found)
                 || self
                     .manifest
                     .entry(file)
@@ -377,7 +410,7 @@ impl Upload {
         let mut directory = self.directory.clone();
         for (change, _) in &self.changes {
             let path = directory.root.join(&change.path);
-            if Content::of(&path)? != change.found {
+            if self.installed.content(&change.path)? != change.found {
                 return Err(io::Error::other(format!(
                     "{} has changed since the check; repeat the command",
                     path.display()
@@ -409,6 +442,56 @@ impl Upload {
     }
 }
 
+/// A directory that becomes a file or link, or the reverse, has to change together with the files in it. `changes` are sorted by path.
+fn align_type_changes(changes: &mut [(Change, bool)]) {
+    let mut groups = BTreeMap::<usize, Vec<usize>>::new();
+    for (index, (change, _)) in changes.iter().enumerate() {
+        let position = |path: &str| {
+            changes
+                .binary_search_by(|(other, _)| other.path.as_str().cmp(path))
+                .ok()
+        };
+        if let Some(outermost) = parents(&change.path).find_map(position) {
+            groups
+                .entry(outermost)
+                .or_insert_with(|| vec![outermost])
+                .push(index);
+        }
+    }
+    for group in groups.values() {
+        let members = || group.iter().map(|index| &changes[*index]);
+        let services: BTreeSet<_> = members()
+            .flat_map(|(change, _)| change.services.clone())
+            .collect();
+        let all_wait = members().all(|(_, waits)| *waits);
+        for index in group {
+            let (change, waits) = &mut changes[*index];
+            change.services = services.iter().cloned().collect();
+            *waits = all_wait;
+        }
+    }
+}
+
+/// The links that a host's own checkout has where the release has directories. They come from an earlier commit, not from the host's owner.
+fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
+    let directories: BTreeSet<_> = manifest
+        .entries
+        .iter()
+        .flat_map(|entry| parents(&entry.path))
+        .collect();
+    let links = directories
+        .into_iter()
+        .filter(|path| root.join(path).is_symlink() && git::tracks(root, path));
+    links.map(str::to_owned).collect()
+}
+
+/// Whether a parent directory was replaced by a link since the last deploy. `up` never sent a file to the link's target, so it
+/// deletes none there.
+fn is_relocated(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> bool {
+    let mut parents = parents(path).filter_map(|parent| root.join(parent).symlink_metadata().ok());
+    parents.any(|parent| parent.is_symlink() && parent.modified().ok() > last_deploy)
+}
+
 /// A withheld file was not sent, and a secret belongs to the checkout that has sent it first.
 fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
     let Ok(position) = manifest.position(case.path) else {
@@ -424,11 +507,13 @@ fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
     }
 }
 
-/// A link to the very content of the release, as to a shared `.env`, counts as that file.
-fn find(path: &Path, new: Option<&Entry>) -> Option<Content> {
-    let linked = path.is_symlink().then(|| behind_links(path)).flatten();
-    let linked = linked.filter(|linked| new.is_some_and(|new| new.content.id == linked.id));
-    linked.or_else(|| Content::of(path).unwrap_or_else(|_| Some(Content::default())))
+/// A link that was made on the host and leads to the very content of the release, as to a shared `.env`, counts as that file.
+fn find(file: &Path, new: Option<&Entry>, record: &Record) -> Option<Content> {
+    let found = Content::of(file).unwrap_or_else(|_| Some(Content::default()))?;
+    let linked = new
+        .filter(|new| found.mode == content::LINK && !record.was_sent(&new.path, &found))
+        .and_then(|new| behind_links(file).filter(|linked| linked.id == new.content.id));
+    linked.or(Some(found))
 }
 
 fn behind_links(path: &Path) -> Option<Content> {

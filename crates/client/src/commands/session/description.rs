@@ -13,11 +13,15 @@ use discovery::docker::{
     project::{ACCEPTED_COPY, DATA, NAME, STAND_IN},
 };
 use docker::DockerClient;
-use fleet::messages::{Container, Description, Fault, Opening};
+use fleet::{
+    files::{manifest::Manifest, parent::Parent},
+    messages::{Container, Description, Fault, Opening},
+};
 use problem::Problem;
 
 use crate::{
     api_client::{address::Connection, agent::Agent, retry::Retry},
+    commands::commit,
     terminal::Failure,
 };
 
@@ -130,9 +134,7 @@ fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Fault>
         .map(Path::new)
         .filter(|present| present.try_exists().unwrap_or(true))
     else {
-        return Ok(Path::new(&opening.home)
-            .join(PROJECTS)
-            .join(&opening.project));
+        return Ok(default_directory(opening));
     };
     let root = present
         .ancestors()
@@ -142,6 +144,35 @@ fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Fault>
             .fix("put sidecar.yaml beside the Compose file, or run `sidecar deploy` in the new directory there once")
     })?;
     Ok(root.to_owned())
+}
+
+pub(super) fn default_directory(opening: &Opening) -> PathBuf {
+    [&opening.home, PROJECTS, &opening.project].iter().collect()
+}
+
+/// Fails if the files would go into a parent of the project's directory that may hold other projects.
+pub(super) async fn check_root(
+    opening: &Opening,
+    host: &Description,
+    manifest: &Manifest,
+    docker: &DockerClient,
+) -> Result<(), Fault> {
+    let root = Path::new(&host.directory);
+    if opening.base.is_empty() || root == default_directory(opening) {
+        return Ok(());
+    }
+    let mut containers = engine::list_all(docker).await.map_err(Failure::from)?;
+    containers.retain(|container| container.label(PROJECT) == Some(&opening.project));
+    let mounts = containers.iter().flat_map(docker::Container::mounts);
+    let parent = Parent {
+        root,
+        base: &opening.base,
+        is_tracked: commit::is_tracked(root, &opening.base),
+        mounts: mounts.map(|mount| mount.source.into()).collect(),
+    };
+    parent
+        .refusal(manifest)
+        .map_or(Ok(()), |problem| Err(problem.into()))
 }
 
 async fn mark_outdated_copies(

@@ -106,6 +106,8 @@ impl Session {
             }
             Request::Lock => Frame::of(&self.take_turn()),
             Request::Offer(manifest) => {
+                description::check_root(&self.opening, &self.description, &manifest, &self.docker)
+                    .await?;
                 self.parts = Some(Parts::receive(
                     &self.opening,
                     &self.description,

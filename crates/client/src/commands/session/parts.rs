@@ -51,7 +51,10 @@ impl Parts {
         let received = scratch.path.join("received");
         let upload = Upload::begin(Path::new(&host.directory), scratch, manifest)?;
         let lacking = upload.lacking();
-        let paths: Vec<_> = lacking.iter().map(|entry| entry.path.clone()).collect();
+        let paths: Vec<_> = lacking
+            .iter()
+            .map(|entry| upload.offered_path(entry))
+            .collect();
         Frame::of(&paths).write(&mut io::stdout())?;
         for entry in lacking {
             inbox.receive(&mut File::create(&received)?)?;

@@ -1,0 +1,116 @@
+//! Whether the parent of a running project's directory is the root of its repository.
+//!
+//! With `files: [api/compose.yaml]` and containers from `/srv/api`, the repository would be written into `/srv`. That may be a clone
+//! of it, or just the directory that holds all projects of the host.
+
+use std::path::{Path, PathBuf};
+
+use problem::{Problem, shell_word};
+
+use super::{
+    content::Content,
+    manifest::{Entry, Manifest},
+    tree::{OWN_DIRECTORY, below},
+};
+
+/// A directory above the one in which a project runs.
+#[derive(Debug)]
+pub struct Parent<'a> {
+    pub root: &'a Path,
+    /// The directory of the Compose file, relative to `root`.
+    pub base: &'a str,
+    /// Whether a Git repository at or above `root` tracks files in `base`.
+    pub is_tracked: bool,
+    /// The sources of the bind mounts of the project's containers.
+    pub mounts: Vec<PathBuf>,
+}
+
+impl Parent<'_> {
+    /// Returns an error unless something shows that the directory belongs to the project.
+    pub fn refusal(&self, manifest: &Manifest) -> Option<Problem> {
+        let record = self.root.join(OWN_DIRECTORY);
+        let belongs = record.is_dir()
+            || self.is_tracked
+            || self
+                .mounts
+                .iter()
+                .any(|mount| self.is_repository_mount(mount, manifest))
+            || manifest
+                .entries
+                .iter()
+                .any(|entry| self.has_top_level_file(entry));
+        (!belongs).then(|| {
+            let root = self.root.display();
+            Problem::failed("files", format!("the repository would be written into {root}"))
+                .because(format!("the project runs in {root}/{}, and nothing shows that {root} belongs to it", self.base))
+                .fix(format!("put sidecar.yaml beside the Compose file; if {root} holds only this project, confirm that on the host"))
+                .run(format!("mkdir -m 700 {}", shell_word(&record.to_string_lossy())))
+        })
+    }
+
+    /// `../shared` counts if the repository has it. An unrelated `/srv/certs` does not.
+    fn is_repository_mount(&self, mount: &Path, manifest: &Manifest) -> bool {
+        below(self.root, mount).is_some_and(|mount| {
+            !Path::new(&mount).starts_with(self.base)
+                && manifest
+                    .entries
+                    .iter()
+                    .any(|entry| Path::new(&entry.path).starts_with(&mount))
+        })
+    }
+
+    /// A copy by `rsync` lacks `.git`, but has files such as the Dockerfile. Dotfiles are often the same in unrelated directories.
+    fn has_top_level_file(&self, entry: &Entry) -> bool {
+        !entry.path.contains('/')
+            && !entry.path.starts_with('.')
+            && matches!(Content::of(&self.root.join(&entry.path)), Ok(Some(found)) if found.id == entry.content.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn parent_is_accepted_only_with_evidence() {
+        let is_accepted = |change: fn(&mut Parent<'_>)| {
+            let srv = tempfile::tempdir().unwrap();
+            let readme = srv.path().join("README");
+            fs::write(&readme, "shop").unwrap();
+            let entries = ["README", "api/compose.yaml", "shared/app.conf"].map(|path| Entry {
+                path: path.into(),
+                content: Content::of(&readme).unwrap().unwrap(),
+                ..Entry::default()
+            });
+            fs::write(&readme, "all projects of this host").unwrap();
+            let mut parent = Parent {
+                root: srv.path(),
+                base: "api",
+                is_tracked: false,
+                mounts: ["api", "certs"].map(|path| srv.path().join(path)).into(),
+            };
+            change(&mut parent);
+            let manifest = Manifest {
+                entries: entries.into(),
+                ..Manifest::default()
+            };
+            parent.refusal(&manifest).is_none()
+        };
+        assert!(!is_accepted(|_| {}));
+        assert!(is_accepted(|parent| parent.is_tracked = true));
+        assert!(is_accepted(|parent| parent
+            .mounts
+            .push(parent.root.join("shared"))));
+        assert!(is_accepted(|parent| fs::create_dir(
+            parent.root.join(OWN_DIRECTORY)
+        )
+        .unwrap()));
+        assert!(is_accepted(|parent| fs::write(
+            parent.root.join("README"),
+            "shop"
+        )
+        .unwrap()));
+    }
+}
