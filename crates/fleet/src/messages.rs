@@ -217,6 +217,9 @@ pub struct Work {
     pub actions: Vec<(String, Action)>,
     /// Whether its choice, its stand-ins or its orphans need a step too.
     pub has_more: bool,
+    /// Whether the override file has to be rewritten even if no container changes.
+    #[serde(default)]
+    pub is_override_outdated: bool,
     /// The services that the project no longer has, if they are removed.
     pub orphans: Vec<String>,
     /// The IDs of containers that restart with a dependency, or by `--recreate`. A part does not see these reasons.

@@ -16,6 +16,10 @@ const MARK: &str = "# sidecar-compose-1: ";
 #[serde(default)]
 pub struct Choice {
     pub project: String,
+    /// Whether the override file sets the project's name, so that plain Compose acts on this project. Only a directory of
+    /// `sidecar up` is known to belong to a single project.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sets_name: bool,
     /// The directory of the first file, which `sidecar up` has to find after a `down` too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
@@ -129,9 +133,14 @@ impl Choice {
     }
 
     pub fn head(&self) -> String {
+        let name = if self.sets_name {
+            format!("name: {:?}\n", self.project)
+        } else {
+            String::new()
+        };
         format!(
             "{OVERRIDE_HEAD} for this host. Do not edit or commit it.\n\
-             # Run the command again after each change of the project.\n{MARK}{}\n",
+             # Run the command again after each change of the project.\n{MARK}{}\n{name}",
             host::json::encode_text(self)
         )
     }

@@ -179,6 +179,12 @@ impl Files {
         }
     }
 
+    /// Whether `docker compose` without flags reads this file.
+    pub fn is_read_by_default(&self, target: &OverrideFile) -> bool {
+        !self.needs_flag(target)
+            || (Self::is_default_name(&target.path) && self.has_only_main_file())
+    }
+
     /// Returns a warning if Compose finds the file of another project in place of this one, as after a change of the name.
     pub fn displacement(&self, target: &OverrideFile) -> Option<Problem> {
         if self.selection != Selection::DefaultNames || Self::is_default_name(&target.path) {

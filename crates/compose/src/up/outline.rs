@@ -145,6 +145,7 @@ pub fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
     let has_more = choice.services != previous.services || choice.profiles != previous.profiles;
     let mut work = Work {
         has_more,
+        is_override_outdated: choice.sets_name != previous.sets_name,
         ..Work::default()
     };
     // A renamed service takes the place of its orphan, which has to return if it fails.

@@ -27,6 +27,7 @@ pub const OVERRIDE_NAMES: [&str; 4] = [
 ];
 /// The beginning of a host's override file.
 pub const OVERRIDE_HEAD: &str = "# Written by `sidecar compose`";
+pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 /// Variables of every login, for which nobody expects the values of another machine.
 const LOGIN_VARIABLES: [&str; 8] = [
     "HOME", "HOSTNAME", "LANG", "PATH", "PWD", "SHELL", "TERM", "USER",
@@ -36,8 +37,7 @@ const LOGIN_VARIABLES: [&str; 8] = [
 #[derive(Debug, Default)]
 pub struct References {
     pub name: String,
-    /// Whether the name is merely that of the directory.
-    pub is_name_implied: bool,
+    pub name_source: NameSource,
     /// The directory of the first Compose file.
     pub base: String,
     /// The services outside of profiles, without jobs.
@@ -48,6 +48,16 @@ pub struct References {
     pub(super) env_files: BTreeSet<String>,
     /// The files of secrets and configs.
     pub(super) secrets: BTreeSet<String>,
+}
+
+/// Where the name of a project comes from, in order of precedence.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum NameSource {
+    Settings,
+    EnvFile,
+    ComposeFile,
+    #[default]
+    Directory,
 }
 
 struct Reader<'a> {
@@ -84,11 +94,15 @@ impl References {
         let in_files = files
             .iter()
             .fold(None, |name, file| reader.read(file, &base).or(name));
-        let stated = settings
-            .name
-            .clone()
-            .or_else(|| reader.variable("COMPOSE_PROJECT_NAME"))
-            .or(in_files);
+        let sources = [
+            (NameSource::Settings, settings.name.clone()),
+            (NameSource::EnvFile, reader.variable(NAME_VARIABLE)),
+            (NameSource::ComposeFile, in_files),
+        ];
+        let (name_source, stated) = sources
+            .into_iter()
+            .find(|(_, name)| name.is_some())
+            .unwrap_or_default();
         let name = match &stated {
             Some(name) => interpolate(name, &reader.variables).unwrap_or_default(),
             None => root
@@ -104,7 +118,7 @@ impl References {
                 "cannot tell the name of the project; set `name` in sidecar.yaml",
             ));
         }
-        for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_PROJECT_NAME"] {
+        for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", NAME_VARIABLE] {
             reader.note_variable(name);
         }
         reader
@@ -113,7 +127,7 @@ impl References {
             .retain(|name| !reader.jobs.contains(name));
         Ok(Self {
             name,
-            is_name_implied: stated.is_none(),
+            name_source,
             base,
             ..reader.found
         })

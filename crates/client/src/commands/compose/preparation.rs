@@ -293,6 +293,7 @@ impl Facts {
         plan.check_links()?;
         plan.check_labels()?;
         plan.choice.directory = files.absolute_directory().to_str().map(str::to_owned);
+        plan.choice.sets_name = self.source.sent.is_some();
         plan.choice.files = files.names();
         plan.choice.http.clone_from(&self.http);
         if !options.clears_http() {

@@ -14,6 +14,7 @@ use compose::{
 };
 use fleet::{
     messages::{Fault, Order, Request, Survey},
+    project::name,
     transport::frames::Frame,
 };
 use problem::Problem;
@@ -91,6 +92,9 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
     if !options.release.no_build {
         preview::check_contexts(scratch, &directory, &source.project)?;
     }
+    let reads_override = source.files.is_read_by_default(&source.target);
+    let other_name =
+        name::conflict_on_host(&directory.root, &directory.record.manifest, reads_override);
     let files = source.files.names();
     let found = source.files.of_user.iter().chain(&source.files.variables);
     let found_files = found.map(|path| path.display().to_string()).collect();
@@ -106,6 +110,7 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
     let (mut plan, mut survey) = survey(&facts, options)?;
     let other_files = plan.previous.change_of_files(&files);
 
+    survey.problems.extend(other_name);
     survey.problems.extend(other_files.map(|warning| {
         warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
     }));

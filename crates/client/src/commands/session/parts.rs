@@ -32,6 +32,7 @@ pub(super) struct Parts {
     /// From the check.
     pub(super) services: Vec<Service>,
     base: String,
+    is_override_outdated: bool,
 }
 
 impl Parts {
@@ -65,6 +66,7 @@ impl Parts {
             upload,
             services: Vec::new(),
             base: opening.base.clone(),
+            is_override_outdated: false,
         })
     }
 
@@ -139,9 +141,11 @@ impl Parts {
             .ok_or_else(|| io::Error::other("the release is not checked"))?;
         let answer = ask(&mut child, &Frame::of(&Request::Prepare));
         inbox.wait(child)?;
-        answer?
+        let work: Work = answer?
             .message()
-            .map_err(|fault| self.without_scratch(fault))
+            .map_err(|fault| self.without_scratch(fault))?;
+        self.is_override_outdated = work.is_override_outdated;
+        Ok(work)
     }
 
     /// Lets a message name the files as the user knows them.
@@ -188,6 +192,7 @@ impl Parts {
         {
             directory.save()?;
         }
+        self.is_override_outdated = false;
         let mut child = start(&directory.root, None)?;
         inbox.supervise(&child);
         let answer = ask(&mut child, &Frame::of(order));
@@ -202,7 +207,7 @@ impl Parts {
         inbox: &Inbox,
     ) -> Result<(), Fault> {
         // The override file has to fit the new files.
-        if self.upload.is_due() {
+        if self.upload.is_due() || self.is_override_outdated {
             self.release(
                 &Order {
                     stage: Stage::Remove,

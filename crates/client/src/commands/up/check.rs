@@ -10,7 +10,7 @@ use fleet::{
         membership::{self, Joining},
         placement::{self, Move},
     },
-    project::checkout::Checkout,
+    project::{checkout::Checkout, name, references::NameSource},
     transport::{
         frames::{next_chunk, stream},
         ssh::Session,
@@ -40,6 +40,9 @@ pub(super) fn all(
         &checkout.references.name,
         options.wishes(),
     );
+    if settings.name.is_none() {
+        hosts.problems.extend(name::conflict_with_shell(checkout));
+    }
     take_turn(hosts)?;
     let joining = membership::plan(&hosts.facts, &mut hosts.problems);
     for &host in joining.inviter.iter().chain(&joining.joiners) {
@@ -48,7 +51,7 @@ pub(super) fn all(
             .problems
             .extend(outcome.err().map(|fault| *fault.problem));
     }
-    if checkout.references.is_name_implied {
+    if checkout.references.name_source == NameSource::Directory {
         hosts
             .problems
             .extend(placement::namesake(&hosts.facts, project, settings));

@@ -9,9 +9,10 @@ use clap::Args;
 use fleet::{
     messages::{Container, Opening, Request},
     plan::Host,
-    project::{checkout::Checkout, settings::unknown},
+    project::{checkout::Checkout, name, settings::unknown},
     transport::ssh,
 };
+use problem::Problem;
 
 use super::{
     hosts::{self, Hosts},
@@ -77,6 +78,9 @@ fn open(
     services: &[String],
 ) -> Result<(Hosts, Result<(), Failure>), Failure> {
     let mut hosts = Hosts::open(checkout, target, &hosts::opening(checkout), print_log)?;
+    hosts
+        .problems
+        .extend(name::conflict_with_shell(checkout).map(Problem::demoted));
     let completeness = hosts.conclude(INCOMPLETE);
     let mut known = report::services(&hosts.facts, &checkout.references.name);
     known.extend(

@@ -1,0 +1,81 @@
+//! The cases in which plain Compose and `sidecar up` would act on different projects, such as production and staging.
+
+use std::path::Path;
+
+use problem::Problem;
+
+use super::{
+    checkout::Checkout,
+    references::{NAME_VARIABLE, NameSource, References},
+    settings::{Settings, project_name},
+};
+use crate::files::manifest::Manifest;
+
+/// Returns an error if the user's shell selects another project than the checkout does.
+pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
+    let (value, project) = (
+        std::env::var(NAME_VARIABLE).ok()?,
+        &checkout.references.name,
+    );
+    (!value.is_empty() && project_name(&value) != *project).then(|| {
+        Problem::failed("file", format!("{NAME_VARIABLE} is {value:?} in this shell, but this command acts on the project {project:?}"))
+            .fix(format!(
+                "for {project}, unset the variable; for {value}, set `name: {value}` in a copy of {}, and pass that with --config",
+                checkout.settings.title
+            ))
+    })
+}
+
+/// Returns a warning if `docker compose` without `-p` acts on another project in a host's project directory. Our override file names
+/// the project, but Compose may not read it, and `.env` takes precedence.
+pub fn conflict_on_host(root: &Path, manifest: &Manifest, reads_override: bool) -> Option<Problem> {
+    let find = |files: &[String]| {
+        let mut settings = Settings::default();
+        settings.files = files.to_vec();
+        References::find(root, &settings, &|_| true).ok()
+    };
+    let (plain, project) = (
+        find(&[]).or_else(|| find(&manifest.files))?,
+        &manifest.project,
+    );
+    let cause = match plain.name_source {
+        _ if plain.name == *project => return None,
+        NameSource::EnvFile => format!("its .env sets {NAME_VARIABLE}"),
+        _ if reads_override => return None,
+        _ => "Compose does not read sidecar's override file by itself".to_owned(),
+    };
+    let problem = Problem::warning(
+        "compose",
+        format!(
+            "in the directory of {project}, plain `docker compose` acts on the project {}",
+            plain.name
+        ),
+    );
+    Some(problem.because(cause).fix(format!(
+        "always pass `-p {project}` to Compose, and remove the project with `sidecar down`"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn warning_appears_whenever_plain_compose_would_act_on_production() {
+        let root = tempfile::tempdir().unwrap();
+        let warns = |project: &str, reads_override| {
+            let manifest = Manifest {
+                project: project.into(),
+                ..Manifest::default()
+            };
+            conflict_on_host(root.path(), &manifest, reads_override).is_some()
+        };
+        fs::write(root.path().join("compose.yaml"), "name: shop").unwrap();
+        assert!(warns("staging", false));
+        assert!(!warns("staging", true) && !warns("shop", false));
+        fs::write(root.path().join(".env"), "COMPOSE_PROJECT_NAME=shop").unwrap();
+        assert!(warns("staging", true));
+    }
+}
