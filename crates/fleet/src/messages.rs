@@ -1,12 +1,26 @@
 //! What `sidecar up` and the session on a host tell each other.
+//!
+//! Laptops and hosts upgrade at different times. So every field has a default, which has to mean what earlier versions did, and a new
+//! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
 
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{Mount, manifest::Manifest, rule::Conflict};
 
+/// Counts the additions to the protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Revision(u32);
+
+impl Revision {
+    /// Adds the requests after [`Request::Logs`], and a second [`Request::Check`].
+    pub const V0_7: Self = Self(1);
+    pub const CURRENT: Self = Self::V0_7;
+}
+
 /// The argument of a session. With it, a host decides on `sudo` before it reads any input.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Opening {
     pub project: String,
     /// The directory of the first Compose file, below that of `sidecar.yaml`.
@@ -80,7 +94,9 @@ impl From<std::io::Error> for Fault {
 
 /// A host, before it has seen the release.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Description {
+    pub revision: Revision,
     /// Empty if the session changes nothing, which needs no agent.
     pub name: String,
     pub has_key: bool,
@@ -96,6 +112,7 @@ pub struct Description {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Container {
     pub project: String,
     pub service: String,
@@ -111,6 +128,7 @@ pub struct Container {
 
 /// A part of a deploy on one host. Stand-ins belong to each part.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Order {
     /// The flags of `deploy`.
     pub flags: Vec<String>,
@@ -141,6 +159,7 @@ pub enum Stage {
 
 /// The release as one host sees it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Survey {
     pub services: Vec<Service>,
     pub mounts: Vec<Mount>,
@@ -156,6 +175,7 @@ pub struct Survey {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Service {
     pub name: String,
     /// Its name in the cluster.
@@ -191,6 +211,7 @@ pub enum Data {
 
 /// A volume, directory or file with data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Place {
     pub service: String,
     /// The path in the container, by which the places of two hosts belong together.
@@ -202,6 +223,7 @@ pub struct Place {
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Extent {
     /// Whether the place has anything but files of the project and an unfinished copy.
     pub has_data: bool,
@@ -213,12 +235,12 @@ pub struct Extent {
 
 /// What a host has to do, once it has the images.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Work {
     pub actions: Vec<(String, Action)>,
     /// Whether its choice, its stand-ins or its orphans need a step too.
     pub has_more: bool,
     /// Whether the override file has to be rewritten even if no container changes.
-    #[serde(default)]
     pub is_override_outdated: bool,
     /// The services that the project no longer has, if they are removed.
     pub orphans: Vec<String>,

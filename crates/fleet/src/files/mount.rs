@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A bind mount, a secret or a config.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Mount {
     pub service: String,
     /// Below the project's directory; empty for that itself.

@@ -2,7 +2,7 @@
 
 use problem::{Problem, Severity};
 
-use crate::messages::{Action, Container, Data, Description, Service, Survey, Work};
+use crate::messages::{Action, Container, Data, Description, Revision, Service, Survey, Work};
 
 /// The user's arguments.
 #[derive(Debug, Clone, Default)]
@@ -47,6 +47,17 @@ impl Host {
             part: self.destination.clone(),
             ..problem.clone()
         }
+    }
+
+    /// Returns an error that names a command or option if the host still runs 0.6.0.
+    pub fn require_v0_7(&self, feature: &str) -> Option<Problem> {
+        (self.description.revision < Revision::V0_7).then(|| {
+            Problem::failed(
+                &self.destination,
+                format!("{feature} needs sidecar 0.7.0 or later, but the host runs 0.6.0"),
+            )
+            .fix("upgrade sidecar on the host")
+        })
     }
 
     pub fn containers<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Container> {

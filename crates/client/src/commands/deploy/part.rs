@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{Args, FromArgMatches as _};
+use clap::{Args, FromArgMatches as _, error::ContextKind};
 use compose::{
     deploy::release::Release,
     engine::image,
@@ -77,9 +77,17 @@ fn options_of(order: Order) -> Result<Options, Failure> {
     let parsed = parser
         .try_get_matches_from(order.flags.clone())
         .and_then(|matches| Options::from_arg_matches(&matches));
-    let mut options = parsed.map_err(|error| Failure::usage(error.to_string()))?;
+    let mut options = parsed.map_err(unsupported_flag)?;
     options.project.order = Some(order);
     Ok(options)
+}
+
+/// The laptop has validated the flags, so this one comes from a later version.
+fn unsupported_flag(error: clap::Error) -> Failure {
+    Failure::usage(match error.get(ContextKind::InvalidArg) {
+        Some(flag) => format!("the host's version of sidecar does not support {flag}; upgrade it"),
+        None => error.to_string(),
+    })
 }
 
 /// Answers with a survey. If the session goes on, it provides the images, and answers with the work.

@@ -15,7 +15,7 @@ use discovery::docker::{
 use docker::DockerClient;
 use fleet::{
     files::{manifest::Manifest, parent::Parent},
-    messages::{Container, Description, Fault, Opening},
+    messages::{Container, Description, Fault, Opening, Revision},
 };
 use problem::Problem;
 
@@ -48,6 +48,7 @@ pub(super) async fn describe(
         .iter()
         .filter(|container| container.label(STAND_IN).is_none());
     let mut host = Description {
+        revision: Revision::CURRENT,
         containers: programs
             .map(|container| summary(container, &listed))
             .collect(),

@@ -74,13 +74,12 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
         lock: None,
     };
     // The rest of a stream that has failed is no request, and ends the session.
-    while let Some(Ok(request)) = session.inbox.next().map(Frame::message) {
-        reply(
-            &session
-                .answer(request)
-                .await
-                .unwrap_or_else(|fault| Frame::of_fault(&fault)),
-        );
+    while let Some(frame @ Frame::Message(_)) = session.inbox.next() {
+        let answer = match frame.message() {
+            Ok(request) => session.answer(request).await,
+            Err(unknown) => Err(unknown),
+        };
+        reply(&answer.unwrap_or_else(|fault| Frame::of_fault(&fault)));
     }
     session.stopped.resume().await?;
     Ok(Exit::Ok)
