@@ -7,8 +7,9 @@ use std::{
         ffi::OsStrExt as _,
         fs::{FileTypeExt as _, MetadataExt as _},
     },
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    time::UNIX_EPOCH,
 };
 
 use data_encoding::HEXLOWER;
@@ -51,14 +52,74 @@ pub fn measure(path: &Path) -> io::Result<Extent> {
         free_bytes: disk.f_bavail * disk.f_frsize,
         ..Extent::default()
     };
-    if path.exists() {
+    if path.try_exists().map_err(at(path))? {
         walk(path, &mut |_, metadata| {
-            extent.has_data |= !metadata.is_dir();
+            if !metadata.is_dir() {
+                extent.has_data = true;
+                extent.last_write = extent.last_write.max(Some(metadata.mtime()));
+            }
             extent.used_bytes += metadata.blocks() * 512;
             Ok(true)
         })?;
     }
     Ok(extent)
+}
+
+/// Returns a hash that changes whenever a file at or below a path is written, added or deleted. It reads no contents.
+pub fn fingerprint(root: &Path) -> io::Result<String> {
+    let mut hash = Context::new(&SHA256);
+    walk(root, &mut |path, metadata| {
+        if !metadata.is_dir() {
+            let state = format!(
+                "{path:?} {} {}.{}\n",
+                metadata.len(),
+                metadata.ctime(),
+                metadata.ctime_nsec()
+            );
+            hash.update(state.as_bytes());
+        }
+        Ok(true)
+    })?;
+    Ok(HEXLOWER.encode(hash.finish().as_ref()))
+}
+
+/// An empty file that shows whether another host mounts the same storage. Comparing inodes would mistake the clone of a machine for
+/// that. The file is deleted on drop.
+#[derive(Debug)]
+pub struct Probe {
+    pub name: String,
+    file: PathBuf,
+}
+
+impl Probe {
+    pub fn create(mount: &Path) -> io::Result<Self> {
+        let name = format!(
+            ".sidecar-probe-{:x}",
+            UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()
+        );
+        let file = Self::path(mount, &name);
+        File::create_new(&file).map_err(at(&file))?;
+        Ok(Self { name, file })
+    }
+
+    pub fn exists(mount: &Path, name: &str) -> io::Result<bool> {
+        Self::path(mount, name).try_exists()
+    }
+
+    fn path(mount: &Path, name: &str) -> PathBuf {
+        if mount.is_file() {
+            mount.with_file_name(name)
+        } else {
+            mount.join(name)
+        }
+    }
+}
+
+impl Drop for Probe {
+    fn drop(&mut self) {
+        // An empty file that stays does no harm.
+        let _ = fs::remove_file(&self.file);
+    }
 }
 
 /// Writes a stream to the standard output, and returns the checksum. That is taken afterwards, so it shows a late writer.

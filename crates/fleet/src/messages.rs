@@ -67,6 +67,15 @@ pub enum Request {
     MoveHome(String),
     /// The flags of `docker compose logs`, and the services.
     Logs(Vec<String>, Vec<String>),
+    /// Creates an empty file in a directory, which another host sees if both mount the same storage. Answers with its name.
+    CreateProbe(Place),
+    /// Answers whether a directory has the probe file with this name.
+    FindProbe(Place, String),
+    RemoveProbe,
+    /// Stops these services, which have just moved here, unless clients may have written to them. Answers whether it did.
+    AbortMove(Vec<String>),
+    /// Makes this host the home of these stopped services again, and restarts their containers.
+    RevertMove(Vec<String>),
 }
 
 /// The failure of a request.
@@ -137,6 +146,8 @@ pub struct Order {
     pub services: Vec<String>,
     /// The services whose data moves in this run. The planner has judged them, which one host cannot.
     pub moving: Vec<String>,
+    /// Whether the user passed `--move-data`. Then `--force` overrides no check on data.
+    pub moves_data: bool,
     pub stage: Stage,
     /// The services to which the stage applies. In a check, those that the user has named.
     pub subjects: Vec<String>,
@@ -192,6 +203,8 @@ pub struct Service {
     /// Those with which it shares files or a namespace.
     pub shares: Vec<String>,
     pub data: Data,
+    /// The name of the member that is its home.
+    pub home: Option<String>,
     /// Where this host has its data, if that is [`Data::Here`]; otherwise where it would have it.
     pub places: Vec<Place>,
 }
@@ -222,7 +235,13 @@ pub struct Place {
     pub labels: Vec<String>,
 }
 
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+impl Place {
+    pub fn is_volume(&self) -> bool {
+        !self.source.starts_with('/')
+    }
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extent {
     /// Whether the place has anything but files of the project and an unfinished copy.
@@ -231,6 +250,10 @@ pub struct Extent {
     pub is_of_project: bool,
     pub used_bytes: u64,
     pub free_bytes: u64,
+    /// The modification time of the newest file, in seconds since the epoch.
+    pub last_write: Option<i64>,
+    /// A shell command for the host that moves the files to a backup directory.
+    pub backup_command: Option<String>,
 }
 
 /// What a host has to do, once it has the images.
@@ -247,6 +270,18 @@ pub struct Work {
     /// The IDs of containers that restart with a dependency, or by `--recreate`. A part does not see these reasons.
     pub restarted: Vec<String>,
     pub warnings: Vec<Problem>,
+    /// The pulled images of the services that move to or from this host.
+    pub images: Vec<ServiceImage>,
+}
+
+/// The image that a service has on its old host, or will get on its new one.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceImage {
+    pub service: String,
+    pub reference: String,
+    /// The ID and the registry digests, since the ID depends on the image store. Empty if a dry run has not pulled it.
+    pub digests: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

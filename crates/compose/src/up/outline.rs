@@ -72,6 +72,7 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
         }),
         shares: others(&|other| has_same_files(other) || !project.shared(name, other).is_empty()),
         data,
+        home: plan.home(name).map(|home| home.host.clone()),
         places: places(plan, name, data),
     }
 }

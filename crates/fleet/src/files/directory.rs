@@ -4,7 +4,7 @@
 //! has passed, and each change is recorded before it is made. So any later deploy can finish or undo it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
     time::SystemTime,
@@ -38,8 +38,11 @@ const CONTENTS: &str = "contents";
 pub struct Record {
     pub manifest: Manifest,
     pub(super) changes: Vec<Change>,
-    /// The services whose data a move has begun to copy to this host, each with a place. The next attempt may replace these.
+    /// The services whose data a move has begun to copy to this host, each with a place.
     pub copies: Vec<[String; 2]>,
+    /// By volume or directory: the fingerprint of such a copy as the move left it. The next attempt replaces only an unchanged one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub fingerprints: BTreeMap<String, String>,
 }
 
 /// `None` stands for a missing file.
@@ -155,6 +158,24 @@ impl Directory {
             }
         }
         Ok(())
+    }
+
+    /// Records that these services run on this host. From now on, their copies are their data.
+    pub fn adopt_copies(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
+        let Record {
+            copies,
+            fingerprints,
+            ..
+        } = &mut self.record;
+        let count = copies.len();
+        for [_, source] in copies.extract_if(.., |[service, _]| services.contains(service)) {
+            fingerprints.remove(&source);
+        }
+        if copies.len() == count {
+            Ok(())
+        } else {
+            self.save()
+        }
     }
 
     /// Changes the files that these services mount; `None` stands for all.

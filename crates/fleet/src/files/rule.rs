@@ -148,7 +148,7 @@ impl Case<'_> {
             };
             let problem = Problem::failed(PART, format!("{path} would be {verb}"))
                 .because("its content on the host was not sent by this command, and is not in Git")
-                .fix("to keep it, copy it here, or list it under `exclude` in sidecar.yaml; otherwise delete it there");
+                .fix("to keep it, copy it here, or list it under `exclude` in sidecar.yaml; otherwise move it out of the project directory on the host");
             return Some(Conflict {
                 id: found.id.clone(),
                 ..problem.into()

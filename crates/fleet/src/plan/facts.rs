@@ -2,7 +2,9 @@
 
 use problem::{Problem, Severity};
 
-use crate::messages::{Action, Container, Data, Description, Revision, Service, Survey, Work};
+use crate::messages::{
+    Action, Container, Data, Description, Place, Revision, Service, Survey, Work,
+};
 
 /// The user's arguments.
 #[derive(Debug, Clone, Default)]
@@ -85,6 +87,11 @@ impl Host {
     pub(super) fn data(&self, name: &str) -> Data {
         self.service(name)
             .map_or(Data::None, |service| service.data)
+    }
+
+    /// The volumes and directories of a service.
+    pub(super) fn places(&self, name: &str) -> &[Place] {
+        self.service(name).map_or(&[], |service| &service.places)
     }
 
     /// Whether it has an objection about the data of a service.

@@ -1,9 +1,11 @@
 //! The decisions of `sidecar up`, from the facts of all hosts. Pure.
 //!
-//! `membership` finds the hosts that join, `placement` the faults and the moves of data, and `schedule` the order.
+//! `membership` finds the hosts that join, `placement` the errors and the services that move, `moves` what they have to copy, and
+//! `schedule` the order.
 
 mod facts;
 pub mod membership;
+pub mod moves;
 pub mod placement;
 pub mod schedule;
 #[cfg(test)]

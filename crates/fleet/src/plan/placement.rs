@@ -5,23 +5,16 @@ use std::path::Path;
 use host::text::some_of;
 use problem::Problem;
 
-use super::facts::{Host, Wishes, has, services};
+use super::{
+    facts::{Host, Wishes, has, services},
+    moves::{self, Move},
+};
 use crate::{
-    messages::{Data, Extent, Place},
+    messages::Data,
     project::settings::{Settings, unknown},
 };
 
 const NAMED_MAX: usize = 8;
-
-/// The services whose data goes from one host to another. They stop together, since they may share a volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Move {
-    pub from: usize,
-    pub to: usize,
-    pub services: Vec<String>,
-    /// The places on the old host, each with that on the new one.
-    pub places: Vec<(Place, Place)>,
-}
 
 /// Gives each host its choice. A service stays where it is in a run with names, and while all its new hosts are skipped.
 pub fn choose(hosts: &mut [Host], settings: &Settings, wishes: &Wishes) {
@@ -204,6 +197,9 @@ pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> 
         };
         let holders = those(&|host| host.data(name) == Data::Here);
         let targets = those(&|host| has(&host.listed, name));
+        if let ([], &[target]) = (&holders[..], &targets[..]) {
+            objections.extend(unlisted_home(hosts, name, &hosts[target]));
+        }
         if keeps_its_data(hosts, name, &holders, &targets) {
             continue;
         }
@@ -213,18 +209,7 @@ pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> 
         }
         // A forced move copies nothing, but must not leave two homes either.
         if let (&[from], &[to]) = (&holders[..], &targets[..]) {
-            match moves
-                .iter_mut()
-                .find(|other| (other.from, other.to) == (from, to))
-            {
-                Some(other) => other.services.push(name.clone()),
-                None => moves.push(Move {
-                    from,
-                    to,
-                    services: vec![name.clone()],
-                    places: Vec::new(),
-                }),
-            }
+            moves::add(&mut moves, hosts, name, from, to);
         }
         judged.push(name);
     }
@@ -237,6 +222,20 @@ pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> 
         objections.extend(open.map(|problem| host.own(problem)));
     }
     moves
+}
+
+/// A host that has yet to join cannot know that a member outside this run has the data of a service.
+fn unlisted_home(hosts: &[Host], name: &str, target: &Host) -> Option<Problem> {
+    let home = hosts
+        .iter()
+        .find_map(|host| host.service(name)?.home.as_ref())?;
+    let is_unlisted = hosts.iter().all(|host| host.description.name != *home);
+    (is_unlisted && target.service(name)?.home.is_none()).then(|| {
+        Problem::failed("data", format!("{name} has its data on {home}, and would start on {} without it", target.destination))
+            .about(name)
+            .because(format!("{home} is skipped, or missing in sidecar.yaml"))
+            .fix(format!("to move the data, list `{home}: []` and run `sidecar up --move-data`; if {home} is lost, use --force without --move-data, and restore a backup"))
+    })
 }
 
 /// Whether the callers of a service go on with the data that they have. `holders` have data of it, and `targets` are to run it.
@@ -294,81 +293,4 @@ fn objection(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -
         .fix(format!(
             "{remedy}; if that is no data to keep, set `{name}: {{data: false}}` under `services`"
         ))
-}
-
-impl Move {
-    /// Finds the places to copy, and returns the obstacles. `measure` asks a host.
-    pub fn locate<E>(
-        &mut self,
-        hosts: &[Host],
-        measure: &mut dyn FnMut(usize, &Place) -> Result<Extent, E>,
-    ) -> Result<Vec<Problem>, E> {
-        let places = |host: usize| {
-            self.services
-                .iter()
-                .filter_map(move |name| hosts[host].service(name))
-                .flat_map(|service| &service.places)
-        };
-        let (mut obstacles, mut needed) = (Vec::new(), 0);
-        for source in places(self.from) {
-            let fail = |cause| {
-                Problem::failed(
-                    &hosts[self.to].destination,
-                    format!("{} cannot move here", source.service),
-                )
-                .because(cause)
-            };
-            let original = measure(self.from, source)?;
-            if original.is_of_project {
-                continue;
-            }
-            let Some(target) = places(self.to).find(|target| {
-                (&target.service, &target.target) == (&source.service, &source.target)
-            }) else {
-                let problem = fail(format!(
-                    "it would have no named volume without a driver at {}",
-                    source.target
-                ));
-                obstacles.push(problem.fix(
-                    "mount one there, and the move fills it; or set `data: false` for the service",
-                ));
-                continue;
-            };
-            if self
-                .places
-                .iter()
-                .any(|(_, known)| known.source == target.source)
-            {
-                continue;
-            }
-            let room = measure(self.to, target)?;
-            needed += original.used_bytes;
-            if room.has_data {
-                obstacles.push(
-                    fail(format!("{} has other data already", target.source))
-                        .fix("save what you need of it, and remove it"),
-                );
-            } else if room.free_bytes < needed {
-                obstacles.push(fail(format!(
-                    "the copy needs {} MiB, and {} has room for {}",
-                    needed.div_ceil(1 << 20),
-                    target.source,
-                    room.free_bytes >> 20
-                )));
-            }
-            self.places.push((source.clone(), target.clone()));
-        }
-        for name in self
-            .services
-            .iter()
-            .filter(|name| places(self.from).all(|place| place.service != **name))
-        {
-            let problem = Problem::failed("data", format!("{name} cannot move"))
-                .because("its data is in no local volume or directory");
-            obstacles.push(problem.fix(
-                "bring the data to the new host yourself, and use --force in place of --move-data",
-            ));
-        }
-        Ok(obstacles)
-    }
 }

@@ -4,16 +4,22 @@
 //!
 //! What serves is replaced on one host at a time. What runs nowhere starts on all its hosts at once, and its health is awaited as
 //! late as possible, since it may depend on a later start. Nothing is removed before all else has passed.
+//!
+//! A service that moves with its data is down until it starts on its new host, so that start comes before all unrelated work. Its
+//! health check follows at once, while the old container still exists for a rollback.
 
 use super::{
     facts::{Host, Wishes, has, services},
-    placement::Move,
+    moves::Move,
 };
 use crate::messages::{Action, Data, Order, Service, Stage};
 
 #[derive(Debug)]
 pub enum Step {
-    Move(Move),
+    /// `rollback` takes the services out of the new host's placement again.
+    Move { planned: Move, rollback: Order },
+    /// The moved services are healthy, so later failures do not roll their move back.
+    ConfirmMoves,
     /// These hosts work at the same time.
     Release(Vec<(usize, Order)>),
 }
@@ -38,6 +44,8 @@ struct Scheduler<'a> {
     uses: Reach,
     moves: &'a [Move],
     open_moves: Vec<&'a Move>,
+    /// The moves that have stopped their services, and are not confirmed.
+    active_moves: Vec<&'a Move>,
     unchecked: Vec<Task>,
     steps: Vec<Step>,
 }
@@ -53,18 +61,28 @@ pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
         services,
         moves,
         open_moves: moves.iter().collect(),
+        active_moves: Vec::new(),
         unchecked: Vec::new(),
         steps: Vec::new(),
     };
     let mut open = scheduler.tasks(wishes);
     while !open.is_empty() {
-        let ready = scheduler.take_ready(&mut open);
-        scheduler.add(ready);
+        let mut ready = scheduler.take_ready(&mut open);
+        if let Some(position) = scheduler.due_move(&ready) {
+            // The health of the moved service may depend on these.
+            scheduler.add_first_starts(&mut ready);
+            scheduler.begin_move(position);
+            open.splice(..0, ready);
+        } else {
+            scheduler.add(ready);
+            scheduler.confirm_moves(&open);
+        }
     }
     // A forced move back to a copy that still runs has no task.
-    scheduler
-        .steps
-        .extend(scheduler.open_moves.drain(..).cloned().map(Step::Move));
+    while !scheduler.open_moves.is_empty() {
+        scheduler.begin_move(0);
+        scheduler.confirm_moves(&[]);
+    }
     let unchecked = std::mem::take(&mut scheduler.unchecked);
     scheduler.add_step(Stage::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
@@ -168,15 +186,16 @@ impl Scheduler<'_> {
                 || (self.uses[own][theirs] && !is_excused)
         };
         let is_ready = |task: &Task| !all.iter().any(|other| waits_for(task, other));
+        let is_goal = |task: &Task| match self.active_moves[..] {
+            [] => task.action == Action::Run,
+            _ => self.is_stopped_for_move(task),
+        };
         let is_urgent = |task: &Task| {
-            let is_awaited = |job: &Task| {
+            let is_awaited = |goal: &Task| {
                 all.iter()
-                    .any(|same| same.service == task.service && waits_for(job, same))
+                    .any(|same| same.service == task.service && waits_for(goal, same))
             };
-            task.action == Action::Run
-                || all
-                    .iter()
-                    .any(|job| job.action == Action::Run && is_awaited(job))
+            is_goal(task) || all.iter().any(|goal| is_goal(goal) && is_awaited(goal))
         };
         let has_urgent = all.iter().any(|task| is_ready(task) && is_urgent(task));
         open.extract_if(.., |task| {
@@ -185,23 +204,66 @@ impl Scheduler<'_> {
         .collect()
     }
 
-    fn add(&mut self, mut tasks: Vec<Task>) {
+    /// The position of the first open move that one of these tasks needs.
+    fn due_move(&self, tasks: &[Task]) -> Option<usize> {
         let is_concerned = |name: &String| {
             let mut services = tasks.iter().map(|task| self.services[task.service]);
             services.any(|service| service.name == *name || service.shares.contains(name))
         };
-        let due = self
-            .open_moves
-            .extract_if(.., |open| open.services.iter().any(is_concerned));
-        self.steps.extend(due.cloned().map(Step::Move));
+        self.open_moves
+            .iter()
+            .position(|open| open.services.iter().any(is_concerned))
+    }
 
+    fn begin_move(&mut self, position: usize) {
+        let rollback = self.order(self.open_moves[position].to, Stage::Start, Vec::new());
+        let planned = self.open_moves.remove(position);
+        self.active_moves.push(planned);
+        self.steps.push(Step::Move {
+            planned: planned.clone(),
+            rollback,
+        });
+    }
+
+    fn is_stopped_for_move(&self, task: &Task) -> bool {
+        let name = &self.services[task.service].name;
+        self.active_moves
+            .iter()
+            .any(|active| active.services.contains(name))
+    }
+
+    /// Checks the moved services once all of them have started.
+    fn confirm_moves(&mut self, open: &[Task]) {
+        if self.active_moves.is_empty() || open.iter().any(|task| self.is_stopped_for_move(task)) {
+            return;
+        }
+        if self.active_moves.iter().any(|active| active.is_reversible) {
+            let (moved, others): (Vec<_>, Vec<_>) = self
+                .unchecked
+                .iter()
+                .partition(|task| self.is_stopped_for_move(task));
+            self.unchecked = others;
+            self.add_step(Stage::Check, &moved);
+        }
+        self.active_moves.clear();
+        self.steps.push(Step::ConfirmMoves);
+    }
+
+    /// Takes out the tasks that start a service which runs nowhere, unless they wait for a move.
+    fn add_first_starts(&mut self, tasks: &mut Vec<Task>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
-                task.action == Action::Start && !self.serves(task.service)
+                task.action == Action::Start
+                    && !self.serves(task.service)
+                    && self.due_move(&[*task]).is_none()
             })
             .collect();
         self.add_step(Stage::Start, &starts);
         self.unchecked.extend(starts);
+    }
+
+    fn add(&mut self, mut tasks: Vec<Task>) {
+        self.add_first_starts(&mut tasks);
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == Action::Check));
 

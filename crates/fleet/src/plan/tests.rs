@@ -1,3 +1,5 @@
+mod moves;
+
 use problem::Problem;
 use proptest::prelude::*;
 
@@ -7,7 +9,7 @@ use super::{
     placement,
     schedule::{self, Step},
 };
-use crate::messages::{Action, Data, Extent, Place, Service, Stage};
+use crate::messages::{Action, Data, Place, Service, Stage};
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 6;
@@ -245,33 +247,6 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
 }
 
 #[test]
-fn move_needs_an_empty_place_with_room() {
-    let hosts = with_database(&[1]);
-    let obstacles = |has_data, free_bytes| {
-        let mut moves = placement::moves(&hosts, &Wishes::default(), &mut Vec::new());
-        let extent = Extent {
-            has_data,
-            used_bytes: 3 << 20,
-            free_bytes,
-            ..Extent::default()
-        };
-        let obstacles = moves[0]
-            .locate(&hosts, &mut |_, _| Ok::<_, ()>(extent))
-            .unwrap();
-        obstacles
-            .into_iter()
-            .map(|obstacle| obstacle.cause)
-            .collect::<String>()
-    };
-    assert_eq!(obstacles(false, 3 << 20), "");
-    assert_eq!(
-        obstacles(false, 2 << 20),
-        "the copy needs 3 MiB, and rows has room for 2"
-    );
-    assert_eq!(obstacles(true, 3 << 20), "rows has other data already");
-}
-
-#[test]
 fn only_a_host_that_is_alone_joins() {
     let (mut hosts, mut problems) = (hosts(), Vec::new());
     assert_eq!(
@@ -307,6 +282,6 @@ fn home_moves_also_to_a_copy_that_needs_no_start() {
     let moves = placement::moves(&hosts, &wishes, &mut Vec::new());
     assert!(matches!(
         schedule::steps(&hosts, &moves, &wishes)[..],
-        [Step::Move(_), Step::Release(_)]
+        [Step::Move { .. }, Step::ConfirmMoves, Step::Release(_)]
     ));
 }

@@ -149,18 +149,27 @@ impl Source {
         };
         self.compose.command_line(&flagged)
     }
-
-    /// The services of which a move has left an unfinished copy here.
-    pub(in crate::commands) fn copied(&self) -> Vec<&str> {
-        self.sent
-            .iter()
-            .flat_map(|sent| &sent.record.copies)
-            .map(|[service, _]| service.as_str())
-            .collect()
-    }
 }
 
 impl Facts {
+    /// The services of which a move has left an unfinished copy here. Once a service has run on it, a copy is data.
+    pub(in crate::commands) fn copied(&self) -> Vec<&str> {
+        let has_run = |name: &str| {
+            self.previous
+                .as_ref()
+                .is_some_and(|previous| previous.services.contains(name))
+                || self
+                    .containers
+                    .iter()
+                    .any(|container| container.service == name && !container.is_stand_in)
+        };
+        let copies = self.source.sent.iter().flat_map(|sent| &sent.record.copies);
+        copies
+            .map(|[service, _]| service.as_str())
+            .filter(|name| !has_run(name))
+            .collect()
+    }
+
     /// Asks the engine and the agent.
     pub(in crate::commands) async fn gather(
         mut source: Source,
@@ -321,7 +330,7 @@ impl Facts {
             !removes_orphans || project.services.contains_key(&container.service)
         });
         warnings.extend(coverage::other_projects(&plan));
-        let (mut objections, copied) = (guards::objections(&plan, &planned), self.source.copied());
+        let (mut objections, copied) = (guards::objections(&plan, &planned), self.copied());
         objections.retain(|objection| {
             objection.id.code != Code::AbandonedData
                 || !copied.contains(&&*objection.problem.subject)
@@ -378,6 +387,10 @@ impl Facts {
     ) -> Result<Vec<String>, Failure> {
         // Before the file: with the service in it, a repetition would no longer move the home.
         let decisions = move_homes(&self.agent, plan).await?;
+        if let Some(mut sent) = self.source.sent.clone() {
+            sent.adopt_copies(&plan.choice.services)
+                .map_err(Fault::from)?;
+        }
         self.source.target.replace_with(draft)?;
         warn_if_failed(self.store.save(plan, &self.source.files.of_user[0]).await);
         Ok(decisions)
@@ -416,9 +429,14 @@ fn weigh_objections(
     objections: Vec<Objection>,
     options: &ProjectOptions,
 ) -> Result<(), Failure> {
-    let is_forced = options.force;
     let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
     let new = Vec::from_iter(objections.iter().filter(is_new));
+    // Such a check can fail here for the first time, if the cluster has changed since the preflight checks of `sidecar up`.
+    let would_leave_data = options.order.as_ref().is_some_and(|order| order.moves_data)
+        && new
+            .iter()
+            .any(|objection| !objection.problem.subject.is_empty());
+    let is_forced = options.force && !would_leave_data;
     // `sidecar up` has printed those that it overrules.
     for objection in new.iter().filter(|_| !is_forced || options.order.is_none()) {
         let problem = objection.problem.clone();
@@ -434,6 +452,11 @@ fn weigh_objections(
         };
         let mut errors = Output::stderr();
         errors.lines(&[finding::line(&finding, &errors)])?;
+    }
+    if would_leave_data {
+        return Err(Failure::no(
+            "a service would lose its data, so this step was not run",
+        ));
     }
     if !new.is_empty() && !is_forced {
         return Err(Failure::no("nothing was changed; to insist, add --force"));

@@ -10,7 +10,7 @@ use compose::{
     deploy::release::Release,
     engine::image,
     plan::{Plan, objection::Code},
-    up::{outline, preview},
+    up::{containers, outline, preview},
 };
 use fleet::{
     messages::{Fault, Order, Request, Survey},
@@ -154,6 +154,7 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
     let mut work = outline::work(&release, &release.steps(&mut changes));
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
+    work.images = containers::moving_images(&facts.source.docker, &plan).await;
     work.warnings = report::warnings(&release, &changes);
     if let Some(named) = options
         .project
@@ -182,7 +183,7 @@ fn survey<'a>(
     review.objections.retain(|objection| {
         objection.id.code != Code::NoGossipKey && !plan.previous.has_overruled(&objection.id)
     });
-    let mut survey = outline::survey(&plan, &facts.source.copied());
+    let mut survey = outline::survey(&plan, &facts.copied());
 
     survey.problems.extend(
         review

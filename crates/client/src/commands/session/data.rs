@@ -1,105 +1,31 @@
-//! The two ends of a move of data.
-//!
-//! The old host names the new home. So it knows by itself whether its copy has to start again, whenever the connection ends.
+//! The volumes and directories of a move, on the old host and on the new one.
 
-use std::{io, path::PathBuf};
-
-use catalog::HomeReason;
-use fleet::{
-    data,
-    files::tree::below,
-    messages::{Description, Extent, Fault, Place},
-    transport::inbox::Inbox,
+use std::{
+    env, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
 };
 
-use super::{description::agent, parts::Parts, programs::docker};
-use crate::terminal::{Exit, Failure, output::tell};
+use fleet::{
+    data,
+    files::tree::{at, below},
+    messages::{Extent, Fault, Place},
+    transport::inbox::Inbox,
+};
+use problem::shell_word;
 
-/// The services that this session has stopped, by their names in the cluster, each with its containers.
-#[derive(Default)]
-pub(super) struct Stopped {
-    services: Vec<(String, Vec<String>)>,
-    /// The host that may have become their home.
-    successor: Option<String>,
+use super::{parts::Parts, programs::docker};
+use crate::terminal::Failure;
+
+/// A volume or directory that this session has filled.
+pub(super) struct Received {
+    pub(super) place: Place,
+    fingerprint: String,
 }
 
-impl Stopped {
-    pub(super) fn stop(
-        &mut self,
-        parts: &Parts,
-        project: &str,
-        host: &Description,
-        names: &[String],
-    ) -> io::Result<()> {
-        for service in parts
-            .services
-            .iter()
-            .filter(|service| names.contains(&service.name))
-        {
-            let own = host.containers.iter().filter(|container| {
-                container.project == project
-                    && container.service == service.name
-                    && container.is_running
-            });
-            self.services.push((
-                service.qualified.clone(),
-                own.map(|container| container.name.clone()).collect(),
-            ));
-        }
-        self.on_containers("stop")
-    }
-
-    pub(super) async fn move_home(&mut self, host: &str) -> Result<(), Failure> {
-        let (agent, mut is_confirmed) = (agent()?, true);
-        self.successor = Some(host.to_owned());
-        for (service, _) in &self.services {
-            let change = agent
-                .choose_home(service, host, HomeReason::Move, true)
-                .await?
-                .read()?;
-            is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
-        }
-        *self = Self::default();
-        if !is_confirmed {
-            return Err(Failure::new(
-                Exit::Unconfirmed,
-                format!(
-                    "{host} has the data, but has not confirmed that it is the home; repeat the command"
-                ),
-            ));
-        }
-        Ok(())
-    }
-
-    /// Starts those whose home has not moved.
-    pub(super) async fn resume(&mut self) -> Result<(), Fault> {
-        if let Some(successor) = &self.successor {
-            let homes = agent()?.homes(false).await?.unwrap_or_default();
-            self.services.retain(|(service, _)| {
-                homes.of(service).is_none_or(|home| home.host != *successor)
-            });
-        }
-        self.on_containers("start")?;
-        for container in self.services.iter().flat_map(|(_, containers)| containers) {
-            tell(&format!(
-                "! {container} runs here again, since its data has not moved"
-            ));
-        }
-        Ok(())
-    }
-
-    fn on_containers(&self, action: &str) -> io::Result<()> {
-        let mut words = vec![action];
-        words.extend(
-            self.services
-                .iter()
-                .flat_map(|(_, containers)| containers)
-                .map(String::as_str),
-        );
-        if words.len() > 1 {
-            docker(&words)?;
-        }
-        Ok(())
+impl Received {
+    pub(super) fn is_unchanged(&self) -> bool {
+        fingerprint(&self.place).is_some_and(|present| present == self.fingerprint)
     }
 }
 
@@ -119,49 +45,103 @@ pub(super) fn measure(parts: &Parts, place: &Place) -> io::Result<Extent> {
     let is_of_project =
         below(&root, &path).is_some_and(|path| parts.upload.has_only_project(&path));
     extent.is_of_project = extent.has_data && is_of_project;
-    if is_of_project || directory.record.copies.contains(&copy(place)) {
+    let recorded = directory.record.fingerprints.get(&place.source);
+    let is_unused_copy = recorded.is_some() && recorded == fingerprint(place).as_ref();
+    if is_of_project || is_unused_copy {
         extent.has_data = false;
         extent.free_bytes += extent.used_bytes;
     }
+    extent.backup_command = extent
+        .last_write
+        .map(|time| backup_command(place, &path, time));
     Ok(extent)
+}
+
+/// A volume's backup goes to the user's home directory, where `docker volume rm` does not reach it.
+fn backup_command(place: &Place, path: &Path, last_write: i64) -> String {
+    let sudo = if env::var_os("SUDO_USER").is_some() {
+        "sudo "
+    } else {
+        ""
+    };
+    let original = shell_word(&path.to_string_lossy());
+    let backup = match place.is_volume() {
+        true => format!("~/{}.backup-{last_write}", place.source),
+        false => format!("{original}.backup-{last_write}"),
+    };
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    if !path.is_dir() {
+        format!("{sudo}mv -n {original} {backup}")
+    } else if device(path) == path.parent().and_then(device) {
+        format!("{sudo}mv -T {original} {backup} && {sudo}mkdir {original}")
+    } else {
+        // A mount point cannot be renamed.
+        format!(
+            "{sudo}mkdir {backup} && {sudo}find {original} -mindepth 1 -maxdepth 1 -exec mv -t {backup} {{}} +"
+        )
+    }
 }
 
 pub(super) fn send(place: &Place, inbox: &Inbox) -> Result<String, Fault> {
     data::send(&path_of(place)?, inbox)
 }
 
-pub(super) fn receive(parts: &mut Parts, place: &Place, inbox: &Inbox) -> Result<String, Fault> {
+/// Returns the checksum.
+pub(super) fn receive(parts: &mut Parts, place: Place, inbox: &Inbox) -> Result<String, Fault> {
+    // First, since the project's files may include a link that changes where the mount leads.
+    parts.install()?;
     // Builds and other releases have taken time since the check.
-    if measure(parts, place)?.has_data {
+    if measure(parts, &place)?.has_data {
         return Err(Failure::no(format!("{} has got data since the check", place.source)).into());
     }
-    let mut directory = parts.install()?;
-    if !directory.record.copies.contains(&copy(place)) {
-        directory.record.copies.push(copy(place));
-        directory.save()?;
-    }
-    if is_volume(place) {
+    record_copy(parts, &place)?;
+    if place.is_volume() {
         let mut words = vec!["volume", "create"];
         words.extend(place.labels.iter().flat_map(|label| ["--label", label]));
         words.extend(["--", &place.source]);
         docker(&words)?;
     }
-    data::receive(&path_of(place)?, inbox)
+    let outcome = data::receive(&path_of(&place)?, inbox);
+    let recorded = record_copy(parts, &place);
+    let checksum = outcome?;
+    parts.received.push(Received {
+        place,
+        fingerprint: recorded?,
+    });
+    Ok(checksum)
 }
 
-fn copy(place: &Place) -> [String; 2] {
-    [place.service.clone(), place.source.clone()]
+/// Records that a later move may replace the files, as long as they stay as they are now. Returns their fingerprint.
+pub(super) fn record_copy(parts: &mut Parts, place: &Place) -> io::Result<String> {
+    let (mut directory, fingerprint) = (parts.install()?, fingerprint(place).unwrap_or_default());
+    let (record, copy) = (
+        &mut directory.record,
+        [place.service.clone(), place.source.clone()],
+    );
+    if !record.copies.contains(&copy) {
+        record.copies.push(copy);
+    }
+    record
+        .fingerprints
+        .insert(place.source.clone(), fingerprint.clone());
+    directory.save()?;
+    Ok(fingerprint)
 }
 
-fn is_volume(place: &Place) -> bool {
-    !place.source.starts_with('/')
+fn fingerprint(place: &Place) -> Option<String> {
+    data::fingerprint(&path_of(place).ok()?).ok()
 }
 
 /// A volume that does not exist gets a path on the disk that it would be on.
-fn path_of(place: &Place) -> io::Result<PathBuf> {
+pub(super) fn path_of(place: &Place) -> io::Result<PathBuf> {
     let name = &place.source;
-    if !is_volume(place) {
-        return Ok(name.into());
+    if !place.is_volume() {
+        let path = Path::new(name);
+        return if path.is_symlink() {
+            path.canonicalize().map_err(at(path))
+        } else {
+            Ok(path.into())
+        };
     }
     if !docker(&["volume", "ls", "--quiet"])?
         .lines()
@@ -186,5 +166,5 @@ fn path_of(place: &Place) -> io::Result<PathBuf> {
         .strip_prefix("local 0 ")
         .map(PathBuf::from)
         .filter(|path| path.is_dir());
-    path.ok_or_else(|| io::Error::other(format!("the volume {name} has a driver or options; move its data yourself, and use --force in place of --move-data")))
+    path.ok_or_else(|| io::Error::other(format!("the volume {name} has a driver or options; unless both hosts share its storage, copy its data yourself; then use --force in place of --move-data")))
 }

@@ -1,9 +1,11 @@
 //! `sidecar session`: the hidden command that `up`, `ps`, `logs` and `exec` run on a host. It answers `fleet::messages`.
 //!
 //! It works on one request at a time, and blocks meanwhile. Containers are changed by `deploy`, in a process of its own (`parts`).
-//! When the connection ends, that one undoes its step, and a service that was stopped for a move starts again (`data`).
+//! When the connection ends, that one undoes its step, and a service that was stopped for a move starts again (`departure`).
 
+mod arrival;
 mod data;
+mod departure;
 mod description;
 mod parts;
 mod privileges;
@@ -19,6 +21,7 @@ use std::{
 use clap::Args;
 use docker::DockerClient;
 use fleet::{
+    data::Probe,
     messages::{Description, Fault, Opening, Request},
     transport::{
         frames::{Frame, GREETING, PROTOCOL},
@@ -27,7 +30,7 @@ use fleet::{
 };
 use problem::Problem;
 
-use self::{data::Stopped, parts::Parts};
+use self::{departure::Departures, parts::Parts};
 use super::deploy::lock;
 use crate::terminal::{Exit, Failure};
 
@@ -44,7 +47,8 @@ struct Session {
     inbox: Inbox,
     description: Description,
     parts: Option<Parts>,
-    stopped: Stopped,
+    departures: Departures,
+    probe: Option<Probe>,
     lock: Option<UnixDatagram>,
 }
 
@@ -70,7 +74,8 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
         inbox: Inbox::of_stdin(),
         description,
         parts: None,
-        stopped: Stopped::default(),
+        departures: Departures::default(),
+        probe: None,
         lock: None,
     };
     // The rest of a stream that has failed is no request, and ends the session.
@@ -81,7 +86,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
         };
         reply(&answer.unwrap_or_else(|fault| Frame::of_fault(&fault)));
     }
-    session.stopped.resume().await?;
+    session.departures.resume(&session.docker).await?;
     Ok(Exit::Ok)
 }
 
@@ -93,6 +98,7 @@ fn reply(frame: &Frame) {
 impl Session {
     async fn answer(&mut self, request: Request) -> Result<Frame, Fault> {
         let (inbox, project) = (&self.inbox, &self.opening.project);
+        let (docker, hostname) = (&self.docker, &self.description.name);
         let done = |()| Frame::of(&());
         let parts = self
             .parts
@@ -126,12 +132,34 @@ impl Session {
             Request::Finish(order) => parts?.finish(project, &order, inbox).await.map(done)?,
             Request::Measure(place) => Frame::of(&data::measure(parts?, &place)?),
             Request::Stop(services) => self
-                .stopped
-                .stop(parts?, project, &self.description, &services)
+                .departures
+                .stop(docker, parts?, project, &services)
+                .await
                 .map(done)?,
             Request::Send(place) => Frame::of(&data::send(&place, inbox)?),
-            Request::Receive(place) => Frame::of(&data::receive(parts?, &place, inbox)?),
-            Request::MoveHome(host) => self.stopped.move_home(&host).await.map(done)?,
+            Request::Receive(place) => Frame::of(&data::receive(parts?, place, inbox)?),
+            Request::MoveHome(host) => self.departures.move_home(&host).await.map(done)?,
+            Request::CreateProbe(place) => Frame::of(
+                &self
+                    .probe
+                    .insert(Probe::create(&data::path_of(&place)?)?)
+                    .name,
+            ),
+            Request::FindProbe(place, name) => {
+                Frame::of(&Probe::exists(&data::path_of(&place)?, &name)?)
+            }
+            Request::RemoveProbe => {
+                self.probe = None;
+                done(())
+            }
+            Request::AbortMove(services) => {
+                Frame::of(&arrival::abort(docker, parts?, project, hostname, &services).await?)
+            }
+            Request::RevertMove(services) => self
+                .departures
+                .revert(docker, hostname, &services)
+                .await
+                .map(done)?,
             Request::Logs(flags, services) => programs::logs(project, &flags, &services, inbox)
                 .await
                 .map(done)?,

@@ -4,7 +4,7 @@ use std::{
     env,
     fs::File,
     io,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
@@ -22,16 +22,21 @@ use fleet::{
 };
 use problem::Problem;
 
-use super::description::{PROJECTS, agent};
+use super::{
+    data::Received,
+    description::{PROJECTS, agent},
+};
 use crate::commands::commit;
 
 pub(super) struct Parts {
     /// The process of the check, which goes on with the build.
     check: Option<Child>,
     pub(super) upload: Upload,
+    /// The release in the scratch directory.
+    view: PathBuf,
     /// From the check.
     pub(super) services: Vec<Service>,
-    base: String,
+    pub(super) received: Vec<Received>,
     is_override_outdated: bool,
 }
 
@@ -61,11 +66,16 @@ impl Parts {
             inbox.receive(&mut File::create(&received)?)?;
             upload.accept(entry, &received)?;
         }
+        let view = upload.view()?;
+        upload
+            .scratch
+            .view(&upload.directory.root.join(&opening.base))?;
         Ok(Self {
             check: None,
+            view,
             upload,
             services: Vec::new(),
-            base: opening.base.clone(),
+            received: Vec::new(),
             is_override_outdated: false,
         })
     }
@@ -76,9 +86,9 @@ impl Parts {
         host: &Description,
         inbox: &Inbox,
     ) -> Result<Survey, Fault> {
-        let (view, scratch) = (self.upload.view()?, &self.upload.scratch);
-        scratch.view(&self.upload.directory.root.join(&self.base))?;
-        let child = self.check.insert(start(&view, Some(&scratch.path))?);
+        let child = self
+            .check
+            .insert(start(&self.view, Some(&self.upload.scratch.path))?);
         inbox.supervise(child);
         let mut survey: Survey = ask(child, &Frame::of(order))?
             .message()
@@ -90,7 +100,10 @@ impl Parts {
             .map(|service| &*service.name)
             .collect();
         let running: Vec<_> = host.services.iter().map(String::as_str).collect();
-        survey.conflicts = self.upload.judge(&survey.mounts, &chosen, &running);
+        // The second check, after a join, changes nothing about the files.
+        if self.services.is_empty() {
+            survey.conflicts = self.upload.judge(&survey.mounts, &chosen, &running);
+        }
         let is_left = |mount: &&Mount| {
             mount.may_be_empty
                 && running.contains(&&*mount.service)
@@ -181,17 +194,7 @@ impl Parts {
     }
 
     pub(super) fn release(&mut self, order: &Order, inbox: &Inbox) -> Result<(), Fault> {
-        let mut directory = self.install()?;
-        // From now on, such a copy is the data.
-        if directory
-            .record
-            .copies
-            .extract_if(.., |[service, _]| order.services.contains(service))
-            .count()
-            > 0
-        {
-            directory.save()?;
-        }
+        let directory = self.install()?;
         self.is_override_outdated = false;
         let mut child = start(&directory.root, None)?;
         inbox.supervise(&child);

@@ -4,11 +4,12 @@ use std::thread;
 
 use fleet::{
     files::{content, git, manifest::Manifest},
-    messages::{Fault, Order, Request},
+    messages::{Fault, Order, Request, Revision},
     plan::{
-        Host,
+        Host, Wishes,
         membership::{self, Joining},
-        placement::{self, Move},
+        moves::{self, Move},
+        placement,
     },
     project::{checkout::Checkout, name, references::NameSource},
     transport::{
@@ -18,10 +19,12 @@ use fleet::{
 };
 use problem::{Problem, Severity};
 
-use super::{hosts::Hosts, options::Options};
+use super::{
+    hosts::{Hosts, UNCHANGED},
+    moves::RemoteStorage,
+    options::Options,
+};
 use crate::terminal::Failure;
-
-const UNCHANGED: &str = "nothing was changed";
 
 pub(super) struct Checked {
     pub(super) joining: Joining,
@@ -43,7 +46,7 @@ pub(super) fn all(
     if settings.name.is_none() {
         hosts.problems.extend(name::conflict_with_shell(checkout));
     }
-    take_turn(hosts)?;
+    hosts.lock()?;
     let joining = membership::plan(&hosts.facts, &mut hosts.problems);
     for &host in joining.inviter.iter().chain(&joining.joiners) {
         let outcome = hosts.sessions[host].ask::<()>(&Request::RequireRoot);
@@ -63,14 +66,7 @@ pub(super) fn all(
         .extend(checkout.omissions(&manifest).map_err(Fault::from)?);
     send_to_all(hosts, checkout, &manifest);
     placement::choose(&mut hosts.facts, settings, &wishes);
-    let request = |host: &Host| {
-        Request::Check(Order {
-            services: host.choice.clone(),
-            subjects: wishes.services.clone(),
-            ..order.clone()
-        })
-    };
-    hosts.ask_all(&request, &mut |host, survey| host.survey = survey);
+    survey(hosts, &wishes, order, Revision::default());
     hosts
         .problems
         .extend(placement::check_names(&hosts.facts, settings, &wishes));
@@ -90,15 +86,69 @@ pub(super) fn all(
         );
     }
 
+    if wishes.is_forced && wishes.moves_data && placement::unlisted(&hosts.facts, project).is_some()
+    {
+        // Such a host cannot be checked again after its join, and would apply `--force` to data that it learns of then.
+        let joiners = joining
+            .joiners
+            .iter()
+            .filter_map(|host| hosts.facts.get(*host));
+        hosts.problems.extend(
+            joiners
+                .filter_map(|host| host.require_v0_7("joining with both --force and --move-data")),
+        );
+    }
+    let moves = check_data(hosts, project, &wishes, UNCHANGED)?;
+    Ok(Checked { joining, moves })
+}
+
+/// Checks again after a join: only now do the new members know the services and data of the cluster.
+pub(super) fn after_join(
+    hosts: &mut Hosts,
+    project: &str,
+    wishes: &Wishes,
+    order: &Order,
+) -> Result<Vec<Move>, Failure> {
+    survey(hosts, wishes, order, Revision::V0_7);
+    check_data(hosts, project, wishes, "no container was changed")
+}
+
+/// Has the hosts with at least this revision check their part of the deploy.
+fn survey(hosts: &mut Hosts, wishes: &Wishes, order: &Order, revision: Revision) {
+    let request = |host: &Host| {
+        (host.description.revision >= revision).then(|| {
+            Request::Check(Order {
+                services: host.choice.clone(),
+                subjects: wishes.services.clone(),
+                ..order.clone()
+            })
+        })
+    };
+    hosts.ask_some(&request, &mut |host, survey| host.survey = survey);
+}
+
+/// Plans the moves, and prints all problems. An error begins with `state`.
+fn check_data(
+    hosts: &mut Hosts,
+    project: &str,
+    wishes: &Wishes,
+    state: &str,
+) -> Result<Vec<Move>, Failure> {
+    let mut storage = RemoteStorage::new(&mut hosts.sessions, &hosts.facts);
+    moves::recognise_shared_storage(&mut hosts.facts, &mut storage);
     let mut objections = Vec::from_iter(placement::lost_directory(&hosts.facts));
-    let mut moves = placement::moves(&hosts.facts, &wishes, &mut objections);
-    for one in moves.iter_mut().filter(|_| wishes.moves_data) {
-        let obstacles = one.locate(&hosts.facts, &mut |host, place| {
-            hosts.sessions[host].ask(&Request::Measure(place.clone()))
-        });
+    let mut moves = placement::moves(&hosts.facts, wishes, &mut objections);
+    for objection in objections
+        .iter_mut()
+        .filter(|objection| objection.severity == Severity::Failed)
+    {
+        moves::describe_copies(objection, &hosts.facts, &mut storage);
+    }
+    if wishes.moves_data {
+        let problems = moves::preflight(&mut moves, &hosts.facts, project, &mut storage);
         hosts
             .problems
-            .extend(obstacles.unwrap_or_else(|fault| vec![*fault.problem]));
+            .extend(problems.unwrap_or_else(|fault| vec![*fault.problem]));
     }
     let standing = objections.extract_if(.., |objection| !wishes.may_overrule(objection));
     hosts.problems.extend(standing);
@@ -118,36 +168,14 @@ pub(super) fn all(
             }
         }));
     hosts.conclude(&format!(
-        "{UNCHANGED}{}",
+        "{state}{}",
         if may_insist {
             "; to insist, add --force"
         } else {
             ""
         }
     ))?;
-    Ok(Checked { joining, moves })
-}
-
-/// All runs lock the hosts in the order of their names, so none waits for another in a circle.
-fn take_turn(hosts: &mut Hosts) -> Result<(), Failure> {
-    let twins = membership::twins(&hosts.facts);
-    if !twins.is_empty() {
-        // One machine would wait for itself.
-        hosts.problems.extend(twins);
-        return hosts.conclude(UNCHANGED);
-    }
-    let (mut open, mut has_waited) = ((0..hosts.facts.len()).collect::<Vec<_>>(), false);
-    while let Some(&next) = open
-        .iter()
-        .min_by_key(|host| &hosts.facts[**host].description.name)
-    {
-        has_waited |= hosts.sessions[next].ask::<bool>(&Request::Lock)?;
-        open.retain(|host| *host != next);
-    }
-    if has_waited {
-        hosts.describe();
-    }
-    Ok(())
+    Ok(moves)
 }
 
 fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {

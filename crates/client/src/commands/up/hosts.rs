@@ -2,7 +2,7 @@
 
 use fleet::{
     messages::{Fault, Opening, Request},
-    plan::Host,
+    plan::{Host, membership},
     project::{checkout::Checkout, settings::unknown},
     transport::ssh::{self, Printer, Session},
 };
@@ -12,6 +12,8 @@ use serde::de::DeserializeOwned;
 use super::{options::Target, report};
 use crate::terminal::Failure;
 
+pub(super) const UNCHANGED: &str = "nothing was changed";
+
 /// A host that fails a question to all is dropped, so that the others can still report their faults.
 #[derive(Default)]
 pub(super) struct Hosts {
@@ -19,6 +21,8 @@ pub(super) struct Hosts {
     /// In the same order.
     pub(super) sessions: Vec<Session>,
     pub(super) problems: Vec<Problem>,
+    /// The check after a join does not repeat these warnings.
+    printed: Vec<Problem>,
 }
 
 pub(super) fn opening(checkout: &Checkout) -> Opening {
@@ -55,7 +59,7 @@ impl Hosts {
         let mut hosts = Self::default();
         hosts.problems.clone_from(&checkout.settings.faults);
         if checkout.settings.hosts.is_empty() || opening.project.is_empty() {
-            hosts.conclude("nothing was changed")?;
+            hosts.conclude(UNCHANGED)?;
         }
         let mut listed = checkout.settings.hosts.clone();
         for word in &target.skip {
@@ -85,7 +89,9 @@ impl Hosts {
                 Err(fault) => hosts.problems.push(*fault.problem),
             }
         }
-        hosts.collect(&mut |host, description| host.description = description);
+        hosts.collect(&|_| true, &mut |host, description| {
+            host.description = description;
+        });
         Ok(hosts)
     }
 
@@ -95,18 +101,56 @@ impl Hosts {
         request: &dyn Fn(&Host) -> Request,
         keep: &mut dyn FnMut(&mut Host, T),
     ) {
-        for (host, session) in self.facts.iter().zip(&self.sessions) {
-            session.request(&request(host));
-        }
-        self.collect(keep);
+        self.ask_some(&|host| Some(request(host)), keep);
     }
 
-    fn collect<T: DeserializeOwned>(&mut self, keep: &mut dyn FnMut(&mut Host, T)) {
+    /// Like [`Hosts::ask_all`], without the hosts that get no request.
+    pub(super) fn ask_some<T: DeserializeOwned>(
+        &mut self,
+        request: &dyn Fn(&Host) -> Option<Request>,
+        keep: &mut dyn FnMut(&mut Host, T),
+    ) {
+        for (host, session) in self.facts.iter().zip(&self.sessions) {
+            if let Some(request) = request(host) {
+                session.request(&request);
+            }
+        }
+        self.collect(&|host| request(host).is_some(), keep);
+    }
+
+    fn collect<T: DeserializeOwned>(
+        &mut self,
+        answers: &dyn Fn(&Host) -> bool,
+        keep: &mut dyn FnMut(&mut Host, T),
+    ) {
         let all = self.facts.iter_mut().zip(&mut self.sessions);
         let outcomes = all
-            .map(|(host, session)| session.answer().map(|answer| keep(host, answer)))
+            .map(|(host, session)| {
+                if answers(host) {
+                    keep(host, session.answer()?);
+                }
+                Ok(())
+            })
             .collect();
         self.drop_failed(outcomes);
+    }
+
+    /// Acquires the project's lock on each host. All runs go by the order of the names, so none waits for another in a circle.
+    pub(super) fn lock(&mut self) -> Result<(), Failure> {
+        let twins = membership::twins(&self.facts);
+        if !twins.is_empty() {
+            // One machine would wait for itself.
+            self.problems.extend(twins);
+            return self.conclude(UNCHANGED);
+        }
+        let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
+        order.sort_by_key(|(host, _)| &host.description.name);
+        for (_, session) in order {
+            session.ask::<bool>(&Request::Lock)?;
+        }
+        // Even without a wait, another run may have finished since the login.
+        self.describe();
+        Ok(())
     }
 
     pub(super) fn drop_failed(&mut self, outcomes: Vec<Result<(), Fault>>) {
@@ -148,8 +192,12 @@ impl Hosts {
 
     /// Prints the problems, and fails with this text unless all are warnings.
     pub(super) fn conclude(&mut self, text: &str) -> Result<(), Failure> {
-        let problems = std::mem::take(&mut self.problems);
+        let mut problems = std::mem::take(&mut self.problems);
+        problems.retain(|problem| {
+            problem.severity == Severity::Failed || !self.printed.contains(problem)
+        });
         report::print_problems(&problems);
+        self.printed.extend_from_slice(&problems);
         if problems
             .iter()
             .any(|problem| problem.severity == Severity::Failed)

@@ -6,13 +6,17 @@
 mod check;
 mod hosts;
 pub(super) mod look;
+mod moves;
 mod options;
 mod release;
 mod report;
 
 use std::time::Instant;
 
-use fleet::{messages::Request, plan::schedule};
+use fleet::{
+    messages::Request,
+    plan::{moves::image_warnings, schedule},
+};
 
 use self::hosts::Hosts;
 pub(super) use self::options::Options;
@@ -43,7 +47,10 @@ pub(super) fn run(options: &Options, output: &mut Output) -> Result<Exit, Failur
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     hosts.add_warnings_of_work();
     hosts.conclude("no container was changed")?;
-    let steps = schedule::steps(&hosts.facts, &checked.moves, &wishes);
+    for planned in checked.moves.iter().filter(|_| wishes.moves_data) {
+        report::print_problems(&image_warnings(planned, &hosts.facts));
+    }
+    let mut steps = schedule::steps(&hosts.facts, &checked.moves, &wishes);
     if options.release.dry_run {
         output.table(&report::plan(
             &hosts.facts,
@@ -56,6 +63,10 @@ pub(super) fn run(options: &Options, output: &mut Output) -> Result<Exit, Failur
     }
 
     release::join(&mut hosts, &checked.joining)?;
+    if !checked.joining.joiners.is_empty() {
+        let moves = check::after_join(&mut hosts, project, &wishes, &order)?;
+        steps = schedule::steps(&hosts.facts, &moves, &wishes);
+    }
     let outcome = release::run(&mut hosts, &steps, &order, &wishes);
     hosts.describe_and_close();
     // The exit code is that of the release, also if the reader of the output has gone.

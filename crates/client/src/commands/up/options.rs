@@ -115,6 +115,7 @@ impl Options {
         );
         Order {
             flags,
+            moves_data: self.move_data,
             commit: commit::of_directory(&checkout.root),
             ..Order::default()
         }

@@ -1,10 +1,13 @@
 //! The output of the commands.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use fleet::{
     messages::{Action, Stage},
-    plan::{Host, membership::Joining, schedule::Step},
+    plan::{Host, membership::Joining, moves::size, schedule::Step},
 };
 use host::text::counted;
 use problem::{Problem, Severity};
@@ -21,6 +24,13 @@ pub(super) fn print_progress(host: &str, line: &str) {
     if !line.is_empty() {
         let _ = Output::stdout().write(&format!("{host}  {}\n", printable_log(line)));
     }
+}
+
+pub(super) fn print_done(host: &str, began: Instant, action: &str) {
+    print_progress(
+        host,
+        &format!("✓ {:5.1} s  {action}", began.elapsed().as_secs_f64()),
+    );
 }
 
 /// Prints warnings first, and a problem of several hosts once.
@@ -90,11 +100,13 @@ pub(super) fn plan(hosts: &[Host], joining: &Joining, steps: &[Step], builds: bo
 fn actions(hosts: &[Host], step: &Step) -> Vec<(usize, String)> {
     let orders = match step {
         Step::Release(orders) => orders,
-        Step::Move(moved) => {
-            let what = if moved.places.is_empty() {
-                "only the home"
+        Step::ConfirmMoves => return Vec::new(),
+        Step::Move { planned: moved, .. } => {
+            let what = if moved.transfers.is_empty() {
+                "only the home".to_owned()
             } else {
-                "the data"
+                let bytes = moved.transfers.iter().map(|transfer| transfer.bytes).sum();
+                format!("the data ({})", size(bytes))
             };
             return vec![(
                 moved.from,

@@ -1,0 +1,96 @@
+//! The services of a failed move on their new host. A rollback must not lose a write that they have acknowledged.
+
+use std::time::Duration;
+
+use catalog::Status;
+use compose::{project::container::LocalContainer, up::containers};
+use docker::DockerClient;
+use fleet::messages::Fault;
+use history::Incident;
+
+use super::{
+    data::{self, Received},
+    description::agent,
+    parts::Parts,
+};
+use crate::terminal::Failure;
+
+/// All that the agents keep. The containers are new, so each of their events belongs to this move.
+const HISTORY: Duration = Duration::from_secs(24 * 3600);
+
+/// Stops the services, unless clients may have changed their data. Returns whether it did.
+pub(super) async fn abort(
+    docker: &DockerClient,
+    parts: &mut Parts,
+    project: &str,
+    hostname: &str,
+    names: &[String],
+) -> Result<bool, Fault> {
+    let received: Vec<_> = parts
+        .received
+        .extract_if(.., |received| names.contains(&received.place.service))
+        .collect();
+    let mut new = containers::of_services(docker, project, names)
+        .await
+        .map_err(Failure::from)?;
+    let may_have_writes = async || {
+        if !received.is_empty() && received.iter().all(Received::is_unchanged) {
+            return false;
+        }
+        for service in &parts.services {
+            for container in new
+                .iter()
+                .filter(|container| container.service == service.name)
+            {
+                if may_have_served(hostname, &service.qualified, container)
+                    .await
+                    .unwrap_or(true)
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    };
+    if may_have_writes().await {
+        return Ok(false);
+    }
+    containers::stop(docker, &new)
+        .await
+        .map_err(Failure::from)?;
+    // The first client may have arrived just before the stop.
+    if may_have_writes().await {
+        new.retain(|container| container.is_running);
+        containers::start(docker, &new)
+            .await
+            .map_err(Failure::from)?;
+        return Ok(false);
+    }
+    for received in received {
+        data::record_copy(parts, &received.place)?;
+    }
+    Ok(true)
+}
+
+/// Health alone does not tell: while no instance passes its `healthcheck`, calls go to those that accept connections.
+async fn may_have_served(
+    hostname: &str,
+    service: &str,
+    container: &LocalContainer,
+) -> Result<bool, Failure> {
+    let agent = agent()?;
+    let history = agent.history(HISTORY, Some(service)).await?.read()?;
+    let was_healthy = container.has_real_check() && history.events.iter().any(|entry| {
+        matches!(&entry.event.incident, Incident::Instance { id, status: Status::Alive, .. } if *id == container.id)
+    });
+    // The traffic covers the last minute, and the ports the whole life of a container that still runs.
+    let traffic = agent.recent_traffic(service).await?.services;
+    let mut instances = traffic.iter().flat_map(|service| &service.instances);
+    let has_answered =
+        instances.any(|calls| calls.id == container.id && calls.total > calls.errors);
+    let was_called = match agent.instance(hostname, &container.id).await {
+        Err(failure) if failure.is_not_found() => false,
+        detail => !detail?.called_ports.is_empty(),
+    };
+    Ok(was_healthy || has_answered || was_called || container.serves_directly())
+}

@@ -1,0 +1,160 @@
+//! The services of a move on their old host: stop, handover of the home, and rollback.
+//!
+//! The old host names the new home. So it knows by itself whether its containers have to start again, whenever the connection ends.
+
+use std::time::Duration;
+
+use api::schema::WaitOutcome;
+use catalog::HomeReason;
+use compose::{project::container::LocalContainer, up::containers};
+use docker::DockerClient;
+
+use super::{description::agent, parts::Parts};
+use crate::{
+    api_client::queries::Goal,
+    commands::compose::preparation::warn,
+    terminal::{Exit, Failure, output::tell},
+};
+
+/// Time for a container to become healthy after a rollback.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The services that this session has stopped.
+#[derive(Default)]
+pub(super) struct Departures(Vec<Departure>);
+
+struct Departure {
+    name: String,
+    /// The service's name in the cluster.
+    qualified: String,
+    /// The containers that were running.
+    containers: Vec<LocalContainer>,
+    home: Home,
+}
+
+#[derive(PartialEq, Eq)]
+enum Home {
+    ThisHost,
+    /// The agent was asked to make this other host the home, and may have done so.
+    Requested(String),
+    Moved,
+}
+
+impl Departures {
+    pub(super) async fn stop(
+        &mut self,
+        docker: &DockerClient,
+        parts: &Parts,
+        project: &str,
+        names: &[String],
+    ) -> Result<(), Failure> {
+        let mut running = containers::of_services(docker, project, names).await?;
+        running.retain(|container| container.is_running);
+        for service in parts
+            .services
+            .iter()
+            .filter(|service| names.contains(&service.name))
+        {
+            let own = running
+                .iter()
+                .filter(|container| container.service == service.name);
+            self.0.push(Departure {
+                name: service.name.clone(),
+                qualified: service.qualified.clone(),
+                containers: own.cloned().collect(),
+                home: Home::ThisHost,
+            });
+        }
+        warn(containers::stop(docker, &running).await?);
+        Ok(())
+    }
+
+    pub(super) async fn move_home(&mut self, host: &str) -> Result<(), Failure> {
+        let (agent, mut is_confirmed) = (agent()?, true);
+        for service in self
+            .0
+            .iter_mut()
+            .filter(|service| service.home == Home::ThisHost)
+        {
+            service.home = Home::Requested(host.to_owned());
+            let change = agent
+                .choose_home(&service.qualified, host, HomeReason::Move, true)
+                .await?
+                .read()?;
+            service.home = Home::Moved;
+            is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
+        }
+        if !is_confirmed {
+            return Err(Failure::new(
+                Exit::Unconfirmed,
+                format!(
+                    "{host} has the data, but has not confirmed that it is the home; repeat the command"
+                ),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Takes the homes back, and waits until the old containers serve.
+    pub(super) async fn revert(
+        &mut self,
+        docker: &DockerClient,
+        hostname: &str,
+        names: &[String],
+    ) -> Result<(), Failure> {
+        let (agent, mut old) = (agent()?, Vec::new());
+        for service in self
+            .0
+            .extract_if(.., |service| names.contains(&service.name))
+        {
+            agent
+                .choose_home(&service.qualified, hostname, HomeReason::Move, true)
+                .await?;
+            old.extend(service.containers);
+        }
+        containers::start(docker, &old).await?;
+        // The agent does not know the containers of plain Compose.
+        for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
+            let waited = agent
+                .wait(id, Goal::default(), RESTART_TIMEOUT)
+                .await?
+                .read()?;
+            if !matches!(
+                waited.outcome,
+                WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
+            ) {
+                return Err(Failure::no(format!(
+                    "{name} was restarted, but is not healthy yet"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// At the end of a session, starts the services whose home has not moved.
+    pub(super) async fn resume(self, docker: &DockerClient) -> Result<(), Failure> {
+        let mut staying = Vec::new();
+        for service in self.0 {
+            let has_moved = match service.home {
+                Home::ThisHost => false,
+                Home::Requested(host) => {
+                    let homes = agent()?.homes(false).await?.unwrap_or_default();
+                    homes
+                        .of(&service.qualified)
+                        .is_some_and(|home| home.host == host)
+                }
+                Home::Moved => true,
+            };
+            if !has_moved {
+                staying.extend(service.containers);
+            }
+        }
+        containers::start(docker, &staying).await?;
+        for LocalContainer { name, .. } in staying {
+            tell(&format!(
+                "! {name} runs here again, since its data has not moved"
+            ));
+        }
+        Ok(())
+    }
+}

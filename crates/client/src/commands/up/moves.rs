@@ -1,0 +1,200 @@
+//! The requests of a move: the questions about storage, the copy, and the rollback.
+
+use std::time::{Duration, Instant};
+
+use fleet::{
+    messages::{Extent, Fault, Order, Request, Revision},
+    plan::{
+        Host,
+        moves::{Location, Move, Storage, Transfer, size},
+    },
+    transport::{frames::stream, ssh::Session},
+};
+use problem::Problem;
+
+use super::{
+    hosts::Hosts,
+    report::{print_done, print_problems, print_progress},
+};
+
+/// Time between two lines about a copy.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The storage of the hosts, by their sessions.
+pub(super) struct RemoteStorage<'a> {
+    sessions: &'a mut [Session],
+    revisions: Vec<Revision>,
+}
+
+impl<'a> RemoteStorage<'a> {
+    pub(super) fn new(sessions: &'a mut [Session], hosts: &[Host]) -> Self {
+        let revisions = hosts.iter().map(|host| host.description.revision).collect();
+        Self {
+            sessions,
+            revisions,
+        }
+    }
+}
+
+impl Storage for RemoteStorage<'_> {
+    fn measure(&mut self, Location { host, place }: Location<'_>) -> Result<Extent, Fault> {
+        self.sessions[host].ask(&Request::Measure(place.clone()))
+    }
+
+    fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool> {
+        if self.revisions[source.host].min(self.revisions[target.host]) < Revision::V0_7 {
+            return None;
+        }
+        let [from, to] = self
+            .sessions
+            .get_disjoint_mut([source.host, target.host])
+            .ok()?;
+        let name = from.ask(&Request::CreateProbe(source.place.clone())).ok()?;
+        let is_found = to.ask(&Request::FindProbe(target.place.clone(), name));
+        from.ask::<()>(&Request::RemoveProbe).and(is_found).ok()
+    }
+}
+
+/// Stops the services, copies their data, and moves their homes.
+pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Fault> {
+    let [from, to] = hosts
+        .sessions
+        .get_disjoint_mut([planned.from, planned.to])
+        .expect("a move has two hosts");
+    let (services, home) = (
+        planned.services.join(", "),
+        &hosts.facts[planned.to].description.name,
+    );
+    let (old_host, mut began) = (from.destination.clone(), Instant::now());
+    let mut done = |action: &str| {
+        print_done(&old_host, began, &format!("{services}: {action}"));
+        began = Instant::now();
+    };
+    let mut steps = || {
+        from.ask::<()>(&Request::Stop(planned.services.clone()))?;
+        done("stop for the move");
+        for transfer in &planned.transfers {
+            copy(from, to, transfer)?;
+            done(&format!(
+                "copy {} ({}) to {}, and compare the checksums",
+                transfer.source.source,
+                size(transfer.bytes),
+                to.destination
+            ));
+        }
+        from.ask::<()>(&Request::MoveHome(home.clone()))?;
+        done(&format!("move the home to {home}; the old data stays here"));
+        Ok(())
+    };
+    // Either may be in the middle of a stream. At its end, the old host starts the service again.
+    steps().inspect_err(|_| [from, to].iter().for_each(|session| session.close()))
+}
+
+fn copy(
+    from: &mut Session,
+    to: &mut Session,
+    Transfer {
+        source,
+        target,
+        bytes: total,
+    }: &Transfer,
+) -> Result<(), Fault> {
+    from.request(&Request::Send(source.clone()));
+    to.request(&Request::Receive(target.clone()));
+    let (name, old_host) = (&source.source, from.destination.clone());
+    print_progress(
+        &old_host,
+        &format!("… {name}: copying {} to {}", size(*total), to.destination),
+    );
+    let (mut copied, began, mut reported) = (0, Instant::now(), Instant::now());
+    let mut next = || {
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            // The archive can be larger than the files on disk.
+            let total = copied.max(*total).max(1);
+            let rate = size(copied / began.elapsed().as_secs());
+            print_progress(
+                &old_host,
+                &format!(
+                    "… {name}: {} of {} copied ({}%, {rate}/s)",
+                    size(copied),
+                    size(total),
+                    copied * 100 / total
+                ),
+            );
+            reported = Instant::now();
+        }
+        from.chunk().inspect(|chunk| copied += chunk.len() as u64)
+    };
+    stream(&mut next, &mut |frame| to.send(frame))?;
+    if began.elapsed() >= PROGRESS_INTERVAL {
+        print_progress(&old_host, &format!("… {name}: verifying the copy"));
+    }
+    if from.answer::<String>()? != to.answer::<String>()? {
+        let problem = Problem::failed(
+            &to.destination,
+            format!("the copy of {name} differs from the original"),
+        );
+        return Err(problem
+            .fix("stop all other programs that write to it, and repeat the command")
+            .into());
+    }
+    Ok(())
+}
+
+/// Rolls back the unconfirmed moves, each with the order that restores its new host. Returns the `remedy` of the failure, after a
+/// sentence on where each service is now.
+pub(super) fn roll_back(hosts: &mut Hosts, unconfirmed: &[(&Move, Order)], remedy: &str) -> String {
+    let (mut sentences, mut all_returned) = (Vec::new(), true);
+    for (planned, restore) in unconfirmed.iter().rev() {
+        let [from, to] = hosts
+            .sessions
+            .get_disjoint_mut([planned.from, planned.to])
+            .expect("a move has two hosts");
+        let outcome = revert(from, to, planned);
+        // An order also leaves out the services of all later moves.
+        all_returned &= outcome.is_ok();
+        if all_returned && let Err(fault) = to.ask::<()>(&Request::Release(restore.clone())) {
+            print_problems(&[fault.problem.demoted()]);
+        }
+        let (services, old, new) = (
+            planned.services.join(", "),
+            &from.destination,
+            &to.destination,
+        );
+        sentences.push(match outcome {
+            Ok(()) => format!("the move was rolled back, and {services} runs on {old} again with its data; the files on {new} are kept"),
+            Err(reason) => format!(
+                "the move of {services} to {new} {reason}; to return to the data on {old}, list {services} there and run \
+                 `sidecar up --force`, which deletes neither copy"
+            ),
+        });
+    }
+    sentences.extend((!remedy.is_empty()).then(|| remedy.to_owned()));
+    sentences.join("; ")
+}
+
+/// The error completes a sentence about the move.
+fn revert(from: &mut Session, to: &mut Session, planned: &Move) -> Result<(), String> {
+    if !planned.is_reversible {
+        return Err("was not rolled back".to_owned());
+    }
+    let (services, began) = (&planned.services, Instant::now());
+    let failed =
+        |Fault { problem, .. }| format!("could not be rolled back ({}: {problem})", problem.part);
+    if !to
+        .ask::<bool>(&Request::AbortMove(services.clone()))
+        .map_err(failed)?
+    {
+        return Err(
+            "was not rolled back, because clients may have written to the new copy".to_owned(),
+        );
+    }
+    from.ask::<()>(&Request::RevertMove(services.clone()))
+        .map_err(failed)?;
+    print_done(
+        &from.destination,
+        began,
+        &format!("{}: roll back the move", services.join(", ")),
+    );
+    Ok(())
+}

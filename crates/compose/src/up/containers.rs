@@ -1,0 +1,128 @@
+//! The containers of services that move to another host, or are taken down.
+
+use docker::DockerClient;
+use fleet::messages::ServiceImage;
+use futures_util::future::join_all;
+use net::container_sockets::ContainerProcess;
+use problem::Problem;
+
+use crate::{
+    Failure, engine, failure::engine_failure, plan::Plan, project::container::LocalContainer,
+};
+
+/// The exit code after `SIGKILL`.
+const KILLED: i64 = 137;
+
+/// Returns the containers of some services, without stand-ins.
+pub async fn of_services(
+    docker: &DockerClient,
+    project: &str,
+    services: &[String],
+) -> Result<Vec<LocalContainer>, Failure> {
+    let mut containers = engine::containers(docker, project).await?;
+    containers.retain(|container| !container.is_stand_in && services.contains(&container.service));
+    Ok(containers)
+}
+
+/// Stops containers at the same time. Returns a warning for each stateful one that had to be killed.
+pub async fn stop(
+    docker: &DockerClient,
+    containers: &[LocalContainer],
+) -> Result<Vec<Problem>, Failure> {
+    let stop = async |container: &LocalContainer| {
+        let (id, name) = (&container.id, &container.name);
+        docker
+            .stop(id)
+            .await
+            .map_err(|error| engine_failure(&format!("cannot stop {name}"), &error))?;
+        // A container of `docker compose run --rm` is gone by now.
+        let stopped = docker.document(id).await.unwrap_or_default();
+        let is_intended = matches!(
+            stopped["Config"]["StopSignal"].as_str(),
+            Some("SIGKILL" | "KILL" | "9")
+        );
+        let was_killed = stopped["State"]["ExitCode"] == KILLED && !is_intended;
+        Ok((was_killed && container.has_writable_mount).then(|| {
+            Problem::warning("data", format!("{name} did not stop in time and was killed (exit code {KILLED})"))
+                .because("writes that it had not saved to disk are lost")
+                .fix("raise its `stop_grace_period`; if a shell starts the server, use `exec` so that it gets the signal")
+        }))
+    };
+    let running = containers.iter().filter(|container| container.is_running);
+    join_all(running.map(stop))
+        .await
+        .into_iter()
+        .filter_map(Result::transpose)
+        .collect()
+}
+
+/// Starts containers, the oldest first: one may join the namespaces of an earlier one.
+pub async fn start(docker: &DockerClient, containers: &[LocalContainer]) -> Result<(), Failure> {
+    let mut containers = Vec::from_iter(containers);
+    containers.sort_by_key(|container| &container.created);
+    let mut outcome = Ok(());
+    for LocalContainer { id, name, .. } in containers {
+        if let Err(error) = docker.start(id).await {
+            outcome = Err(engine_failure(&format!("cannot start {name}"), &error));
+        }
+    }
+    outcome
+}
+
+impl LocalContainer {
+    /// Whether the agent's health check of this container proves anything. A worker counts as healthy from its start.
+    pub fn has_real_check(&self) -> bool {
+        self.health != docker::HealthState::Unchecked
+            || self
+                .check_label
+                .as_ref()
+                .map_or(!self.exposed.is_empty(), |check| {
+                    check != "AlwaysSuccessful"
+                })
+    }
+
+    /// Whether the container accepts connections that no proxy counts, as on a published port.
+    pub fn serves_directly(&self) -> bool {
+        let is_reachable = !self.published.is_empty() || self.is_direct || self.has_host_network;
+        // Root, as which a move runs, sees the sockets of every container that still runs.
+        let process = ContainerProcess::find(&self.id, self.process.map(ContainerProcess));
+        let sockets = process.and_then(|process| process.sockets(&self.id));
+        let listens = sockets
+            .is_some_and(|sockets| sockets.tcp.iter().any(|socket| !socket.ip().is_loopback()));
+        self.is_up() && is_reachable && listens
+    }
+}
+
+/// Returns the pulled images of the services that come to this host or leave it.
+pub async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec<ServiceImage> {
+    let mut images = Vec::new();
+    for (name, service) in plan
+        .project
+        .services
+        .iter()
+        .filter(|(_, service)| service.build.is_none())
+    {
+        let container = plan
+            .container(name)
+            .filter(|container| !container.is_stand_in);
+        let (reference, id) = match (plan.local.contains(name.as_str()), container) {
+            (true, None) => (&service.image, None),
+            (false, Some(container)) => (&container.image, Some(&container.image_id)),
+            _ => continue,
+        };
+        let Some(reference) = reference.clone() else {
+            continue;
+        };
+        let mut digests = Vec::from_iter(id.cloned());
+        if let Ok(image) = docker.image(id.unwrap_or(&reference)).await {
+            digests.push(image.id);
+            digests.extend(image.repo_digests.unwrap_or_default());
+        }
+        images.push(ServiceImage {
+            service: name.clone(),
+            reference,
+            digests,
+        });
+    }
+    images
+}

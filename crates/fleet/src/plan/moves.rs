@@ -1,0 +1,369 @@
+//! The preflight checks of `--move-data`: what each move has to copy, and whether that is safe.
+//!
+//! Of two copies, only the user knows the good one. So no message here advises deleting either.
+
+use std::{collections::BTreeMap, path::Path};
+
+use jiff::Timestamp;
+use problem::{Problem, shell_word};
+
+use super::facts::{Host, has, services};
+use crate::messages::{Data, Extent, Fault, Place};
+
+/// Services whose data goes from one host to another. They share files or a namespace, so they stop together.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Move {
+    pub from: usize,
+    pub to: usize,
+    pub services: Vec<String>,
+    pub transfers: Vec<Transfer>,
+    /// Whether the old host has running containers that a rollback can restart.
+    pub is_reversible: bool,
+}
+
+/// The copy of one volume, directory or file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Transfer {
+    pub source: Place,
+    pub target: Place,
+    pub bytes: u64,
+}
+
+/// A volume or directory on the host with this position.
+#[derive(Debug, Clone, Copy)]
+pub struct Location<'a> {
+    pub host: usize,
+    pub place: &'a Place,
+}
+
+/// Questions to the hosts about their files.
+pub trait Storage {
+    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Fault>;
+    /// Whether both are the same files, as with NFS; `None` if the hosts cannot tell.
+    fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool>;
+}
+
+/// Adds the move of a service, merged with the moves of the services that share something with it.
+pub(super) fn add(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
+    let host = &hosts[from];
+    let overlap =
+        |one: &Place, other: &Place| within(one, other).or_else(|| within(other, one)).is_some();
+    let is_related = |other: &String| {
+        host.service(name)
+            .is_some_and(|service| service.shares.contains(other))
+            || host
+                .places(name)
+                .iter()
+                .any(|own| host.places(other).iter().any(|theirs| overlap(own, theirs)))
+    };
+    let related = moves.extract_if(.., |other| {
+        (other.from, other.to) == (from, to) && other.services.iter().any(is_related)
+    });
+    let services = related
+        .flat_map(|other| other.services)
+        .chain([name.to_owned()])
+        .collect();
+    moves.push(Move {
+        from,
+        to,
+        services,
+        ..Move::default()
+    });
+}
+
+/// A new host takes the files that it finds in shared storage for a second copy. This corrects its answer.
+pub fn recognise_shared_storage(hosts: &mut [Host], storage: &mut dyn Storage) {
+    let names: Vec<_> = services(hosts)
+        .iter()
+        .map(|service| service.name.clone())
+        .collect();
+    for name in &names {
+        let holders = (0..hosts.len()).filter(|host| hosts[*host].data(name) == Data::Here);
+        let (running, idle): (Vec<_>, Vec<_>) =
+            holders.partition(|host| has(&hosts[*host].description.services, name));
+        let [home] = running[..] else { continue };
+        for host in idle {
+            let is_shared_or_empty = |place| {
+                let target = Location { host, place };
+                let source = counterpart(hosts, home, place);
+                source.and_then(|source| storage.is_shared(source, target)) == Some(true)
+                    || storage.measure(target).is_ok_and(|extent| !extent.has_data)
+            };
+            let places = hosts[host].places(name);
+            if !places.is_empty() && places.iter().all(is_shared_or_empty) {
+                let services = hosts[host].survey.services.iter_mut();
+                services
+                    .filter(|service| service.name == *name)
+                    .for_each(|service| service.data = Data::Declared);
+            }
+        }
+    }
+}
+
+/// Fills in the transfers of the moves. Returns errors and warnings.
+pub fn preflight(
+    moves: &mut [Move],
+    hosts: &[Host],
+    project: &str,
+    storage: &mut dyn Storage,
+) -> Result<Vec<Problem>, Fault> {
+    let mut preflight = Preflight {
+        hosts,
+        storage,
+        needed_bytes: BTreeMap::new(),
+        problems: Vec::new(),
+    };
+    for planned in moves {
+        let (old, new) = (&hosts[planned.from], &hosts[planned.to]);
+        let outdated = [old, new].map(|host| host.require_v0_7("the rollback of a failed move"));
+        planned.is_reversible = outdated == [None, None]
+            && old.containers(project).any(|container| {
+                container.is_running && planned.services.contains(&container.service)
+            });
+        preflight
+            .problems
+            .extend(outdated.into_iter().flatten().map(Problem::demoted));
+
+        for name in planned
+            .services
+            .iter()
+            .filter(|name| old.places(name).is_empty())
+        {
+            let problem = Problem::failed("data", format!("{name} cannot move"))
+                .because("its data is in no local volume or directory")
+                .fix("bring the data to the new host yourself, and use --force in place of --move-data");
+            preflight.problems.push(problem);
+        }
+        let mut sources: Vec<_> = planned
+            .services
+            .iter()
+            .flat_map(|name| old.places(name))
+            .collect();
+        // A directory comes before the mounts inside it.
+        sources.sort_by_key(|place| &place.source);
+        for place in sources {
+            preflight.add_transfer(
+                planned,
+                Location {
+                    host: planned.from,
+                    place,
+                },
+            )?;
+        }
+    }
+    Ok(preflight.problems)
+}
+
+struct Preflight<'a> {
+    hosts: &'a [Host],
+    storage: &'a mut dyn Storage,
+    /// By the receiving host.
+    needed_bytes: BTreeMap<usize, u64>,
+    problems: Vec<Problem>,
+}
+
+impl Preflight<'_> {
+    fn add_transfer(&mut self, planned: &mut Move, source: Location<'_>) -> Result<(), Fault> {
+        let (name, old, new) = (
+            &source.place.service,
+            &self.hosts[planned.from].destination,
+            &self.hosts[planned.to].destination,
+        );
+        let refusal = |cause: String| {
+            Problem::failed("data", format!("{name} cannot move to {new}")).because(cause)
+        };
+        let original = self.storage.measure(source)?;
+        if original.is_of_project {
+            return Ok(());
+        }
+        let Some(target) = counterpart(self.hosts, planned.to, source.place) else {
+            let problem = refusal(format!(
+                "it would have no named volume without a driver at {}",
+                source.place.target
+            ));
+            self.problems.push(problem.fix(
+                "mount one there, and the move fills it; or set `data: false` for the service",
+            ));
+            return Ok(());
+        };
+        if planned
+            .transfers
+            .iter()
+            .any(|transfer| transfer.covers(source.place, target.place))
+        {
+            return Ok(());
+        }
+        let (path, is_shared) = (&target.place.source, self.storage.is_shared(source, target));
+        if is_shared == Some(true) {
+            self.problems.push(Problem::warning("data", format!("{path} is shared storage of {old} and {new}, so {name} moves without copying it")));
+            return Ok(());
+        }
+        let existing = self.storage.measure(target)?;
+        let needed = self.needed_bytes.entry(planned.to).or_default();
+        *needed += original.used_bytes;
+        if existing.has_data {
+            let problem = refusal(format!(
+                "{path} has other data already ({old}, in use: {}; {new}: {})",
+                summary(&original),
+                summary(&existing)
+            ));
+            self.problems
+                .push(offer_both_copies(problem, old, new, &existing, is_shared));
+        } else if existing.free_bytes < *needed {
+            self.problems.push(refusal(format!(
+                "the copy needs {}, and {path} has room for {}",
+                size(*needed),
+                size(existing.free_bytes)
+            )));
+        }
+        planned.transfers.push(Transfer {
+            source: source.place.clone(),
+            target: target.place.clone(),
+            bytes: original.used_bytes,
+        });
+        Ok(())
+    }
+}
+
+fn offer_both_copies(
+    problem: Problem,
+    old: &str,
+    new: &str,
+    existing: &Extent,
+    is_shared: Option<bool>,
+) -> Problem {
+    let doubt = if is_shared.is_none() {
+        ", or if both hosts share this storage"
+    } else {
+        ""
+    };
+    let command = existing.backup_command.as_ref();
+    problem
+        .fix(format!(
+            "to stay with the data on {old}, list the service there; \
+             to use the data on {new}{doubt}, pass --force instead of --move-data, which keeps both copies; \
+             to copy from {old}, first move the files on {new} to a backup directory"
+        ))
+        .run(command.map(|command| format!("ssh {} {}", shell_word(new), shell_word(command))).unwrap_or_default())
+}
+
+impl Transfer {
+    /// Whether this transfer also carries another mount: the same one, or one nested in it.
+    fn covers(&self, source: &Place, target: &Place) -> bool {
+        let nested = within(&self.target, target);
+        self.target.source == target.source
+            || (nested.is_some() && nested == within(&self.source, source))
+    }
+}
+
+fn within<'a>(outer: &Place, inner: &'a Place) -> Option<&'a Path> {
+    Path::new(&inner.source).strip_prefix(&outer.source).ok()
+}
+
+/// The mount that the same service has at the same path on another host.
+fn counterpart<'a>(hosts: &'a [Host], host: usize, of: &Place) -> Option<Location<'a>> {
+    let mut places = hosts[host].places(&of.service).iter();
+    Some(Location {
+        host,
+        place: places.find(|place| place.target == of.target)?,
+    })
+}
+
+/// Adds the size and last write of each copy to an error about a service that has several. Only root can measure volumes.
+pub fn describe_copies(problem: &mut Problem, hosts: &[Host], storage: &mut dyn Storage) {
+    let name = &problem.subject;
+    let listed: Vec<_> = hosts
+        .iter()
+        .filter(|host| has(&host.listed, name))
+        .map(|host| &host.destination)
+        .collect();
+    let has_copy = |host: &usize| match hosts[*host].data(name) {
+        Data::Here => true,
+        Data::HandedOver => listed == [&hosts[*host].destination],
+        Data::None | Data::Declared => false,
+    };
+    let holders: Vec<_> = (0..hosts.len()).filter(has_copy).collect();
+    if holders.len() < 2 {
+        return;
+    }
+    let (mut copies, mut earlier_home) = (Vec::new(), None);
+    for host in holders {
+        let (destination, is_current) = (
+            &hosts[host].destination,
+            hosts[host].data(name) == Data::Here,
+        );
+        for place in hosts[host].places(name) {
+            let extent = storage.measure(Location { host, place }).ok();
+            if let Some(extent) = extent.filter(|extent| is_current || extent.has_data) {
+                copies.push(format!(
+                    "{} on {destination}: {}",
+                    place.source,
+                    summary(&extent)
+                ));
+                earlier_home = earlier_home.or_else(|| (!is_current).then_some(destination));
+            }
+        }
+    }
+    if !copies.is_empty() {
+        problem.cause += &format!(" ({})", copies.join("; "));
+    }
+    if let Some(host) = earlier_home {
+        problem.remedy = format!(
+            "to return to the earlier data on {host}, add --force, which keeps both copies; {}",
+            problem.remedy
+        );
+    }
+}
+
+/// Warns of services that would get another image under the same tag, which may reject or upgrade their data.
+pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
+    let (from, to) = (&hosts[planned.from], &hosts[planned.to]);
+    let warning = |name: &String| {
+        let [old, new] =
+            [from, to].map(|host| host.work.images.iter().find(|image| image.service == *name));
+        let (old, new) = (old?, new?);
+        let is_same = new.reference.contains('@')
+            || new
+                .digests
+                .iter()
+                .any(|digest| old.digests.contains(digest));
+        let verb = if new.digests.is_empty() {
+            "is yet to be pulled, and may differ"
+        } else {
+            "differs"
+        };
+        (old.reference == new.reference && !is_same).then(|| {
+            Problem::warning(
+                "data",
+                format!(
+                    "the image {} on {} {verb} from the one that {name} runs on {}",
+                    new.reference, to.destination, from.destination
+                ),
+            )
+            .because("another version may reject or upgrade the data")
+            .fix("pin the exact version in the Compose file")
+        })
+    };
+    planned.services.iter().filter_map(warning).collect()
+}
+
+fn summary(extent: &Extent) -> String {
+    match extent
+        .last_write
+        .and_then(|seconds| Timestamp::from_second(seconds).ok())
+    {
+        Some(time) => format!("{}, last written {time}", size(extent.used_bytes)),
+        None if extent.has_data => size(extent.used_bytes),
+        None => "empty".to_owned(),
+    }
+}
+
+/// Formats a size in decimal units, as Docker does.
+pub fn size(bytes: u64) -> String {
+    let (unit, name) = match bytes {
+        ..1_000_000 => (1e3, "kB"),
+        1_000_000..1_000_000_000 => (1e6, "MB"),
+        _ => (1e9, "GB"),
+    };
+    format!("{:.1} {name}", bytes as f64 / unit)
+}

@@ -1,0 +1,247 @@
+use super::*;
+use crate::{
+    messages::{Container, Extent, Fault, Revision, ServiceImage},
+    plan::moves::{self, Location, Move, Storage},
+};
+
+/// The first host has 3 MB in each mount, and the others have `target`.
+struct Disks {
+    target: Extent,
+    is_shared: Option<bool>,
+}
+
+fn extent(used_bytes: u64) -> Extent {
+    Extent {
+        has_data: used_bytes > 0,
+        used_bytes,
+        free_bytes: 10_000_000,
+        last_write: Some(86_400),
+        ..Extent::default()
+    }
+}
+
+fn separate_disks(used_bytes: u64) -> Disks {
+    Disks {
+        target: extent(used_bytes),
+        is_shared: Some(false),
+    }
+}
+
+impl Storage for Disks {
+    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Fault> {
+        Ok(if location.host == 0 {
+            extent(3_000_000)
+        } else {
+            self.target.clone()
+        })
+    }
+
+    fn is_shared(&mut self, _: Location<'_>, _: Location<'_>) -> Option<bool> {
+        self.is_shared
+    }
+}
+
+/// Services with their mounts, which run on the first host and are listed on the second.
+fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
+    let mut hosts = hosts();
+    for &(name, sources) in services {
+        let places = sources.iter().map(|&source| Place {
+            service: name.into(),
+            target: source.into(),
+            source: source.into(),
+            labels: Vec::new(),
+        });
+        for (host, data) in hosts.iter_mut().zip([Data::Here, Data::Declared]) {
+            host.description.revision = Revision::CURRENT;
+            host.survey.services.push(Service {
+                name: name.into(),
+                data,
+                places: places.clone().collect(),
+                ..Service::default()
+            });
+        }
+        hosts[0].description.services.push(name.into());
+        hosts[0].description.containers.push(Container {
+            project: "shop".into(),
+            service: name.into(),
+            is_running: true,
+            ..Container::default()
+        });
+        hosts[1].listed.push(name.into());
+        hosts[1].choice.push(name.into());
+        hosts[1].work.actions.push((name.into(), Action::Start));
+    }
+    hosts
+}
+
+fn plan(hosts: &[Host], mut disks: Disks) -> (Vec<Move>, String) {
+    let (wishes, mut problems) = (
+        Wishes {
+            moves_data: true,
+            ..Wishes::default()
+        },
+        Vec::new(),
+    );
+    let mut planned = placement::moves(hosts, &wishes, &mut problems);
+    problems.extend(moves::preflight(&mut planned, hosts, "shop", &mut disks).unwrap());
+    (planned, problems.iter().map(ToString::to_string).collect())
+}
+
+#[test]
+fn all_moves_to_a_host_need_room_together() {
+    let problems = |services| plan(&moving(services), separate_disks(0)).1;
+    assert_eq!(problems(&[("db", &["a", "b"])]), "");
+    assert_eq!(
+        problems(&[("db", &["a", "b"]), ("queue", &["c", "d"])]),
+        "queue cannot move to h1: the copy needs 12.0 MB, and d has room for 10.0 MB"
+    );
+}
+
+#[test]
+fn second_copy_is_described_and_nobody_is_told_to_delete_it() {
+    let hosts = moving(&[("db", &["rows"])]);
+    let (_, text) = plan(&hosts, separate_disks(2_100_000_000));
+    for part in [
+        "h0, in use: 3.0 MB, last written 1970-01-02T00:00:00Z",
+        "h1: 2.1 GB",
+        "--force",
+    ] {
+        assert!(text.contains(part), "{text}");
+    }
+    assert!(
+        !text.contains("remove") && !text.contains("delete"),
+        "{text}"
+    );
+    let (_, text) = plan(
+        &hosts,
+        Disks {
+            is_shared: None,
+            ..separate_disks(1)
+        },
+    );
+    assert!(text.contains("if both hosts share this storage"), "{text}");
+}
+
+#[test]
+fn shared_storage_is_neither_copied_nor_a_second_copy() {
+    let mut hosts = moving(&[("web", &["/nas"])]);
+    hosts[1].survey.services[0].data = Data::Here;
+    moves::recognise_shared_storage(&mut hosts, &mut separate_disks(1));
+    assert_eq!(hosts[1].data("web"), Data::Here);
+
+    let mut disks = Disks {
+        is_shared: Some(true),
+        ..separate_disks(1)
+    };
+    moves::recognise_shared_storage(&mut hosts, &mut disks);
+    let (planned, text) = plan(&hosts, disks);
+    assert_eq!(planned[0].transfers, []);
+    assert_eq!(
+        text,
+        "/nas is shared storage of h0 and h1, so web moves without copying it"
+    );
+}
+
+#[test]
+fn nested_mounts_move_with_their_parent() {
+    let hosts = moving(&[
+        ("logs", &["/data/logs"]),
+        ("db", &["/data/wal", "/data", "/data2"]),
+    ]);
+    let (planned, _) = plan(&hosts, separate_disks(0));
+    assert_eq!(planned[0].services, ["logs", "db"]);
+    let sources = planned[0]
+        .transfers
+        .iter()
+        .map(|transfer| &transfer.source.source);
+    assert_eq!(Vec::from_iter(sources), ["/data", "/data2"]);
+}
+
+#[test]
+fn each_service_is_down_only_for_its_own_copy_and_is_checked_before_its_old_host_changes() {
+    let mut hosts = moving(&[("db", &["rows"]), ("queue", &["jobs"])]);
+    hosts[0].survey.services.push(Service {
+        name: "web".into(),
+        ..Service::default()
+    });
+    hosts[0].work.actions.push(("web".into(), Action::Replace));
+    let (planned, _) = plan(&hosts, separate_disks(0));
+    let steps = schedule::steps(&hosts, &planned, &Wishes::default());
+    let steps = steps.iter().map(|step| match step {
+        Step::Move { planned, rollback } => format!(
+            "move {}, or keep [{}]",
+            planned.services.concat(),
+            rollback.services.concat()
+        ),
+        Step::ConfirmMoves => "confirm".to_owned(),
+        Step::Release(orders) => {
+            format!("{:?} {}", orders[0].1.stage, orders[0].1.subjects.concat())
+        }
+    });
+    assert_eq!(
+        Vec::from_iter(steps),
+        [
+            "move db, or keep []",
+            "Start db",
+            "Check db",
+            "confirm",
+            "move queue, or keep [db]",
+            "Start queue",
+            "Check queue",
+            "confirm",
+            "Release web",
+            "Remove "
+        ]
+    );
+}
+
+#[test]
+fn move_to_an_older_host_warns_that_it_has_no_rollback() {
+    let mut hosts = moving(&[("db", &["rows"])]);
+    hosts[1].description.revision = Revision::default();
+    let (planned, text) = plan(&hosts, separate_disks(0));
+    assert!(!planned[0].is_reversible);
+    assert!(
+        text.starts_with("the rollback of a failed move needs sidecar 0.7.0"),
+        "{text}"
+    );
+}
+
+#[test]
+fn image_warning_needs_the_same_tag_without_a_common_digest() {
+    let warnings = |reference: &str, digest: &str| {
+        let mut hosts = moving(&[("db", &["rows"])]);
+        for (host, (reference, digest)) in hosts
+            .iter_mut()
+            .zip([("db:latest", "17"), (reference, digest)])
+        {
+            let digests = vec![host.destination.clone(), digest.into()];
+            host.work.images.push(ServiceImage {
+                service: "db".into(),
+                reference: reference.into(),
+                digests,
+            });
+        }
+        moves::image_warnings(&plan(&hosts, separate_disks(0)).0[0], &hosts).len()
+    };
+    assert_eq!(
+        [
+            warnings("db:latest", "18"),
+            warnings("db:latest", "17"),
+            warnings("db:18", "18")
+        ],
+        [1, 0, 0]
+    );
+}
+
+#[test]
+fn joining_host_does_not_replace_an_unlisted_home() {
+    let mut hosts = moving(&[("db", &["rows"])]);
+    let on_member = &mut hosts[0].survey.services[0];
+    (on_member.data, on_member.home) = (Data::Declared, Some("old".into()));
+    let (_, text) = plan(&hosts, separate_disks(0));
+    assert!(
+        text.starts_with("db has its data on old, and would start on h1 without it"),
+        "{text}"
+    );
+}
