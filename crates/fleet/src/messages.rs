@@ -27,6 +27,8 @@ pub struct Opening {
     pub base: String,
     pub writes_files: bool,
     pub needs_root: bool,
+    /// Whether a session that writes files goes on if the agent does not answer.
+    pub is_agent_optional: bool,
     /// Arguments of `docker`, which then runs in place of the session.
     pub docker: Vec<String>,
     /// The directory of the user who has logged in. The host sets it before `sudo`.
@@ -76,6 +78,14 @@ pub enum Request {
     AbortMove(Vec<String>),
     /// Makes this host the home of these stopped services again, and restarts their containers.
     RevertMove(Vec<String>),
+    /// [`Teardown`].
+    PlanTeardown {
+        removes_volumes: bool,
+    },
+    /// Stops and removes the containers of these services.
+    RemoveServices(Vec<String>),
+    /// Removes the rest of the planned teardown.
+    FinishTeardown,
 }
 
 /// The failure of a request.
@@ -292,4 +302,25 @@ pub enum Action {
     Start,
     /// For a job.
     Run,
+}
+
+/// What `sidecar down` removes on one host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Teardown {
+    /// Whether sidecar has deployed the project, as opposed to plain Compose.
+    pub is_managed: bool,
+    /// The services that have containers.
+    pub services: Vec<String>,
+    /// All services of the deployed Compose file, with only their names and dependencies.
+    pub dependencies: Vec<Service>,
+    pub stand_ins: usize,
+    pub networks: Vec<String>,
+    pub volumes: Vec<String>,
+    /// The services whose home is forgotten, by their names in the cluster.
+    pub homes: Vec<String>,
+    /// The members that run a service of the project, or whose home would have to be forgotten.
+    pub members: Vec<String>,
+    /// What stays, and why.
+    pub warnings: Vec<Problem>,
 }

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &str); 4] = [
     ("Diagnose", "explain doctor"),
     (
         "Run services",
-        "up ps logs exec compose deploy wait drain undrain connect",
+        "up down ps logs exec compose deploy wait drain undrain connect",
     ),
     ("Add and remove hosts", "invite join expel"),
 ];
@@ -71,7 +71,7 @@ pub(crate) fn missing_commands(program: &Command) -> Vec<&'static str> {
         .collect()
 }
 
-fn listed_commands() -> impl Iterator<Item = &'static str> {
+pub(crate) fn listed_commands() -> impl Iterator<Item = &'static str> {
     let groups = GROUPS.iter().map(|(_, names)| *names).chain([OTHERS]);
     groups.flat_map(|names| names.split(' '))
 }

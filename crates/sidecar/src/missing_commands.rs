@@ -2,16 +2,10 @@
 
 use std::env::consts::OS;
 
-/// The commands of the Cargo features `deploy`, `demo` and `simulate`.
-const OPTIONAL: [&str; 7] = [
-    "up",
-    "ps",
-    "logs",
-    "exec",
-    "demo",
-    "sample-service",
-    "simulate",
-];
+use crate::help::listed_commands;
+
+/// The hidden command of the feature `demo`.
+const SAMPLE_SERVICE: &str = "sample-service";
 /// The commands of the feature `deploy` that work with the containers of a Linux host.
 const LINUX_ONLY: [&str; 3] = ["compose", "deploy", "session"];
 
@@ -27,7 +21,7 @@ fn error_on(os: &str, command: &str) -> Option<String> {
             "`sidecar {command}` runs only on Linux; to deploy to Linux hosts from this machine, use `sidecar up`"
         ));
     }
-    (needs_linux || OPTIONAL.contains(&command)).then(|| {
+    (needs_linux || command == SAMPLE_SERVICE || listed_commands().any(|name| name == command)).then(|| {
         format!(
             "`sidecar {command}` is not in this minimal build; install the Debian package, or the archive without \
              \"-minimal\" in its name"

@@ -25,7 +25,13 @@ fn readme_example_works_and_missing_commands_name_the_full_build() {
         )
         .unwrap();
     }
-    await_output(&reader, 0, "sidecar man-page", "This build lacks up, ps", 1);
+    await_output(
+        &reader,
+        0,
+        "sidecar man-page",
+        "This build lacks up, down, ps",
+        1,
+    );
 
     let _engines = engines(&lab, &reader);
     let _database = respond(lab.host(0), 5432, "orders");

@@ -13,6 +13,8 @@ use crate::terminal::{Exit, Failure, Output};
 pub enum DeployCommand {
     /// Release a Compose project on all hosts of sidecar.yaml, by ssh.
     Up(Box<up::Options>),
+    /// Remove the project from all hosts of sidecar.yaml.
+    Down(up::down::Options),
     /// Show the containers on all hosts of sidecar.yaml.
     Ps(up::look::PsOptions),
     /// Show the logs of services on all hosts of sidecar.yaml.
@@ -49,6 +51,7 @@ impl DeployCommand {
                 #[cfg(target_os = "linux")]
                 Self::Deploy(options) => deploy::run(options, output).await,
                 Self::Up(options) => up::run(options, output),
+                Self::Down(options) => up::down::run(options, output),
                 Self::Ps(options) => up::look::ps(options, output),
                 Self::Logs(options) => up::look::logs(options),
                 Self::Exec(options) => up::look::exec(options),

@@ -72,6 +72,12 @@ impl<'a> Plan<'a> {
         self.data_host(name).or_else(|| Some(&traced?.host))
     }
 
+    /// Whether the host of an inventory has data of a service, or is meant to run it.
+    pub(crate) fn has_trace(&self, name: &str, inventory: &Inventory) -> bool {
+        inventory.chosen.iter().any(|chosen| chosen == name)
+            || self.trace(name, inventory).is_some()
+    }
+
     /// What an inventory shows of a service, under this name or one that the file no longer has.
     fn trace(&self, name: &str, inventory: &Inventory) -> Option<DataService> {
         let (project, service) = (self.project, &self.project.services[name]);

@@ -148,7 +148,7 @@ pub async fn host_path(
     }
 }
 
-async fn describe_all(
+pub(crate) async fn describe_all(
     docker: &DockerClient,
     filters: &[Filter<'_>],
 ) -> Result<Vec<Description>, Failure> {

@@ -82,6 +82,20 @@ impl Store {
         self.replace(&plan.project.name, body).await
     }
 
+    /// Stores the choice of a project without containers, and drops the record of its deploys.
+    pub async fn reset(&self, choice: &Choice) -> Result<(), Failure> {
+        let earlier = self.body().cloned().unwrap_or_default();
+        let body = ChoiceBody {
+            file: earlier.file,
+            has_data: earlier.has_data,
+            local: choice.services.clone(),
+            decisions: json!(choice),
+            data: data_services(choice),
+            ..ChoiceBody::default()
+        };
+        self.replace(&choice.project, body).await
+    }
+
     /// The new volume exists before the old ones go.
     pub(crate) async fn replace(&self, project: &str, body: ChoiceBody) -> Result<(), Failure> {
         let body = Some(body);

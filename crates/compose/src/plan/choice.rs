@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use docker::Volume;
 use fleet::project::references::OVERRIDE_HEAD;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use crate::{plan::objection::ObjectionId, project::storage::Usage};
+use crate::{
+    plan::objection::ObjectionId,
+    project::storage::{Place, Usage},
+};
 
 /// Beginning of the line with the choice. A later format needs to read this one.
 const MARK: &str = "# sidecar-compose-1: ";
@@ -99,6 +103,25 @@ impl Choice {
     pub fn of_file(text: &str) -> Option<Self> {
         let choice = text.lines().find_map(|line| line.strip_prefix(MARK))?;
         host::json::decode(choice).ok()
+    }
+
+    /// The choice after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
+    pub fn after_teardown(mut self, remaining: &[Volume]) -> Self {
+        self.usages.retain(|usage| !matches!(&usage.place, Place::Volume(name) if remaining.iter().all(|volume| volume.name != *name)));
+        self.services.retain(|name| {
+            self.usages
+                .iter()
+                .any(|usage| usage.service == *name && !usage.is_former)
+        });
+        Self {
+            project: self.project,
+            sets_name: self.sets_name,
+            directory: self.directory,
+            services: self.services,
+            usages: self.usages,
+            profiles: Some(BTreeSet::new()),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn is_of_0_4_0(&self) -> bool {

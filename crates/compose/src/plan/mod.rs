@@ -340,7 +340,15 @@ impl<'a> Plan<'a> {
         if running.peek().is_some() && !running.any(has_data) {
             return None;
         }
-        let records = self.records(name).filter(|record| has_data(record));
+        // The record of a removed instance outlasts `sidecar down --volumes`.
+        let is_deleted = |record: &Instance| {
+            let inventory = self.cluster.inventories.of(&record.hostname);
+            record.is_removed()
+                && inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
+        };
+        let records = self
+            .records(name)
+            .filter(|record| has_data(record) && !is_deleted(record));
         match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
             Some(record) => Some(&record.hostname),
             None => self.previous.stand_ins.get(name)?.data_host.as_deref(),

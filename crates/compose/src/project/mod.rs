@@ -41,7 +41,7 @@ pub struct Project {
     pub name: String,
     pub services: BTreeMap<String, ComposeService>,
     pub(crate) networks: BTreeMap<String, Network>,
-    volumes: Volumes,
+    pub(crate) volumes: Volumes,
     secrets: Value,
     configs: Value,
     /// The text from which it was parsed.

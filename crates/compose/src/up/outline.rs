@@ -8,7 +8,7 @@ use crate::{
     data::rule,
     deploy::release::{Release, Step},
     plan::Plan,
-    project::storage::Place,
+    project::{Project, storage::Place},
 };
 
 /// `copied` are the services of which this host has an unfinished copy.
@@ -31,14 +31,6 @@ pub fn survey(plan: &Plan<'_>, copied: &[&str]) -> Survey {
 
 fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let others = |is_meant: &dyn Fn(&str) -> bool| {
-        project
-            .services
-            .keys()
-            .filter(|other| *other != name && is_meant(other))
-            .cloned()
-            .collect()
-    };
     let has_same_files = |other: &str| {
         let mut theirs = project.services[other].volumes.iter();
         theirs.any(|theirs| {
@@ -55,26 +47,45 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
                 .any(|required| required == name)
     });
     Service {
-        name: name.to_owned(),
         qualified: project.qualified(name),
         is_active: (service.profiles.is_empty() || service.is_switched_on || is_required)
             && service.replicas() > 0,
         is_job: project.is_job(name),
         is_local: plan.local.contains(name) && plan.is_active(name),
         is_built: service.build.is_some(),
+        shares: others(project, name, |other| {
+            has_same_files(other) || !project.shared(name, other).is_empty()
+        }),
+        data,
+        home: plan.home(name).map(|home| home.host.clone()),
+        places: places(plan, name, data),
+        ..dependencies(project, name)
+    }
+}
+
+/// A service with only its name and the services that it needs.
+pub(super) fn dependencies(project: &Project, name: &str) -> Service {
+    let service = &project.services[name];
+    Service {
+        name: name.to_owned(),
         depends_on: service.depends_on.keys().cloned().collect(),
-        calls: others(&|other| {
+        calls: others(project, name, |other| {
             project.joins(other, name)
                 || project
                     .host_names(other)
                     .iter()
                     .any(|host| service.mentions(host))
         }),
-        shares: others(&|other| has_same_files(other) || !project.shared(name, other).is_empty()),
-        data,
-        home: plan.home(name).map(|home| home.host.clone()),
-        places: places(plan, name, data),
+        ..Service::default()
     }
+}
+
+fn others(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
+    let names = project.services.keys();
+    names
+        .filter(|other| *other != name && is_meant(other))
+        .cloned()
+        .collect()
 }
 
 fn data(plan: &Plan<'_>, name: &str) -> Data {

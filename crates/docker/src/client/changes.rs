@@ -130,6 +130,12 @@ impl DockerClient {
             .await
     }
 
+    /// Removes a network if it exists. Fails if a running container is connected to it.
+    pub async fn remove_network(&self, name: &str) -> Result<(), EngineError> {
+        self.delete(&format!("/networks/{}", percent_encoded(name)))
+            .await
+    }
+
     async fn change_state(&self, id: &str, action: &str) -> Result<(), EngineError> {
         match self.post(&container_path(id, action), Content::None).await {
             Err(EngineError::Status { status, .. }) if status == StatusCode::NOT_MODIFIED => Ok(()),

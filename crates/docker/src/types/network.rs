@@ -8,6 +8,8 @@ use std::{
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use super::container::Labels;
+
 /// A network, listed or inspected.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -22,6 +24,7 @@ pub struct Network {
     #[serde(rename = "IPAM")]
     addresses: Option<NetworkAddresses>,
     containers: Option<HashMap<String, Member>>,
+    labels: Option<Labels>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -54,6 +57,10 @@ pub struct Pool {
 }
 
 impl Network {
+    pub fn label(&self, name: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(name)?.as_deref()
+    }
+
     /// Whether it has the gateway mode `routed` of Docker 27 and later for the family of this address.
     pub fn is_routed(&self, ip: IpAddr) -> bool {
         let version = if ip.is_ipv4() { 4 } else { 6 };

@@ -3,7 +3,7 @@
 use problem::{Problem, Severity};
 
 use crate::messages::{
-    Action, Container, Data, Description, Place, Revision, Service, Survey, Work,
+    Action, Container, Data, Description, Place, Revision, Service, Survey, Teardown, Work,
 };
 
 /// The user's arguments.
@@ -40,6 +40,7 @@ pub struct Host {
     pub description: Description,
     pub survey: Survey,
     pub work: Work,
+    pub teardown: Teardown,
 }
 
 impl Host {

@@ -8,6 +8,8 @@
 //! A service that moves with its data is down until it starts on its new host, so that start comes before all unrelated work. Its
 //! health check follows at once, while the old container still exists for a rollback.
 
+use std::collections::BTreeSet;
+
 use super::{
     facts::{Host, Wishes, has, services},
     moves::Move,
@@ -54,10 +56,8 @@ pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
     let services = services(hosts);
     let mut scheduler = Scheduler {
         hosts,
-        requires: reach(&services, |service, other| has(&service.depends_on, other)),
-        uses: reach(&services, |service, other| {
-            has(&service.depends_on, other) || has(&service.calls, other)
-        }),
+        requires: reach(&services, requires),
+        uses: reach(&services, uses),
         services,
         moves,
         open_moves: moves.iter().collect(),
@@ -92,6 +92,46 @@ pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
         scheduler.steps.push(Step::Release(orders.collect()));
     }
     scheduler.steps
+}
+
+/// The services that `sidecar down` removes, in groups that stop together. Callers come before their callees, on whichever hosts they run.
+pub fn teardown(hosts: &[Host]) -> Vec<Vec<String>> {
+    let mut services: Vec<_> = hosts
+        .iter()
+        .flat_map(|host| &host.teardown.dependencies)
+        .collect();
+    services.sort_by_key(|service| &service.name);
+    services.dedup_by_key(|service| &service.name);
+    let (requires, uses) = (reach(&services, requires), reach(&services, uses));
+    let position = |name: &str| services.iter().position(|service| service.name == name);
+    let stops_before = |caller: &str, callee: &str| match (position(caller), position(callee)) {
+        (Some(caller), Some(callee)) => [&requires, &uses]
+            .iter()
+            .any(|reach| reach[caller][callee] && !reach[callee][caller]),
+        // Nothing depends on an orphan.
+        (caller, callee) => caller.is_none() && callee.is_some(),
+    };
+    let mut open: BTreeSet<_> = hosts
+        .iter()
+        .flat_map(|host| host.teardown.services.clone())
+        .collect();
+    let mut groups = Vec::new();
+    while !open.is_empty() {
+        let running = open.clone();
+        let unused = open.extract_if(.., |callee| {
+            !running.iter().any(|caller| stops_before(caller, callee))
+        });
+        groups.push(unused.collect());
+    }
+    groups
+}
+
+fn requires(service: &Service, other: &str) -> bool {
+    has(&service.depends_on, other)
+}
+
+fn uses(service: &Service, other: &str) -> bool {
+    requires(service, other) || has(&service.calls, other)
 }
 
 fn reach(services: &[&Service], leads_to: fn(&Service, &str) -> bool) -> Reach {

@@ -88,6 +88,24 @@ fn hosts_with(specs: &[Spec]) -> Vec<Host> {
 }
 
 proptest! {
+    #[test]
+    fn teardown_removes_each_service_once_and_before_its_dependencies(specs in prop::collection::vec(spec(), SERVICES)) {
+        let mut hosts = hosts_with(&specs);
+        for host in &mut hosts {
+            host.teardown.services = [&host.description.services[..], &["orphan".into()]].concat();
+            host.teardown.dependencies.clone_from(&host.survey.services);
+        }
+        let mut running: Vec<_> = hosts.iter().flat_map(|host| &host.teardown.services).collect();
+        for group in schedule::teardown(&hosts) {
+            for name in &group {
+                prop_assert!(running.contains(&name));
+                prop_assert!(running.iter().filter_map(|other| hosts[0].service(other)).all(|other| !other.depends_on.contains(name)));
+            }
+            running.retain(|name| !group.contains(name));
+        }
+        prop_assert!(running.is_empty());
+    }
+
     /// The model carries out the steps, and knows what is open, unchecked and running.
     #[test]
     fn schedule_keeps_its_promises(specs in prop::collection::vec(spec(), SERVICES)) {

@@ -1,6 +1,6 @@
 //! The cases in which plain Compose and `sidecar up` would act on different projects, such as production and staging.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use problem::Problem;
 
@@ -9,7 +9,7 @@ use super::{
     references::{NAME_VARIABLE, NameSource, References},
     settings::{Settings, project_name},
 };
-use crate::files::manifest::Manifest;
+use crate::{files::manifest::Manifest, plan::Host};
 
 /// Returns an error if the user's shell selects another project than the checkout does.
 pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
@@ -24,6 +24,56 @@ pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
                 checkout.settings.title
             ))
     })
+}
+
+/// Returns an error if `sidecar down` has found an unrelated project with the same name, as happens with directories called `app`.
+pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Problem> {
+    let Checkout {
+        settings,
+        references,
+        ..
+    } = checkout;
+    let deployed: BTreeSet<_> = hosts
+        .iter()
+        .flat_map(|host| {
+            let declared = host
+                .teardown
+                .dependencies
+                .iter()
+                .map(|service| &service.name);
+            declared.chain(&host.teardown.services).map(String::as_str)
+        })
+        .collect();
+    let is_known = |name: &&str| {
+        settings.places(name) || references.services.iter().any(|known| known == name)
+    };
+    let (project, file) = (&references.name, &settings.title);
+    let is_managed = hosts.iter().any(|host| host.teardown.is_managed);
+    let has_resources = hosts
+        .iter()
+        .any(|host| !host.teardown.services.is_empty() || !host.teardown.volumes.is_empty());
+    let (cause, confirmation) = if !deployed.is_empty() && !deployed.iter().any(is_known) {
+        (
+            format!("its services are {}", Vec::from_iter(deployed).join(", ")),
+            "list one of them".to_owned(),
+        )
+    } else if references.name_source == NameSource::Directory && has_resources && !is_managed {
+        (
+            "sidecar did not deploy it, and only the directory's name matches".to_owned(),
+            format!("set `name: {project}`"),
+        )
+    } else {
+        return None;
+    };
+    let problem = Problem::failed(
+        "file",
+        format!("the project {project} on the hosts may not belong to this checkout"),
+    );
+    Some(
+        problem
+            .because(cause)
+            .fix(format!("if it does, {confirmation} in {file}")),
+    )
 }
 
 /// Returns a warning if `docker compose` without `-p` acts on another project in a host's project directory. Our override file names

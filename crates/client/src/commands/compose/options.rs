@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// A project, and this host's part of it.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(in crate::commands) struct ProjectOptions {
     /// Services to run on this host; default: those of the last call.
     #[arg(value_name = "SERVICE")]
@@ -50,6 +50,14 @@ pub(in crate::commands) struct ProjectOptions {
 }
 
 impl ProjectOptions {
+    /// The options of a call that has only `--project-name`.
+    pub(in crate::commands) fn named(project: &str) -> Self {
+        Self {
+            project_name: Some(project.to_owned()),
+            ..Self::default()
+        }
+    }
+
     /// Whether the call repeats the last choice.
     pub(in crate::commands) fn is_repetition(&self) -> bool {
         self.services.is_empty() && !self.none && self.order.is_none()

@@ -22,7 +22,7 @@ use problem::Problem;
 use crate::{
     api_client::{address::Connection, agent::Agent, retry::Retry},
     commands::commit,
-    terminal::Failure,
+    terminal::{Exit, Failure},
 };
 
 /// Below the user's home: the place of the projects that do not run anywhere else on the host.
@@ -87,7 +87,15 @@ pub(super) async fn describe(
     )?
     .display()
     .to_string();
-    add_cluster(&mut host).await?;
+    match add_cluster(&mut host).await {
+        Err(failure) if opening.is_agent_optional && failure.exit == Exit::Unreachable => {
+            host.name = rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .into_owned();
+        }
+        outcome => outcome?,
+    }
     Ok(host)
 }
 

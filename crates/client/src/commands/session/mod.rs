@@ -1,4 +1,4 @@
-//! `sidecar session`: the hidden command that `up`, `ps`, `logs` and `exec` run on a host. It answers `fleet::messages`.
+//! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host. It answers `fleet::messages`.
 //!
 //! It works on one request at a time, and blocks meanwhile. Containers are changed by `deploy`, in a process of its own (`parts`).
 //! When the connection ends, that one undoes its step, and a service that was stopped for a move starts again (`departure`).
@@ -7,6 +7,7 @@ mod arrival;
 mod data;
 mod departure;
 mod description;
+mod down;
 mod parts;
 mod privileges;
 mod programs;
@@ -30,7 +31,7 @@ use fleet::{
 };
 use problem::Problem;
 
-use self::{departure::Departures, parts::Parts};
+use self::{departure::Departures, down::Down, parts::Parts};
 use super::deploy::lock;
 use crate::terminal::{Exit, Failure};
 
@@ -49,6 +50,7 @@ struct Session {
     parts: Option<Parts>,
     departures: Departures,
     probe: Option<Probe>,
+    down: Option<Down>,
     lock: Option<UnixDatagram>,
 }
 
@@ -76,6 +78,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
         parts: None,
         departures: Departures::default(),
         probe: None,
+        down: None,
         lock: None,
     };
     // The rest of a stream that has failed is no request, and ends the session.
@@ -104,6 +107,10 @@ impl Session {
             .parts
             .as_mut()
             .ok_or_else(|| Problem::failed("up", "the host has not got the files"));
+        let down = self
+            .down
+            .as_ref()
+            .ok_or_else(|| Problem::failed("down", "the teardown is not planned"));
         Ok(match request {
             Request::Describe => {
                 self.description = description::describe(&self.opening, &self.docker).await?;
@@ -160,6 +167,15 @@ impl Session {
                 .revert(docker, hostname, &services)
                 .await
                 .map(done)?,
+            Request::PlanTeardown { removes_volumes } => {
+                let down =
+                    Down::plan(docker, &self.opening, &self.description, removes_volumes).await?;
+                Frame::of(self.down.insert(down).teardown())
+            }
+            Request::RemoveServices(services) => {
+                down?.remove_services(&services).await.map(done)?
+            }
+            Request::FinishTeardown => down?.finish(docker, &self.opening).await.map(done)?,
             Request::Logs(flags, services) => programs::logs(project, &flags, &services, inbox)
                 .await
                 .map(done)?,

@@ -1,9 +1,10 @@
-//! `sidecar up`, `ps`, `logs` and `exec`: the commands for all hosts of a `sidecar.yaml`.
+//! `sidecar up`, `down`, `ps`, `logs` and `exec`: the commands for all hosts of a `sidecar.yaml`.
 //!
-//! They have a session on each host (`hosts`). `check` gathers the facts for the crate `fleet`, `release` carries out its steps,
+//! They have a session on each host (`hosts`). `check` gathers the facts for the crate `fleet`, `release` and `moves` carry out its steps,
 //! and `report` has the texts. They handle no signal: a host takes the end of its connection for Ctrl-C.
 
 mod check;
+pub(super) mod down;
 mod hosts;
 pub(super) mod look;
 mod moves;

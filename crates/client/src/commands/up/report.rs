@@ -12,7 +12,7 @@ use fleet::{
 use host::text::counted;
 use problem::{Problem, Severity};
 
-use super::options::Options;
+use super::options::{Options, Target};
 use crate::terminal::{
     Output, finding,
     table::Table,
@@ -53,7 +53,7 @@ pub(super) fn print_problems(problems: &[Problem]) {
     }
 }
 
-/// The output of `--dry-run`. Rows with one number run at the same time.
+/// The output of `--dry-run`.
 pub(super) fn plan(hosts: &[Host], joining: &Joining, steps: &[Step], builds: bool) -> Table {
     let build = |host: &Host| {
         let built = host
@@ -88,9 +88,17 @@ pub(super) fn plan(hosts: &[Host], joining: &Joining, steps: &[Step], builds: bo
             .collect(),
     ];
     groups.extend(steps.iter().map(|step| actions(hosts, step)));
+    numbered(hosts, groups.into_iter())
+}
+
+/// A table of steps, each with the actions that its hosts run at the same time.
+pub(super) fn numbered(
+    hosts: &[Host],
+    groups: impl Iterator<Item = Vec<(usize, String)>>,
+) -> Table {
     let mut table = Table::new(["STEP", "HOST", "ACTION"]);
-    for (number, group) in (1..).zip(groups.iter().filter(|group| !group.is_empty())) {
-        for (host, action) in group {
+    for (number, group) in (1..).zip(groups.filter(|group| !group.is_empty())) {
+        for (host, action) in &group {
             table.row([&*number.to_string(), &hosts[*host].destination, action]);
         }
     }
@@ -207,7 +215,7 @@ pub(super) fn summary(
         format!("{project} ({})", options.services.join(", "))
     };
     let hosts = counted(hosts.len(), "host");
-    let mut text = if has_changes {
+    let text = if has_changes {
         format!(
             "Deployed {subject} on {hosts} in {:.1} s.",
             time.as_secs_f64()
@@ -215,10 +223,15 @@ pub(super) fn summary(
     } else {
         format!("{subject} is up to date on {hosts}.")
     };
-    if !options.target.skip.is_empty() {
+    with_skipped(text, &options.target)
+}
+
+/// Completes the last line of a command.
+pub(super) fn with_skipped(mut text: String, target: &Target) -> String {
+    if !target.skip.is_empty() {
         text += &format!(
             " Repeat the command when {} is back.",
-            options.target.skip.join(" or ")
+            target.skip.join(" or ")
         );
     }
     printable_message(&text)

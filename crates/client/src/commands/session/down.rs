@@ -1,0 +1,174 @@
+//! This host's part of `sidecar down`.
+
+use std::{env, path::Path, time::Duration};
+
+use compose::{deploy::snapshots, engine::store::Store, up::removal::Removal};
+use docker::DockerClient;
+use fleet::{
+    files::tree::OWN_DIRECTORY,
+    messages::{Description, Fault, Opening, Teardown},
+};
+use problem::Problem;
+
+use super::description::{agent, default_directory};
+use crate::{
+    api_client::retry::Retry,
+    commands::compose::{
+        ProjectOptions,
+        preparation::{Source, warn, warn_if_failed},
+    },
+    terminal::Failure,
+};
+
+/// The agent refuses to forget a home until it has noticed that the service is gone.
+const FORGET: Retry = Retry {
+    within: Duration::from_secs(10),
+    interval: Duration::from_millis(200),
+};
+
+pub(super) struct Down {
+    removal: Removal,
+    /// `None` if the deployed files are gone or unreadable.
+    source: Option<Source>,
+    removes_volumes: bool,
+}
+
+impl Down {
+    pub(super) async fn plan(
+        docker: &DockerClient,
+        opening: &Opening,
+        host: &Description,
+        removes_volumes: bool,
+    ) -> Result<Self, Failure> {
+        let mut source = deployed_source(opening, host).await;
+        let project = source
+            .as_mut()
+            .map(|source| std::mem::take(&mut source.project))
+            .unwrap_or_default();
+        let services: Vec<_> = project
+            .services
+            .keys()
+            .map(|name| project.qualified(name))
+            .collect();
+        let mut removal = Removal::plan(docker, &opening.project, project, removes_volumes).await?;
+        let teardown = &mut removal.teardown;
+        if let Err(failure) = &source
+            && !(teardown.services.is_empty() && teardown.volumes.is_empty())
+        {
+            let what = format!(
+                "cannot read the Compose file in {}, so only Docker's labels decide what is removed",
+                host.directory
+            );
+            teardown
+                .warnings
+                .push(Problem::warning("down", what).because(failure));
+        }
+        // The prefix finds services that the file no longer has.
+        let is_own = |name: &String| {
+            services.contains(name)
+                || name
+                    .split_once('/')
+                    .is_some_and(|(project, _)| project == opening.project)
+        };
+        let agent = agent()?;
+        if let Ok(all) = agent.instances().await {
+            let running = all
+                .instances
+                .into_iter()
+                .filter(|instance| is_own(&instance.name) && !instance.is_gone());
+            teardown
+                .members
+                .extend(running.map(|instance| instance.hostname));
+        }
+        if removes_volumes {
+            let homes = agent.homes(false).await?.unwrap_or_default().homes;
+            for home in homes.into_iter().filter(|home| is_own(&home.service)) {
+                // The home on a skipped host stays, like its data.
+                teardown
+                    .homes
+                    .extend((home.host == host.name).then_some(home.service));
+                teardown.members.push(home.host);
+            }
+        }
+        Ok(Self {
+            removal,
+            source: source.ok(),
+            removes_volumes,
+        })
+    }
+
+    pub(super) fn teardown(&self) -> &Teardown {
+        &self.removal.teardown
+    }
+
+    pub(super) async fn remove_services(&self, names: &[String]) -> Result<(), Failure> {
+        warn(self.removal.remove_services(names).await?);
+        Ok(())
+    }
+
+    pub(super) async fn finish(
+        &self,
+        docker: &DockerClient,
+        opening: &Opening,
+    ) -> Result<(), Failure> {
+        self.removal.finish().await?;
+        warn_if_failed(snapshots::release_images(docker).await);
+        if self.removes_volumes {
+            self.reset_placement(docker, opening).await?;
+        }
+        let agent = agent()?;
+        for service in &self.teardown().homes {
+            FORGET
+                .run(
+                    async || agent.forget_home(service).await,
+                    |failure| !failure.is_not_found(),
+                )
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps only what a later `up` needs to find the project's directory and its bind mounts.
+    async fn reset_placement(
+        &self,
+        docker: &DockerClient,
+        opening: &Opening,
+    ) -> Result<(), Failure> {
+        let store = Store::open(docker, &opening.project).await?;
+        let in_file = self
+            .source
+            .as_ref()
+            .and_then(|source| source.target.previous.clone());
+        let Some(choice) = store.choice()?.or(in_file) else {
+            return Ok(());
+        };
+        let volumes = docker
+            .volumes(&[])
+            .await
+            .map_err(|error| Failure::no(format!("cannot list the volumes: {error}")))?;
+        let choice = choice.after_teardown(&volumes);
+        // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
+        if let Some(Source { target, files, .. }) = &self.source {
+            target.replace_with(target.draft(&(choice.head() + "services: {}\n"), files)?)?;
+        }
+        let is_default =
+            |directory: &String| Path::new(directory).starts_with(default_directory(opening));
+        if choice.services.is_empty() && choice.directory.as_ref().is_none_or(is_default) {
+            Ok(store.clear().await?)
+        } else {
+            Ok(store.reset(&choice).await?)
+        }
+    }
+}
+
+/// Reads the project as it was last deployed. The laptop may have another version by now.
+async fn deployed_source(opening: &Opening, host: &Description) -> Result<Source, Failure> {
+    let root = Path::new(&host.directory);
+    let base = if root.join(OWN_DIRECTORY).exists() {
+        ""
+    } else {
+        &opening.base
+    };
+    env::set_current_dir(root.join(base)).map_err(Fault::from)?;
+    Source::find(&ProjectOptions::named(&opening.project)).await
+}
