@@ -12,11 +12,7 @@ fn project_is_deployed_rolled_back_and_moved_with_its_data() {
     let checkout = &laptop.project;
     // A stateful service is rolled back only on request.
     let file = shop() + "    deploy: { update_config: { failure_action: rollback } }\n";
-    let call = |service: &str| {
-        checkout.types(&format!(
-            "sidecar exec web /bin/busybox wget -qO- http://{service}/ </dev/null"
-        ))
-    };
+    let call = |service| page_of(checkout, service);
 
     checkout.write("compose.yaml", &file);
     checkout.write("sidecar.yaml", "hosts: {one: [web], two: [db]}");
@@ -46,6 +42,11 @@ fn project_is_deployed_rolled_back_and_moved_with_its_data() {
     store(&one, "more orders");
     assert_eq!(call("db"), "more orders");
     assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
+
+    checkout.types("sidecar down --volumes --yes");
+    for host in [&one, &two] {
+        assert_eq!(host.types("docker ps -aq; docker volume ls -q"), "");
+    }
 
     // The laptop has no SSH server.
     checkout.write("sidecar.yaml", "hosts: {laptop: [web]}");

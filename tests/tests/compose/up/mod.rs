@@ -1,9 +1,12 @@
-//! `sidecar up`, `ps`, `logs` and `exec`, through real OpenSSH servers.
+//! `sidecar up`, `down`, `ps`, `logs` and `exec`, through real OpenSSH servers.
 
 mod database;
+mod down;
 mod lifecycle;
+mod moves;
 mod order;
 mod shop;
+mod versions;
 mod way_back;
 
 use blackbox::Laptop;
@@ -28,4 +31,11 @@ fn with_logins<'lab, const HOSTS: usize>(
         std::array::from_fn(|host| ProjectDirectory::new(lab, host, &engines[host], "shop"));
     hosts.iter().for_each(|host| laptop.gets_login(host));
     (laptop, hosts)
+}
+
+/// Requests the page of a service from the container of `web`.
+fn page_of(checkout: &ProjectDirectory<'_>, service: &str) -> String {
+    checkout.types(&format!(
+        "sidecar exec web /bin/busybox wget -qO- http://{service}/ </dev/null"
+    ))
 }

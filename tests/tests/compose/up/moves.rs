@@ -1,0 +1,153 @@
+//! Moves of data that fail, meet another copy, or need no copy.
+
+use super::*;
+use crate::compose::homes::{shop, store};
+
+const ON_ONE: &str = "hosts: {one: [web, db], two: []}";
+const ON_TWO: &str = "hosts: {one: [web], two: [db]}";
+const MOVE: &str = "sidecar up --move-data --watch 0s";
+
+/// The database ignores its stop signal. It writes a file at each start, and then runs a script.
+fn shop_with(script: &str) -> String {
+    format!(
+        "volumes: {{ rows: {{}} }}
+services:
+  web: {{ image: {IMAGE}, stop_signal: SIGKILL, depends_on: [db] }}
+  db:
+    image: {IMAGE}
+    command: [/bin/busybox, sh, -ec, 'echo >/data/pid; {script}; /bin/busybox httpd -f -h /data']
+    stop_grace_period: 1s
+    expose: ['80']
+    volumes: ['rows:/data']
+"
+    )
+}
+
+#[test]
+fn failed_move_rolls_back_and_no_copy_is_ever_lost() {
+    let lab = Lab::new(&["one", "two", "laptop"]);
+    // The pages give the hosts different images under one tag.
+    let engines =
+        [(0, "17"), (1, "18")].map(|(host, page)| Engine::start(&lab, lab.host(host), page));
+    let _agents = lone_agents(&lab, &engines);
+    let (laptop, [one, two]) = with_logins(&lab, &engines);
+    let checkout = &laptop.project;
+    checkout.write("compose.yaml", &shop_with("true"));
+    checkout.write("sidecar.yaml", ON_ONE);
+    checkout.types("sidecar up --watch 0s");
+    store(&one, "orders");
+
+    checkout.write("compose.yaml", &shop_with("false"));
+    checkout.write("sidecar.yaml", ON_TWO);
+    assert_says(
+        &checkout.attempts(MOVE).unwrap_err(),
+        &[
+            "on two differs from the one that db runs on one",
+            "stop_grace_period",
+            "kB) to two",
+            "db runs on one again",
+        ],
+    );
+    assert_eq!(page_of(checkout, "db"), "orders");
+    checkout.write("compose.yaml", &shop_with("true"));
+    checkout.write("sidecar.yaml", ON_ONE);
+    assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
+
+    // A second attempt may replace the failed copy, but only until somebody uses it.
+    checkout.write("sidecar.yaml", ON_TWO);
+    checkout.types("sidecar up --move-data --dry-run");
+    two.types(&format!(
+        "docker run --rm -v shop_rows:/data {IMAGE} /bin/busybox cp /data/index.html /data/precious"
+    ));
+    let refusal = checkout.attempts(MOVE).unwrap_err();
+    assert_says(
+        &refusal,
+        &["one, in use: ", "last written", "keeps both copies"],
+    );
+    let backup = refusal
+        .lines()
+        .find_map(|line| line.split_once(": ssh "))
+        .unwrap()
+        .1;
+    checkout.types(&format!("ssh {backup}"));
+    assert_eq!(two.types("cat ../shop_rows.backup-*/precious"), "orders");
+
+    // A client has reached this one, although its healthcheck fails.
+    let check =
+        "    healthcheck: { test: [CMD, /bin/busybox, 'false'], interval: 1s, start_period: 5m }\n";
+    let crash = "/bin/busybox httpd -h /data; until [ -e /crash ]; do /bin/busybox usleep 100000; done; false";
+    checkout.write("compose.yaml", &(shop_with(crash) + check));
+    let failure = thread::scope(|scope| {
+        let moving = scope.spawn(|| checkout.attempts(MOVE));
+        wait("the new database runs", || {
+            two.attempts("docker exec shop-db-1 /bin/busybox true")
+        });
+        store(&two, "more orders");
+        wait("a client reaches it", || {
+            equals(one.attempts("docker exec shop-web-1 /bin/busybox timeout 3 /bin/busybox wget -qO- http://db/")?, "more orders")
+        });
+        two.types("docker exec -d shop-db-1 /bin/busybox touch /crash");
+        moving.join().unwrap().unwrap_err()
+    });
+    assert_says(&failure, &["clients may have written to the new copy"]);
+
+    checkout.write("compose.yaml", &shop_with("true"));
+    checkout.write("sidecar.yaml", ON_ONE);
+    assert_says(
+        &checkout.attempts("sidecar up").unwrap_err(),
+        &[
+            "shop_rows on one: ",
+            "shop_rows on two: ",
+            "return to the earlier data on one, add --force",
+        ],
+    );
+    checkout.types("sidecar up --force --watch 0s");
+    assert_eq!(page_of(checkout, "db"), "orders");
+}
+
+#[test]
+fn new_server_gets_nested_and_shared_mounts_but_never_starts_empty() {
+    let lab = Lab::new(&["one", "two", "three", "laptop"]);
+    let engines = [0, 1, 2].map(|host| Engine::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &engines);
+    let (laptop, [_, two, three]) = with_logins(&lab, &engines);
+    let checkout = &laptop.project;
+    // All hosts of a lab see its directory.
+    let mounts = format!(
+        "'./data/wal:/wal', './data:/data', '{}/nas:/nas'",
+        lab.dir().display()
+    );
+    checkout.write("compose.yaml", &shop().replace("'rows:/data'", &mounts));
+    checkout.write("sidecar.yaml", ON_TWO);
+    checkout.types("sidecar up --watch 0s");
+    store(&two, "orders");
+    two.types("docker exec shop-db-1 /bin/busybox touch /wal/segment /nas/photo");
+
+    checkout.write("sidecar.yaml", "hosts: {one: [web], three: [db]}");
+    let forced = || checkout.attempts(&format!("{MOVE} --force")).unwrap_err();
+    assert_says(
+        &forced(),
+        &["db has its data on two", "nothing was changed"],
+    );
+    // Without a home, only the check after the join finds the data.
+    two.types("docker stop shop-db-1");
+    wait("the home is forgotten", || {
+        two.attempts("sidecar home shop/db --forget")
+    });
+    assert_says(
+        &forced(),
+        &["db has its data on two", "no container was changed"],
+    );
+    assert_eq!(engines[2].containers(true), [""; 0]);
+
+    checkout.write("sidecar.yaml", "hosts: {one: [web], two: [], three: [db]}");
+    assert_says(
+        &checkout.types(MOVE),
+        &["nas is shared storage of two and three"],
+    );
+    assert_eq!(page_of(checkout, "db"), "orders");
+    assert_eq!(
+        three.types("docker exec shop-db-1 /bin/busybox find /wal /nas -type f"),
+        "/wal/segment\n/nas/photo"
+    );
+}

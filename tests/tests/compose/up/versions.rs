@@ -1,0 +1,74 @@
+//! Laptops and hosts upgrade at different times.
+
+use std::{fs, os::unix::fs::symlink};
+
+use blackbox::Release;
+
+use super::*;
+use crate::compose::homes::{shop, store};
+
+fn install(machine: &ProjectDirectory<'_>, program: &Path) {
+    let link = machine.path().with_file_name("sidecar");
+    fs::remove_file(&link).unwrap();
+    symlink(program, link).unwrap();
+}
+
+/// Deploys, inspects and moves a project. The agents are those of the hosts' version.
+fn deploy_and_move(
+    on_laptop: &Path,
+    on_hosts: &Path,
+    then: fn(&ProjectDirectory<'_>, &[ProjectDirectory<'_>]),
+) {
+    let lab = Lab::new(&["one", "two", "laptop"]);
+    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
+    let agents = [0, 1].map(|host| {
+        engines[host]
+            .agent(&lab, host)
+            .without("SIDECAR_SEEDS")
+            .program(on_hosts)
+            .start()
+    });
+    agents.iter().for_each(wait_ready);
+    let (laptop, hosts) = with_logins(&lab, &engines);
+    let checkout = &laptop.project;
+    install(checkout, on_laptop);
+    hosts.iter().for_each(|host| install(host, on_hosts));
+
+    checkout.write("compose.yaml", &shop());
+    checkout.write("sidecar.yaml", "hosts: {one: [web], two: [db]}");
+    checkout.types("sidecar up --watch 0s; sidecar logs");
+    assert_eq!(checkout.types("sidecar ps | grep -c ' Up '"), "2");
+    store(&hosts[1], "orders");
+    checkout.write("sidecar.yaml", "hosts: {one: [web, db], two: []}");
+    checkout.types("sidecar up --move-data --watch 0s");
+    assert_eq!(page_of(checkout, "db"), "orders");
+    then(checkout, &hosts);
+}
+
+#[test]
+fn laptop_with_0_6_0_deploys_to_hosts_with_this_version() {
+    deploy_and_move(
+        &Release::up_to("0.6.0").program(),
+        &sidecar(),
+        |checkout, _| {
+            assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
+        },
+    );
+}
+
+#[test]
+fn hosts_with_0_6_0_take_deploys_and_refuse_down_by_name() {
+    deploy_and_move(
+        &sidecar(),
+        &Release::up_to("0.6.0").program(),
+        |checkout, hosts| {
+            assert_says(
+                &checkout.attempts("sidecar down").unwrap_err(),
+                &["one, two", "`sidecar down` needs sidecar 0.7.0"],
+            );
+            hosts.iter().for_each(|host| install(host, &sidecar()));
+            assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
+            hosts[0].types("grep ^name: ../sidecar-projects/shop/compose.override.yaml");
+        },
+    );
+}
