@@ -8,8 +8,7 @@ const WEB_02: usize = 1;
 /// Ends a block that hangs. The first release replaces all containers in turn, which takes minutes on a busy machine.
 const BLOCK_SECONDS_MAX: u32 = 600;
 
-/// The blocks that copy the shop and remove the package are no `console` blocks: the test makes the copies, and `package::` tests
-/// the removal.
+/// The block that copies the shop is not a `console` block: the test makes the copies.
 #[test]
 fn commands_print_what_the_tutorial_shows() {
     require("curl");

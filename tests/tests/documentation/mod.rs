@@ -67,11 +67,6 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "the test copies the shop",
     ),
     (
-        "docs/start/tutorial.md",
-        "ssh web-01 apt-get purge -y sidecar",
-        "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
-    ),
-    (
         "docs/start/install.md",
         "sudo apt-get install ./sidecar_0.7.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
