@@ -4,7 +4,7 @@ use super::*;
 use crate::fixtures::dock::program_beside_engine;
 
 /// After its stop signal, `worker` is busy until the engine has closed its socket. Then it calls the remote `db`, and the local
-/// `api`, which serves until that is done.
+/// `api`, which serves until that is done. It stays busy while the file `busy` exists.
 fn services() -> String {
     format!(
         "services:
@@ -14,7 +14,7 @@ fn services() -> String {
       - /bin/busybox
       - sh
       - -c
-      - trap '/bin/busybox sleep 7; /bin/busybox wget -qO /out/result http://db/ http://api/; >/out/done; exit' TERM; /bin/busybox sleep 999 & wait
+      - trap 'while [ -e /out/busy ]; do /bin/busybox sleep 0.2; done; /bin/busybox sleep 7; /bin/busybox wget -qO /out/result http://db/ http://api/; >/out/done; exit' TERM; /bin/busybox sleep 999 & wait
     volumes: ['.:/out']
     labels: {{ SidecarData: 'false' }}
     stop_grace_period: 10m
@@ -31,7 +31,7 @@ fn services() -> String {
 }
 
 #[test]
-fn stand_in_outlasts_only_the_callers_that_stop_with_it() {
+fn stand_in_outlasts_its_callers_only_when_the_engine_shuts_down() {
     let lab = Lab::new(&["front", "back"]);
     let engines = [
         Engine::start_newest(&lab, lab.host(0), "front"),
@@ -57,6 +57,19 @@ fn stand_in_outlasts_only_the_callers_that_stop_with_it() {
         ));
         project
     });
+
+    // A stand-in that restarted after the slow worker could lose the address that faster callers have resolved by then.
+    let started_at = || engines[0].inspect("shop-db-stand-in-1")["State"]["StartedAt"].clone();
+    let first_start = started_at();
+    front.write("busy", "");
+    thread::scope(|scope| {
+        scope.spawn(|| front.types("docker compose restart worker db-stand-in"));
+        wait("the stand-in restarts before the worker", || {
+            equals(started_at() != first_start, true)
+        });
+        front.types("rm busy");
+    });
+    front.types("docker wait shop-api-1 && rm done result && docker start shop-api-1");
     wait("the worker reaches db", || {
         front.attempts("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/ http://api/")
     });

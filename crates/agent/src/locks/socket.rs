@@ -75,11 +75,11 @@ async fn answer(
     let question = timeout(REQUEST_TIMEOUT, Question::receive(&mut container)).await;
     let reply = match question.ok()?.ok()? {
         Question::Lock(request) => take_lock(request, requests_tx).await?,
-        Question::End { service, waited } => {
-            if callers.need(&service, waited).await {
+        Question::End { service, .. } => {
+            if callers.need(&service).await {
                 Reply::Held(format!("a caller of {service} may be stopping"))
             } else {
-                Reply::Granted(format!("no caller of {service} is stopping"))
+                Reply::Granted(format!("the stand-in for {service} may exit"))
             }
         }
     };

@@ -1,17 +1,17 @@
-//! The containers that a stand-in has to outlast, since they stop together with it and may still call its service.
+//! The containers that a stand-in has to outlast, because they may still call its service while the engine shuts down.
 //!
 //! An engine that shuts down signals all containers at once. By then it takes no new request, but still writes to its open event
 //! streams. The watcher gives its stream up when a request fails, so this module has its own, on hosts with a stand-in.
+//!
+//! A stand-in never waits while the engine is up, because a stop cannot be told from a restart. In `docker compose restart`, it
+//! would restart last, and could lose the address that its restarted callers have already resolved.
 
 use std::{convert::Infallible, time::Duration};
 
 use catalog::LocalHost;
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction, is_stop_signal};
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction};
 use net::resolver::Resolver;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, time::sleep};
 
 use super::project::STAND_IN;
 
@@ -19,9 +19,6 @@ use super::project::STAND_IN;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// With socket activation, a request to an engine that shuts down waits for the next one.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// Times by which one `docker stop` may signal a caller before a stand-in, and after it.
-const LEAD_MAX: Duration = Duration::from_secs(5);
-const LAG_MAX: Duration = Duration::from_millis(200);
 
 /// The running containers of this host. Clones share them.
 #[derive(Debug, Clone)]
@@ -38,17 +35,6 @@ struct Running {
     networks: Vec<String>,
     /// The service, if it is a stand-in.
     stands_in_for: Option<String>,
-    /// Time of its last stop signal.
-    signalled: Option<Instant>,
-}
-
-/// State of the containers in the networks of a stand-in.
-#[derive(Debug, PartialEq, Eq)]
-enum Callers {
-    Gone,
-    Stopping,
-    /// They run on, unless the engine shuts down: it may use any signal, and be slow to send it.
-    Running,
 }
 
 impl StandInCallers {
@@ -61,14 +47,10 @@ impl StandInCallers {
         }
     }
 
-    /// Whether a stand-in of a service has to stay, this long after its stop signal.
-    pub async fn need(&self, service: &str, waited: Duration) -> bool {
-        let callers = callers(&self.running_tx.borrow(), service, waited, Instant::now());
-        match callers {
-            Callers::Gone => false,
-            Callers::Stopping => true,
-            Callers::Running => waited < LAG_MAX || self.client().ping(PING_TIMEOUT).await.is_err(),
-        }
+    /// Whether a stand-in of a service has to keep serving after its stop signal.
+    pub async fn need(&self, service: &str) -> bool {
+        let has_callers = has_callers(&self.running_tx.borrow(), service);
+        has_callers && self.client().ping(PING_TIMEOUT).await.is_err()
     }
 
     /// Follows the engine, from the first stand-in of this host on.
@@ -101,13 +83,6 @@ impl StandInCallers {
                     self.running_tx
                         .send_modify(|all| all.retain(|one| one.id != id));
                 }
-                EventAction::Signalled { id, signal } if signal.is_some_and(is_stop_signal) => {
-                    self.running_tx.send_modify(|all| {
-                        if let Some(one) = all.iter_mut().find(|one| one.id == id) {
-                            one.signalled = Some(Instant::now());
-                        }
-                    });
-                }
                 _ => {}
             }
         }
@@ -125,7 +100,6 @@ impl StandInCallers {
                     id: container.id.clone(),
                     networks: networks.collect(),
                     stands_in_for: container.label(STAND_IN).map(str::to_owned),
-                    signalled: None,
                 });
             }
         });
@@ -136,25 +110,14 @@ impl StandInCallers {
     }
 }
 
-fn callers(all: &[Running], service: &str, waited: Duration, now: Instant) -> Callers {
+fn has_callers(all: &[Running], service: &str) -> bool {
     let stand_ins = all
         .iter()
         .filter(|one| one.stands_in_for.as_deref() == Some(service));
     let networks: Vec<_> = stand_ins.flat_map(|one| &one.networks).collect();
-    let mut state = Callers::Gone;
-    for one in all.iter().filter(|one| one.stands_in_for.is_none()) {
-        if one.networks.iter().any(|name| networks.contains(&name)) {
-            // A container may have survived an earlier signal.
-            if one
-                .signalled
-                .is_some_and(|at| now - at <= waited + LEAD_MAX)
-            {
-                return Callers::Stopping;
-            }
-            state = Callers::Running;
-        }
-    }
-    state
+    all.iter()
+        .filter(|one| one.stands_in_for.is_none())
+        .any(|one| one.networks.iter().any(|name| networks.contains(&name)))
 }
 
 #[cfg(test)]
@@ -162,28 +125,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stand_in_waits_for_the_programs_in_its_networks_that_were_signalled_with_it() {
-        let (start, minute) = (Instant::now(), Duration::from_secs(60));
-        let running = |network: &str, service: Option<&str>, signalled| Running {
+    fn callers_share_a_network_with_the_stand_in_and_are_not_stand_ins() {
+        let running = |network: &str, service: Option<&str>| Running {
             id: String::new(),
             networks: vec![network.to_owned()],
             stands_in_for: service.map(str::to_owned),
-            signalled,
         };
-        let together = Some(start + minute);
         for (other, expected) in [
-            (running("back", None, together), Callers::Stopping),
-            (running("back", None, Some(start)), Callers::Running),
-            (running("back", None, None), Callers::Running),
-            (running("front", None, together), Callers::Gone),
-            (running("back", Some("shop/api"), together), Callers::Gone),
+            (running("back", None), true),
+            (running("front", None), false),
+            (running("back", Some("shop/api")), false),
         ] {
-            let all = [running("back", Some("shop/db"), together), other];
-            assert_eq!(
-                callers(&all, "shop/db", minute, start + 2 * minute),
-                expected,
-                "{all:?}"
-            );
+            let all = [running("back", Some("shop/db")), other];
+            assert_eq!(has_callers(&all, "shop/db"), expected, "{all:?}");
         }
     }
 }

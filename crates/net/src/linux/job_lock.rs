@@ -35,6 +35,7 @@ pub enum Question {
     /// Whether a stand-in may end, this long after its stop signal. An agent of 0.5.0 hangs up.
     End {
         service: String,
+        /// Only an agent of 0.6.0 uses this.
         waited: Duration,
     },
 }
