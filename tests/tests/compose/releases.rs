@@ -389,3 +389,22 @@ fn dry_run_needs_no_image_of_the_release() {
         assert_says(&plan, &["pull app", "replace app: start it beside"]);
     });
 }
+
+#[test]
+fn blue_and_green_are_never_down_together() {
+    on_one_host(|shop| {
+        let green = server("green", "ports: ['8082:80']").replace("services:", "");
+        shop.write(
+            "compose.yaml",
+            &(server("blue", "ports: ['8081:80']") + &green),
+        );
+        shop.types("V=first sidecar deploy blue green --watch 0s");
+        let output = shop.types("V=second sidecar deploy --watch 0s");
+        let (before_green_stops, _) = output.split_once("green stops first").unwrap();
+        assert_says(before_green_stops, &["blue: wait until all hosts route"]);
+        assert_says(
+            &shop.types("busybox wget -qO- http://127.0.0.1:8082/"),
+            &["second"],
+        );
+    });
+}

@@ -3,6 +3,9 @@
 //! A service follows its `depends_on`. Jobs come as early as that allows, so that a failed one has replaced little. Among the
 //! others, callees come first, as far as the settings of their callers name them. Replacements of equal rank share a step, unless
 //! one service calls the other or the memory is short.
+//!
+//! Servers of the same application may be *backups* of each other behind a load balancer, as `blue` and `green` are. They are never
+//! stopped together, and one that is down comes back before another stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +32,7 @@ pub(super) fn arrange<'a>(
     open.retain(|_, steps| !steps.is_empty());
     let urgent = urgent(release, &open);
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
-    while let [name, ref equals @ ..] = next(release, &open, &urgent)[..] {
+    while let [name, ref equals @ ..] = next(release, changes, &open, &urgent)[..] {
         for step in open.remove(name).unwrap_or_default() {
             match step {
                 Step::Check(services) => unchecked.extend(services),
@@ -53,8 +56,21 @@ pub(super) fn arrange<'a>(
                                 .iter()
                                 .any(|one| calls(release, one.services[0], other))
                     };
-                    let callees: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
-                    steps.extend((!callees.is_empty()).then_some(Step::Check(callees)));
+                    let mut awaited: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
+                    for backup in together
+                        .iter()
+                        .flat_map(|one| backups(release, changes, one))
+                    {
+                        // Under `sidecar up`, an earlier stage may have started it.
+                        let is_up = is_started(&steps, backup)
+                            || release.containers(backup).any(LocalContainer::is_up);
+                        let is_starting = is_up && is_recovering(release, changes, backup);
+                        if is_starting && !open.contains_key(backup) && !awaited.contains(&backup) {
+                            unchecked.retain(|other| *other != backup);
+                            awaited.push(backup);
+                        }
+                    }
+                    steps.extend((!awaited.is_empty()).then_some(Step::Check(awaited)));
                     steps.push(Step::Replace(together));
                 }
                 Step::Job(_) | Step::Retire(_) | Step::Remove { .. } => steps.push(step),
@@ -78,6 +94,10 @@ fn may_join(
     };
     let mut services = others.iter().flat_map(|other| &other.services);
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
+    let backups = backups(release, changes, new);
+    let stops_backup = others.iter().any(|other| {
+        other.way != Way::StartFirst && other.services.iter().any(|name| backups.contains(name))
+    });
     // The engine gives out the lowest free address, so another container would take the one that a neighbour knows.
     let must_keep_address = all().any(|one| {
         one.way != Way::StartFirst && changes.first_neighbour(one.services[0]).is_some()
@@ -95,7 +115,41 @@ fn may_join(
         }
     };
     // Each call of Compose would create the network, and older engines accept one name twice.
-    has_room && !is_related && !must_keep_address && !changes.creates_network
+    has_room && !is_related && !stops_backup && !must_keep_address && !changes.creates_network
+}
+
+/// The services that may have to take over during a replacement. `--parallel` above 1 overrides this guess.
+fn backups<'a>(
+    release: &Release<'a>,
+    changes: &Changes,
+    replacement: &Replacement<'_>,
+) -> Vec<&'a str> {
+    let Replacement { services, way } = replacement;
+    if *way == Way::StartFirst || changes.parallel.is_some_and(|number| number.get() > 1) {
+        return Vec::new();
+    }
+    // The ports of a container in the host's network cannot be seen.
+    let is_server = |name: &str| {
+        release.is_local(name)
+            && !release.is_job(name)
+            && (release.service(name).network_mode == "host" || release.has_port(name, changes))
+    };
+    let stopped: Vec<_> = services.iter().filter(|name| is_server(name)).collect();
+    let is_backup = |other: &&str| {
+        !services.contains(other)
+            && stopped
+                .iter()
+                .any(|name| release.project.run_same_application(name, other))
+            && is_server(other)
+    };
+    release.services().filter(is_backup).collect()
+}
+
+/// Whether a service has served before, but is down now or has not passed its last deploy.
+fn is_recovering(release: &Release<'_>, changes: &Changes, name: &str) -> bool {
+    changes.record.ports.contains_key(name)
+        && (changes.record.unfinished.contains_key(name)
+            || !release.containers(name).any(LocalContainer::is_up))
 }
 
 /// One call of Compose starts several services, unless one waits for the health of another: that wait has no time limit there.
@@ -145,17 +199,28 @@ fn urgent<'a>(release: &Release<'a>, open: &Actions<'a>) -> BTreeSet<&'a str> {
 }
 
 /// The services of the highest rank.
-fn next<'a>(release: &Release<'a>, open: &Actions<'a>, urgent: &BTreeSet<&str>) -> Vec<&'a str> {
+fn next<'a>(
+    release: &Release<'a>,
+    changes: &Changes,
+    open: &Actions<'a>,
+    urgent: &BTreeSet<&str>,
+) -> Vec<&'a str> {
     let waits = |name: &str, own: &[&str]| {
         let mut dependencies = dependencies(release, name).into_iter();
         dependencies.any(|other| open.contains_key(other) && !own.contains(&other))
     };
+    let mut recovering: Vec<_> = open.keys().copied().collect();
+    recovering.retain(|name| is_recovering(release, changes, name));
     let rank = |name: &&str| {
         let joiners_wait = open[*name].iter().any(|step| match step {
             Step::Replace(replacements) => {
                 let services = &replacements[0].services;
                 services.iter().any(|joiner| waits(joiner, services))
             }
+            _ => false,
+        });
+        let awaits_backup = recovering.iter().any(|other| match &open[*name][..] {
+            [Step::Replace(own)] => backups(release, changes, &own[0]).contains(other),
             _ => false,
         });
         let is_start = matches!(open[*name][..], [Step::Start(_)]);
@@ -168,6 +233,7 @@ fn next<'a>(release: &Release<'a>, open: &Actions<'a>, urgent: &BTreeSet<&str>) 
             // A stand-in that starts replaces nothing, and lets the names of a job's callees resolve.
             !(urgent.contains(name) || (is_start && !release.is_local(name))),
             has_open_callee,
+            awaits_backup,
             !is_start,
             // The entrance of a project has its callees in a file that cannot be seen here.
             release.service(name).has_fixed_port(),

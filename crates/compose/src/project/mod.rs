@@ -280,6 +280,20 @@ impl Project {
             && built.trim_end_matches(":latest") == image.trim_end_matches(":latest")
     }
 
+    /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ, as those of a canary do.
+    pub(crate) fn run_same_application(&self, one: &str, other: &str) -> bool {
+        let image = |name: &str| match &self.services[name].image {
+            Some(image) => repository(image).to_owned(),
+            None => format!("{}-{name}", self.name),
+        };
+        let dockerfile = |name: &str| {
+            let build = self.services[name].build.as_ref()?;
+            Some((&build.context, &build.dockerfile))
+        };
+        image(one) == image(other)
+            || (dockerfile(one).is_some() && dockerfile(one) == dockerfile(other))
+    }
+
     /// Names the things that two services share, and that cannot cross hosts.
     pub fn shared(&self, name: &str, other_name: &str) -> Vec<String> {
         let (service, other) = (&self.services[name], &self.services[other_name]);
@@ -560,6 +574,14 @@ impl ComposeService {
         let exposed = self.expose.iter().filter_map(|range| port_range(range));
         exposed.flatten().chain(self.published_ports()).collect()
     }
+}
+
+/// An image reference without its tag and digest.
+fn repository(image: &str) -> &str {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    // A colon before a slash belongs to the registry's port.
+    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    tagged.map_or(name, |(repository, _)| repository)
 }
 
 /// Parses `80`, `53/udp` or `8000-8010`.

@@ -46,6 +46,7 @@ impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Copied<T> {
 #[serde(default)]
 pub struct Build {
     pub(crate) context: Option<String>,
+    pub(crate) dockerfile: Option<String>,
     pub(crate) additional_contexts: Map<String, Value>,
 }
 

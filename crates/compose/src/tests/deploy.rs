@@ -1,6 +1,7 @@
 //! The steps of `sidecar deploy`, and the reading of Compose's dry run.
 
 use docker::{ContainerState, Exec};
+use fleet::messages::{Order, Stage};
 
 use super::*;
 use crate::deploy::{
@@ -258,6 +259,71 @@ fn independent_services_share_a_step_as_far_as_memory_or_the_flag_allow() {
     }
 }
 
+/// `blue` and `green` publish a port each, unless their settings say otherwise.
+fn pair(blue: &Value, green: &Value) -> Host {
+    let mut services = json!({ "blue": blue, "green": green });
+    for (name, port) in [("blue", "8081"), ("green", "8082")] {
+        if services[name]["ports"].is_null() {
+            services[name]["ports"] = json!([{ "target": 80, "published": port }]);
+        }
+    }
+    let mut host = Host::new(services, "blue-1 green-1");
+    host.changes.memory.available = u64::MAX;
+    host
+}
+
+#[test]
+fn servers_of_one_application_stop_together_only_on_request() {
+    let (apart, together) = (
+        "recreate blue, recreate green",
+        "recreate blue + recreate green",
+    );
+    let image = |name| json!({ "image": name });
+    let build = |file| json!({ "build": { "context": "/shop", "dockerfile": file } });
+    let worker = json!({ "image": "app", "ports": [] });
+    let on_host = json!({ "image": "app", "ports": [], "network_mode": "host" });
+    for (blue, green, expected) in [
+        (image("app"), image("app"), apart),
+        (image("app:1@sha256:0f"), image("app:2"), apart),
+        (image("hub:5000/app"), image("hub:5000/db"), together),
+        (build("app"), build("app"), apart),
+        (build("app"), build("db"), together),
+        (build("app"), image("shop-blue"), apart),
+        (worker.clone(), worker, together),
+        (on_host.clone(), on_host, apart),
+    ] {
+        let mut host = pair(&blue, &green);
+        assert_eq!(host.steps("blue-1 green-1"), expected, "{blue} {green}");
+        host.changes.parallel = 2_usize.try_into().ok();
+        assert_eq!(host.steps("blue-1 green-1"), together);
+    }
+}
+
+#[test]
+fn server_stops_only_after_its_backup_has_recovered() {
+    let app = json!({ "image": "app" });
+    let mut host = pair(&app, &app);
+    host.changes.record.ports.entry("green".into()).or_default();
+    host.containers[1] = ended("green-1", 1);
+    assert_eq!(
+        host.steps("blue-1"),
+        "start green, check green, recreate blue"
+    );
+    // A killed run has stopped green.
+    host.changes.record.unfinished = [("green".into(), vec!["green-1".into()])].into();
+    assert_eq!(host.steps("blue-1"), "recreate green, recreate blue");
+
+    // `sidecar up` has started green in an earlier stage.
+    host.containers[1] = container("green-1");
+    host.changes.record.unfinished = [("green".into(), Vec::new())].into();
+    host.changes.part = Some(Order {
+        stage: Stage::Release,
+        subjects: vec!["blue".into()],
+        ..Order::default()
+    });
+    assert_eq!(host.steps("blue-1"), "check green, recreate blue");
+}
+
 #[test]
 fn service_with_a_neighbour_stops_first_and_alone() {
     let mut host = Host::new(
@@ -417,7 +483,6 @@ fn mode_http_is_a_label_that_yields_to_the_users_own() {
 
 #[test]
 fn part_has_only_the_steps_of_its_services_and_its_stage() {
-    use fleet::messages::{Order, Stage};
     let steps = |stage, subject: &str| {
         let mut host = Host::new(shop(), "admin-1 api-1 db-1");
         host.changes.part = Some(Order {
