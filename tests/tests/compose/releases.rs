@@ -408,3 +408,27 @@ fn blue_and_green_are_never_down_together() {
         );
     });
 }
+
+#[test]
+fn deploy_from_a_new_directory_may_leave_logs_behind_but_no_data() {
+    on_one_host(|shop| {
+        let file = server("app", "expose: ['80'], volumes: ['./logs:/app/logs']");
+        shop.write("template", &format!("name: shop\n{file}"));
+        let deploy = |version: &str| {
+            format!(
+                "mkdir {version} && cd {version} && cp ../template compose.yaml && V={version} sidecar deploy app --watch 0s"
+            )
+        };
+        shop.types(&deploy("first"));
+        shop.write("first/logs/app.log", "started");
+        assert_says(
+            &shop.types(&deploy("second")),
+            &["app leaves its logs behind in", "first/logs"],
+        );
+        shop.write("second/logs/orders.db", "SQLite format 3\0");
+        assert_says(
+            &ends(shop, &deploy("third"), 1),
+            &["app would leave its data in", "second/logs"],
+        );
+    });
+}

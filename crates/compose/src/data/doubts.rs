@@ -4,7 +4,14 @@ use host::text::some_of;
 use problem::Problem;
 use routes::DATA_PART;
 
-use crate::{plan::Plan, project::storage::Files};
+use super::rule::relinked_mount;
+use crate::{
+    plan::Plan,
+    project::{
+        contents::is_named_for_logs,
+        storage::{Files, Usage},
+    },
+};
 
 /// Maximum number of hosts that a warning names.
 const NAMED_MAX: usize = 8;
@@ -22,12 +29,35 @@ impl Plan<'_> {
                 self.unexplained_files(name)
             } else if self.previous.services.contains(name) {
                 self.second_replica(name)
+                    .or_else(|| self.logs_left_behind(name))
             } else {
-                self.unseen_data(name).or_else(|| self.unproven_copy(name))
+                self.unseen_data(name)
+                    .or_else(|| self.unproven_copy(name))
+                    .or_else(|| self.logs_left_behind(name))
             };
             Some(doubt?.about(name))
         });
         doubts.collect()
+    }
+
+    fn logs_left_behind(&self, name: &str) -> Option<Problem> {
+        let survey = &self.project.survey;
+        let directory_of = |usage: &Usage| {
+            if survey.log_directories.contains(&usage.place) {
+                return survey
+                    .of(Some(&usage.place))
+                    .is_filled()
+                    .then(|| usage.place.to_string());
+            }
+            let source = &relinked_mount(self, self.container(name)?, usage)?.source;
+            is_named_for_logs(source.as_ref()).then(|| format!("the previous target of {source}"))
+        };
+        let directory = self.present_usages(name).iter().find_map(directory_of)?;
+        let problem = Problem::warning(
+            DATA_PART,
+            format!("{name} leaves its logs behind in {directory}"),
+        );
+        Some(problem.fix("to keep them together, mount the same directory in every deploy"))
     }
 
     /// Replicas may share uploads, but not the files of a database. Nothing shows which it is.

@@ -107,6 +107,7 @@ impl Plan<'_> {
             && self.present_usages(name).iter().any(|usage| {
                 let place = Some(&usage.place);
                 self.project.survey.of(place).files == Files::Data
+                    && !self.project.survey.log_directories.contains(&usage.place)
                     && self.project.next_place(name, usage).as_ref() != place
             })
     }

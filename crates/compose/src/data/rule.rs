@@ -14,6 +14,7 @@ use crate::{
     project::{
         Mount,
         container::LocalContainer,
+        contents::is_named_for_logs,
         storage::{Contents, Files, Place, Usage},
     },
 };
@@ -184,6 +185,7 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>
     let copy = survey.of(to.as_ref());
     let is_at_stake = match survey.of(Some(&from.place)).files {
         _ if to.as_ref() == Some(&from.place) || is_for_logs_or_sockets(&from.path) => false,
+        _ if survey.log_directories.contains(&from.place) => false,
         Files::Missing | Files::None => false,
         // Each release may bring its own settings, or do without them.
         Files::Unwritten => to.is_some() && !copy.is_filled(),
@@ -206,13 +208,9 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for usage in &container.usages {
         let files = project.survey.of(Some(&usage.place)).files;
-        // The engine has created the directory of a running container. So a link has changed, and no choice knows the old target.
-        let linked = service
-            .data_mounts()
-            .find(|mount| mount.is_link_to(&usage.place));
-        if let Some(mount) = linked.filter(|_| {
-            files == Files::Missing && container.is_running && plan.previous.usages.is_empty()
-        }) {
+        // The link's old target cannot be scanned, so the name alone tells logs from data.
+        let relinked = relinked_mount(plan, container, usage);
+        if let Some(mount) = relinked.filter(|mount| !is_named_for_logs(mount.source.as_ref())) {
             return Some(Hazard::Redirection {
                 title: mount.title(),
                 path: &usage.path,
@@ -233,6 +231,20 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
         }
     }
     None
+}
+
+/// The mount whose source is behind a symbolic link, such as `current`, that has changed from an unknown target.
+pub(super) fn relinked_mount<'a>(
+    plan: &Plan<'a>,
+    container: &LocalContainer,
+    usage: &Usage,
+) -> Option<&'a Mount> {
+    // The engine has created the directory of a running container, so it is only missing if a link has changed.
+    let is_missing = plan.project.survey.of(Some(&usage.place)).files == Files::Missing;
+    let mut mounts = plan.project.services[&container.service].data_mounts();
+    mounts
+        .find(|mount| mount.is_link_to(&usage.place))
+        .filter(|_| is_missing && container.is_running && plan.previous.usages.is_empty())
 }
 
 /// Returns the title of the place whose data the callers would no longer see.

@@ -17,7 +17,7 @@ use crate::{
     project::{
         Project,
         container::LocalContainer,
-        contents::{self, archive_has_data},
+        contents::{self, archive_has_data, has_only_logs, is_named_for_logs},
         storage::{Contents, Files, Place, Survey, Usage},
     },
 };
@@ -37,6 +37,7 @@ pub async fn find_data(
     let mut survey = Survey {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
+        log_directories: log_directories(project, &usages),
         strangers: strangers(docker, project, chosen, containers).await,
     };
     let mut doubtful = Vec::new();
@@ -93,6 +94,24 @@ pub(crate) fn places(
         }
     }
     places
+}
+
+/// Finds the log directories that services leave behind, as when each version is deployed from a directory of its own.
+fn log_directories(project: &Project, usages: &[Usage]) -> Vec<Place> {
+    let is_left_with_logs = |usage: &&Usage| {
+        let Place::Path(path) = &usage.place else {
+            return false;
+        };
+        !usage.is_former
+            && project.next_place(&usage.service, usage).as_ref() != Some(&usage.place)
+            && (is_named_for_logs(path) || is_named_for_logs(usage.path.as_ref()))
+            && has_only_logs(path)
+    };
+    usages
+        .iter()
+        .filter(is_left_with_logs)
+        .map(|usage| usage.place.clone())
+        .collect()
 }
 
 /// Whether containers have run on a place, and all of them keep it.

@@ -3,7 +3,7 @@
 
 use std::{
     fs::{File, Metadata},
-    io::{self, Read as _},
+    io::{self, Read as _, Seek as _, SeekFrom},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
@@ -19,6 +19,8 @@ use crate::project::storage::{Contents, Files};
 /// Maximum number of entries that are read. A larger volume counts as filled.
 const ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
+/// Extensions of the files that log rotation compresses.
+const ROTATED_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 
 /// Reads a tar archive up to its first file. One that breaks off is an error.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
@@ -77,6 +79,48 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
         contents.files = Files::Data;
     }
     (contents, written)
+}
+
+/// Whether a directory has a name such as `log`, `logs` or `nginx-logs`.
+pub(crate) fn is_named_for_logs(path: &Path) -> bool {
+    let name = path
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    matches!(name.rsplit(['-', '_', '.']).next(), Some("log" | "logs"))
+}
+
+/// Whether all files in a directory are text or rotated logs. Kafka and databases keep binary data in directories named `logs`.
+pub(crate) fn has_only_logs(root: &Path) -> bool {
+    let is_log = |path: &Path| {
+        let extension = path.extension().unwrap_or_default();
+        if ROTATED_EXTENSIONS
+            .iter()
+            .any(|rotated| extension == *rotated)
+        {
+            return true;
+        }
+        if let Ok(file) = File::open(path) {
+            let start = start_of(path);
+            // After logrotate's `copytruncate`, a log may begin with a hole.
+            let has_hole = start.iter().all(|byte| *byte == 0);
+            return !start.contains(&0) || (has_hole && ends_with_newline(file));
+        }
+        // The container's user may be the only one who can read it.
+        path.file_name()
+            .is_some_and(|name| name.to_string_lossy().contains(".log"))
+    };
+    let mut are_logs = true;
+    let scanned = visit_files(root, |path, file| {
+        are_logs = are_logs && (!file.is_file() || is_log(path));
+    });
+    scanned.is_ok() && are_logs
+}
+
+fn ends_with_newline(mut file: File) -> bool {
+    let mut last = [0];
+    file.seek(SeekFrom::End(-1)).is_ok() && file.read_exact(&mut last).is_ok() && last == *b"\n"
 }
 
 fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Result<()> {
@@ -171,6 +215,26 @@ mod tests {
             resolved(&project.path().join("current/new")),
             resolved(&root).join("new")
         );
+    }
+
+    #[test]
+    fn log_directory_has_a_telling_name_and_no_binary_files() {
+        let names = ["/app/log", "/app/Logs/", "/nginx-logs", "/blog", "/logs/db"];
+        assert_eq!(
+            names.map(|name| is_named_for_logs(name.as_ref())),
+            [true, true, true, false, false]
+        );
+
+        let root = tempfile::tempdir().unwrap();
+        for (name, content, expected) in [
+            ("access_log", "GET /", true),
+            ("app.log.1.gz", "\0", true),
+            ("truncated.log", &("\0".repeat(512) + "GET /\n"), true),
+            ("00000000.log", "\0", false),
+        ] {
+            fs::write(root.path().join(name), content).unwrap();
+            assert_eq!(has_only_logs(root.path()), expected, "{name}");
+        }
     }
 
     #[tokio::test]

@@ -57,6 +57,8 @@ pub(crate) struct Survey {
     /// The time of the look.
     pub(crate) at: Option<Timestamp>,
     pub(crate) contents: Vec<(Place, Contents)>,
+    /// The directories that a service stops mounting, and that hold only logs.
+    pub(crate) log_directories: Vec<Place>,
     /// The places of running containers of other projects, each with the container's name.
     pub(crate) strangers: Vec<(String, Usage)>,
 }

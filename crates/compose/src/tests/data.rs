@@ -140,6 +140,33 @@ fn release_keeps_each_place_with_data_at_its_path() {
 }
 
 #[test]
+fn logs_are_left_behind_with_a_warning() {
+    let mut project = shop("/srv/2/logs:/data", &[("/srv/1/logs", Files::Data)]);
+    let (cluster, containers) = (cluster(&[]), [running("/srv/1/logs")]);
+    assert!(is_refused(&project, &cluster, &containers));
+    project.survey.log_directories.push(place("/srv/1/logs"));
+    assert!(!is_refused(&project, &cluster, &containers));
+    let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
+    assert_eq!(
+        plan.doubts()[0].what,
+        "db leaves its logs behind in /srv/1/logs"
+    );
+}
+
+#[test]
+fn changed_link_with_an_unknown_old_target_is_accepted_only_for_logs() {
+    for (directory, is_data) in [("logs", false), ("uploads", true)] {
+        let target = format!("/srv/2/{directory}");
+        let mut project = shop(&format!("/srv/current/{directory}:/data"), &[]);
+        project.services.get_mut("db").unwrap().volumes[0].place = Some(place(&target));
+        let (cluster, containers) = (cluster(&[]), [running(&target)]);
+        assert_eq!(is_refused(&project, &cluster, &containers), is_data);
+        let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
+        assert_eq!(plan.doubts().is_empty(), is_data);
+    }
+}
+
+#[test]
 fn anonymous_scratch_volume_needs_no_home() {
     assert!(!file(&shop(":/tmp", &[]), "db", "").contains("SidecarData"));
     assert!(file(&shop("one:/tmp", &[]), "db", "").contains("SidecarData"));
