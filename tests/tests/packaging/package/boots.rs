@@ -18,7 +18,7 @@ const SHUTDOWN: &str =
 /// The start of both in one transaction, as at a boot, and the way back.
 const BOOT: &str =
     "systemctl daemon-reload; timeout 60 systemctl start boot.target; systemctl is-active docker";
-const STOP: &str = "systemctl stop boot.target docker sidecar sidecar-routing.target";
+const STOP: &str = "systemctl stop boot.target docker sidecar 'sidecar-*'";
 const DROP_IN: &str = "/etc/systemd/system/sidecar.service.d/own.conf";
 
 fn with_engine(lab: &Lab) -> System<'_> {
@@ -49,6 +49,8 @@ fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
     system.run(STOP);
     system.run(BOOT);
     system.run("test -e /run/reached");
+    // As after an upgrade from 0.6.0, which lacked this unit: the restart has to start it.
+    system.run("systemctl stop sidecar-linger; systemctl restart sidecar");
     system.run("systemctl restart sidecar-shutdown; test ! -e /run/sidecar/withdrawn");
     eventually("both instances serve", SETTLED, || {
         has_status(Status::Alive)
@@ -64,6 +66,7 @@ fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
         assert_eq!(serves(host, SERVICE_PORT, "other"), Ok(()));
         assert_eq!(serves(host, SERVICE_PORT + 1, "packaged"), Ok(()));
     }
+    assert_eq!(system.property("ActiveState"), "active");
     system.run("rm /run/grace");
     eventually("the host has left", SETTLED, || {
         has_status(Status::Tombstone)
@@ -71,7 +74,7 @@ fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
 }
 
 #[test]
-fn engine_starts_although_the_agent_fails_hangs_or_is_ordered_after_it() {
+fn engine_starts_although_the_agent_fails_or_hangs() {
     let lab = Lab::new(&["packaged"]);
     let system = with_engine(&lab);
     assert_eq!(system.property("JobRunningTimeoutUSec"), "30s");
@@ -82,16 +85,38 @@ fn engine_starts_although_the_agent_fails_hangs_or_is_ordered_after_it() {
         system.write(DROP_IN, &settings);
         system.run(BOOT);
     }
+}
 
-    system.run(STOP);
+/// A playbook writes its drop-in after the installation, so no script of the package sees it.
+#[test]
+fn agent_that_is_ordered_after_the_engine_boots_and_shuts_down() {
+    let lab = Lab::new(&["packaged"]);
+    let system = with_engine(&lab);
     system.write(
         "/etc/systemd/system/vpn.target",
         "[Unit]\nAfter=docker.service\n",
     );
-    system.write(DROP_IN, "[Unit]\nWants=vpn.target\nAfter=vpn.target\n");
-    let output = system.apt(&format!("install --reinstall {PACKAGE}"));
-    assert!(output.contains("unmask sidecar-routing.target"), "{output}");
-    system.run(STOP);
-    system.run(BOOT);
-    assert_eq!(system.property("ActiveState"), "active");
+    for (mask_command, earlier_unit) in [
+        // As 0.6.0 advised.
+        ("mask", "docker.service"),
+        ("unmask", "docker.service"),
+        ("unmask", "vpn.target"),
+    ] {
+        system.run(STOP);
+        system.run(&format!("systemctl {mask_command} sidecar-routing.target"));
+        let order = format!("[Unit]\nWants={earlier_unit}\nAfter={earlier_unit}\n");
+        system.write(DROP_IN, &order);
+        system.run(BOOT);
+        assert_eq!(system.property("ActiveState"), "active", "{order}");
+    }
+    // To break a cycle, systemd may skip any unit in it.
+    for unit in ["routing.target", "wait-ready", "linger", "shutdown"] {
+        system.run(&format!("systemctl is-active sidecar-{unit}"));
+    }
+
+    system.run("rm /run/stopping; systemctl start --no-block end.target");
+    eventually("the engine stops", SETTLED, || {
+        system.manager.run(&["ls", "/run/stopping"])
+    });
+    assert_eq!(system.property("ActiveState"), "inactive");
 }
