@@ -4,7 +4,6 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use api::schema;
@@ -17,7 +16,7 @@ use control::{
 };
 use keys::key_file::GossipKeys;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
-use problem::{Problem, Reporter};
+use problem::Problem;
 use proxy::{
     builtin,
     plane::{Plane, Planes, Predecessor},
@@ -28,9 +27,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::Agent;
-
-/// Interval of the checks whether the host still has the bind address.
-const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Directory of the socket for stand-ins, below the state directory. Their containers have its path, so it must not change.
 pub(super) const STAND_INS: &str = "stand-ins";
@@ -253,18 +249,7 @@ impl Agent {
             bind_address::for_plane(wanted, plane)
         };
         self.publish_bind(bind);
-        self.spawn(async move {
-            let mut reporter = Reporter::default();
-            loop {
-                let is_removed = !bind_address::is_present(bind);
-                let removed = is_removed.then(|| {
-                    bind_address::missing(bind)
-                        .because("it was removed, so services are unreachable")
-                });
-                reporter.set(problem.clone().or(removed));
-                tokio::time::sleep(BIND_CHECK_INTERVAL).await;
-            }
-        });
+        self.spawn(bind_address::maintain(bind, problem));
         bind
     }
 

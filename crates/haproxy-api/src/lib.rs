@@ -28,7 +28,6 @@ use net::{
     http_server,
     resolver::Resolver,
 };
-use problem::Reporter;
 use proxy::plane::Planes;
 use routes::{RouteDeriver, View};
 use tokio::{
@@ -111,7 +110,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     );
 
     let (bind, problem) = bind_address::for_plane(settings.bind_ip, "HAProxy");
-    Reporter::default().set(problem);
+    host::task::spawn_in(&mut sources, bind_address::maintain(bind, problem));
     let reserved = vec![settings.http_bind.port()];
     host::task::spawn_tracked(
         &tasks,

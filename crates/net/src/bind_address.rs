@@ -8,10 +8,18 @@
 //! The address is never removed: an agent that stops cannot know which other programs use it (another
 //! agent, HAProxy or Envoy on this host, established connections).
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
+    time::Duration,
+};
 
-use problem::Problem;
-use tracing::info;
+use problem::{Problem, Reporter};
+use tracing::{info, warn};
+
+use crate::interfaces::interfaces;
+
+/// Interval between checks that the host still has the bind address.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Adds the bind address of services to this host if possible. Returns the address that `plane` serves, and the reason
 /// if that is another one.
@@ -28,6 +36,43 @@ pub fn for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
     };
     info!("services are reachable through {plane} at {place}");
     (wanted, None)
+}
+
+/// Adds `bind` to the loopback interface again whenever it disappears, as in a network restart, or reports that it is missing.
+/// Also reports `startup_problem`, from [`for_plane`]. Never returns.
+///
+/// Any address on loopback is restored, because an earlier agent may have added it. One that was ever seen on another
+/// interface is not: it may have moved to another host.
+pub async fn maintain(bind: IpAddr, startup_problem: Option<Problem>) {
+    let mut may_restore = is_on_loopback(bind);
+    let mut reporter = Reporter::default();
+    loop {
+        may_restore = may_restore && (is_on_loopback(bind) || !is_present(bind));
+        reporter.set(startup_problem.clone().or_else(|| check(bind, may_restore)));
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// One round of [`maintain`]. Returns a problem if the address is still missing afterwards.
+fn check(bind: IpAddr, may_restore: bool) -> Option<Problem> {
+    const REMOVED: &str = "it was removed, so services are unreachable";
+    if is_present(bind) {
+        return None;
+    }
+    if !may_restore {
+        return Some(missing(bind).because(REMOVED));
+    }
+    if let Err(reason) = add(bind) {
+        return Some(missing(bind).because(format!("{REMOVED}; adding it again failed: {reason}")));
+    }
+    warn!("the bind address {bind} was removed from lo; added it again");
+    None
+}
+
+/// Whether the loopback interface has this address.
+pub fn is_on_loopback(address: IpAddr) -> bool {
+    let mut all = interfaces().into_iter();
+    all.any(|interface| interface.is_loopback && interface.addresses.contains(&address))
 }
 
 /// Records that the agent has added an address to `lo`, as a file in the runtime directory of its unit. Both last until
@@ -202,6 +247,15 @@ mod tests {
             let wanted = text.parse().unwrap();
             assert_eq!(ensure(wanted), Ok(false));
         }
+    }
+
+    #[test]
+    fn removed_address_of_another_interface_is_only_reported() {
+        let removed = "192.0.2.1".parse().unwrap();
+        assert!(!is_on_loopback(removed));
+        assert_eq!(check(removed, false).unwrap().what, missing(removed).what);
+        assert!(!is_present(removed));
+        assert_eq!(check(Ipv4Addr::LOCALHOST.into(), false), None);
     }
 
     #[test]

@@ -33,9 +33,28 @@ fn anywhere(port: u16) -> SocketAddr {
 }
 
 #[test]
+fn removed_bind_address_is_added_again_also_by_the_next_agent() {
+    let lab = Lab::new(&["solo"]);
+    let (mut agent, shell) = (with_service(&lab).start(), Shell::new(&lab, 0));
+    let _responder = plane::respond(lab.host(0), PORT, "web");
+    let remove_and_recover = |agent: &blackbox::Agent| {
+        plane::wait_ready(agent);
+        shell.types(&format!("ip address del {PROXY_IP}/32 dev lo"));
+        plane::wait_served(lab.host(0), SERVICE_PORT, "web");
+    };
+    remove_and_recover(&agent);
+    agent.kill();
+    agent.restart();
+    remove_and_recover(&agent);
+}
+
+#[test]
 fn removed_bind_address_has_one_text_everywhere() {
     let lab = Lab::new(&["solo"]);
-    let (agent, shell) = (with_service(&lab).start(), Shell::new(&lab, 0));
+    let shell = Shell::new(&lab, 0);
+    shell.types(&format!("ip address add {PROXY_IP}/32 dev lo"));
+    // With the privilege, the agent would restore the address.
+    let agent = plane::without_capabilities(&lab, with_service(&lab), "-net_admin").start();
     expect_served(&lab);
     shell.types(&format!("ip address del {PROXY_IP}/32 dev lo"));
     let message = format!("no interface has the bind address {PROXY_IP}");

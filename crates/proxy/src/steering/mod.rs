@@ -24,7 +24,7 @@ use aya::{
     programs::SkLookup,
 };
 
-use net::interfaces::interfaces;
+use net::bind_address::is_on_loopback;
 use rustix::thread::{CapabilitySet, capabilities};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
@@ -42,11 +42,7 @@ const WORD_BITS: u16 = 64;
 /// The address has to serve nothing else. At an address that programs of this host use, a service port 22 would take the
 /// connections of its sshd.
 pub fn can_steer(bind: IpAddr) -> bool {
-    let mut loopbacks = interfaces()
-        .into_iter()
-        .filter(|interface| interface.is_loopback);
-    let is_for_services =
-        !bind.is_loopback() && loopbacks.any(|loopback| loopback.addresses.contains(&bind));
+    let is_for_services = !bind.is_loopback() && is_on_loopback(bind);
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let may_load = effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN);
     is_for_services && may_load && effective.contains(CapabilitySet::NET_ADMIN)
