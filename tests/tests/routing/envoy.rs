@@ -7,8 +7,8 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Answer, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Status,
-    Timing, echo, envoy_status, eventually, under_load, websocket_echo,
+    AgentBuilder, Answer, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Release,
+    Status, Timing, echo, envoy_status, eventually, sidecar, under_load, websocket_echo,
 };
 use serde_json::{Value, json};
 
@@ -23,6 +23,7 @@ const WEB: u16 = 10001;
 const DB: u16 = 10002;
 const CHAT: u16 = 10003;
 const LATE: u16 = 10004;
+const GET: &str = "GET / HTTP/1.1\r\nHost: lab\r\n\r\n";
 const WARMING: &str = "cluster_manager.warming_clusters";
 
 fn agent<'lab>(lab: &'lab Lab, services: &[Value]) -> AgentBuilder<'lab> {
@@ -64,6 +65,13 @@ fn serves_every_mode_with_every_bootstrap() {
         let chat = target("chat", "ws", 8003, CHAT);
         announce(&lab, &mut agent, &[web(), db(), chat.clone()]);
         wait_served(host, WEB, "web");
+        for request in [
+            "GET / HTTP/1.0\r\nHost: lab\r\n\r\n",
+            "GET / HTTP/1.0\r\n\r\n",
+        ] {
+            let response = ask(&host.connect(proxied(WEB)).unwrap(), request);
+            contains(response, "200 OK").unwrap();
+        }
         let stream = wait("tcp is routed", || connect_echo(host, DB));
         let websocket = connect_websocket(host, proxied(CHAT));
 
@@ -117,9 +125,39 @@ fn ask(mut stream: &TcpStream, request: &str) -> String {
     response
 }
 
+/// Envoy drains the connections of a listener that changes, and those of 0.6.0 lack HTTP/1.0.
+#[test]
+fn upgrade_and_later_restarts_replace_no_listener() {
+    let released = Release::up_to("0.6.0").program();
+    for (first_program, bootstrap) in [
+        (released.clone(), Bootstrap::ours()),
+        (released, Bootstrap::ours_sotw()),
+        (sidecar().to_path_buf(), Bootstrap::ours_sotw()),
+    ] {
+        let lab = Lab::new(&[HOST]);
+        let host = lab.host(0);
+        let _server = respond(host, 8001, "web");
+        let mut services = vec![web()];
+        let mut agent = agent(&lab, &services).program(&first_program).start();
+        let _envoy = Envoy::start(&lab, 0, &bootstrap);
+        wait_served(host, WEB, "web");
+        let kept = host.connect(proxied(WEB)).unwrap();
+        agent.replace_program(&sidecar());
+        for port in [LATE, LATE + 1] {
+            stop_for_restart(&mut agent);
+            services.push(target(&format!("late-{port}"), "http", 8001, port));
+            write_services(&lab, host, &services);
+            agent.restart();
+            wait_served(host, port, "web");
+            contains(ask(&kept, GET), "200 OK").unwrap();
+            let modified = Envoy::statistic(host, "listener_manager.listener_modified");
+            assert_eq!(modified, Ok(0), "{}", first_program.display());
+        }
+    }
+}
+
 #[test]
 fn kept_connections_go_on_when_their_service_moves_to_the_built_in_proxy() {
-    const GET: &str = "GET / HTTP/1.1\r\nHost: lab\r\n\r\n";
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
     let _server = respond(host, 8001, "web");

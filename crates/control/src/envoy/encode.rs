@@ -1,6 +1,6 @@
 //! Encoding of single resources. The messages match those of Go Sidecar, so that existing setups around
 //! Envoy work unchanged. Additions are weights where they differ, the health status of draining
-//! endpoints, the detection of lost hosts, a cluster and a route for gRPC requests, no idle timeout of requests, and a
+//! endpoints, the detection of lost hosts, a cluster and a route for gRPC requests, HTTP/1.0, no idle timeout of requests, and a
 //! panic threshold of 0, because Envoy would send traffic to draining endpoints in panic mode.
 
 use std::{
@@ -207,8 +207,14 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListenerForm {
     Current,
-    /// That of 0.3.0, whose routes leave the idle timeout of requests to the connection manager.
-    Former,
+    /// The form of 0.4.0 to 0.6.0, which answers HTTP/1.0 with 426.
+    V0_4,
+    /// The form of 0.3.0, whose routes also leave the idle timeout of requests to the connection manager.
+    V0_3,
+}
+
+impl ListenerForm {
+    pub(super) const FORMER: [Self; 2] = [Self::V0_4, Self::V0_3];
 }
 
 pub(super) fn listener(
@@ -233,7 +239,7 @@ pub(super) fn listener(
                 (
                     "envoy.filters.network.http_connection_manager",
                     pack_as::<http_connection_manager::v3::HttpConnectionManager>(
-                        connection_manager(form, name, service, mode, service_settings),
+                        connection_manager(form, name, service, at, mode, service_settings),
                     ),
                 )
             }
@@ -255,6 +261,7 @@ fn connection_manager(
     form: ListenerForm,
     name: &str,
     service: &str,
+    at: SocketAddr,
     mode: ProxyMode,
     service_settings: &ServiceSettings,
 ) -> HttpConnectionManager {
@@ -269,7 +276,7 @@ fn connection_manager(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
             // 0 disables it. That of the connection manager still limits the wait for the head of a request.
-            idle_timeout: (form == ListenerForm::Current)
+            idle_timeout: (form != ListenerForm::V0_3)
                 .then(|| duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
     };
@@ -294,6 +301,12 @@ fn connection_manager(
             typed_config: Some(pack_as::<Router>(Empty {})),
         }],
         route_config: Some(routes),
+        // By default, nginx's `proxy_pass` speaks HTTP/1.0.
+        http_protocol_options: (form == ListenerForm::Current).then(|| Http1ProtocolOptions {
+            accept_http_10: true,
+            // `Host` is optional in HTTP/1.0, but Envoy needs one.
+            default_host_for_http_10: at.to_string(),
+        }),
         upgrade_configs: upgrade.into_iter().collect(),
         stream_idle_timeout: service_settings.idle_timeout.map(duration),
     }

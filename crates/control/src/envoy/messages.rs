@@ -217,10 +217,20 @@ pub(super) struct HttpConnectionManager {
     pub(super) route_config: Option<RouteConfiguration>,
     #[prost(message, repeated, tag = "5")]
     pub(super) http_filters: Vec<Filter>,
+    #[prost(message, optional, tag = "8")]
+    pub(super) http_protocol_options: Option<Http1ProtocolOptions>,
     #[prost(message, repeated, tag = "23")]
     pub(super) upgrade_configs: Vec<UpgradeConfig>,
     #[prost(message, optional, tag = "24")]
     pub(super) stream_idle_timeout: Option<Duration>,
+}
+
+#[derive(Message)]
+pub(super) struct Http1ProtocolOptions {
+    #[prost(bool, tag = "2")]
+    pub(super) accept_http_10: bool,
+    #[prost(string, tag = "3")]
+    pub(super) default_host_for_http_10: String,
 }
 
 #[derive(Message)]

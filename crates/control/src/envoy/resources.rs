@@ -96,8 +96,8 @@ pub struct Resource {
     pub version: String,
     /// The message, without its type URL.
     pub encoded: Vec<u8>,
-    /// The same resource as an earlier release has encoded it, if that differs. An Envoy that has it keeps it.
-    pub former: Option<Arc<Self>>,
+    /// The same resource as earlier releases encoded it, where that differs. An Envoy that has such a form keeps it.
+    former: Vec<(ListenerForm, Arc<Self>)>,
 }
 
 impl Resource {
@@ -106,14 +106,23 @@ impl Resource {
             name: name.clone(),
             version: format!("{:016x}", xxh3_64(&encoded)),
             encoded,
-            former: None,
+            former: Vec::new(),
         }
     }
 
     /// Adds the encoding of an earlier release.
-    pub(super) fn with_former(self, encoded: Vec<u8>) -> Self {
-        let former = (encoded != self.encoded).then(|| Arc::new(Self::new(&self.name, encoded)));
-        Self { former, ..self }
+    pub(super) fn with_former(mut self, form: ListenerForm, encoded: Vec<u8>) -> Self {
+        if encoded != self.encoded {
+            self.former
+                .push((form, Arc::new(Self::new(&self.name, encoded))));
+        }
+        self
+    }
+
+    /// Returns this resource as it is encoded in `form`.
+    pub(super) fn in_form(self: &Arc<Self>, form: ListenerForm) -> &Arc<Self> {
+        let former = self.former.iter().find(|(other, _)| *other == form);
+        former.map_or(self, |(_, resource)| resource)
     }
 }
 
@@ -394,10 +403,13 @@ impl Composer {
         let service_settings = self.service_settings.of(service);
         let listener = outline.listener.map(|mode| {
             let address = SocketAddr::new(self.bind, *port);
-            let [current, former] = [ListenerForm::Current, ListenerForm::Former].map(|form| {
-                encode::listener(form, &name, service, address, mode, &service_settings)
-            });
-            Resource::new(&name, current).with_former(former)
+            let encoded =
+                |form| encode::listener(form, &name, service, address, mode, &service_settings);
+            let mut listener = Resource::new(&name, encoded(ListenerForm::Current));
+            for form in ListenerForm::FORMER {
+                listener = listener.with_former(form, encoded(form));
+            }
+            listener
         });
         let resource = |kind, name: &Arc<str>, encoded: Option<Vec<u8>>| {
             let resource = encoded.map(|encoded| Resource::new(name, encoded));

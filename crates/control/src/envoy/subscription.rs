@@ -10,8 +10,9 @@
 //! - After a rejection, the changes of the response are sent again in parts until each rejected
 //!   resource is identified. Rejected resources are omitted, or keep their previous version, until they
 //!   change. They do not block other resources.
-//! - A listener that the client has from the agent of an earlier release keeps that [form](Resource::former), since Envoy would
-//!   close its connections. In state of the world, only a hash of all listeners shows this.
+//! - A listener that the client has from the agent of an earlier release keeps that [form](ListenerForm), since Envoy would
+//!   close its connections. In state of the world, one version covers all listeners. So such a client also gets its new
+//!   listeners without HTTP/1.0 until it restarts: the next agent could not tell which listener has which form.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -27,10 +28,15 @@ use xxhash_rust::xxh3::Xxh3;
 
 use self::kind_state::{ClientState, KindState, ResourceChange};
 use super::{
+    encode::ListenerForm,
     names::{grpc_cluster_of, listener_of, port_of},
     resources::{Kind, Resource, Resources},
 };
 
+/// Suffix of the state-of-the-world version of listeners in [`ListenerForm::Current`].
+const CURRENT_FORM_SUFFIX: &str = "-2";
+/// Length of a version without that suffix.
+const HASH_DIGITS: usize = 16;
 /// Maximum length of an Envoy's error message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum time that a change waits for its dependencies.
@@ -284,16 +290,24 @@ impl Subscription {
         let removals = trial.map(|_| &state.dirty);
         let candidates = trial.unwrap_or(&state.dirty).iter();
         let candidates = candidates.chain(removals.into_iter().flatten());
-        let has_all_former =
-            !state.is_answered && state.first_version == former_version(kind, resources);
+        let form = if !state.is_answered && state.first_version == version_of_0_3(kind, resources) {
+            ListenerForm::V0_3
+        } else {
+            default_form(state)
+        };
         for name in candidates {
             let client = state.client.get(name);
-            let has = |former: &&Arc<Resource>| {
-                has_all_former || client.and_then(ClientState::version) == Some(&former.version)
+            let is_held = |former: &&Arc<Resource>| {
+                client.and_then(ClientState::version) == Some(&former.version)
             };
             let target = resources.get(kind, name).filter(|_| state.wants(name));
-            let target =
-                target.map(|current| current.former.as_ref().filter(has).unwrap_or(current));
+            let target = target.map(|current| {
+                let former = ListenerForm::FORMER.map(|form| current.in_form(form));
+                former
+                    .into_iter()
+                    .find(is_held)
+                    .unwrap_or_else(|| current.in_form(form))
+            });
             match target {
                 Some(resource) => {
                     let is_current =
@@ -425,7 +439,10 @@ impl Subscription {
                         None => all.remove(name),
                     };
                 }
-                let version = version_of(all.values());
+                let mut version = version_of(all.values());
+                if kind == Kind::Listener && default_form(state) == ListenerForm::Current {
+                    version.push_str(CURRENT_FORM_SUFFIX);
+                }
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
                 let resources = match kind {
@@ -456,10 +473,19 @@ fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String 
     format!("{:016x}", hash.digest())
 }
 
-/// Returns the version that an earlier release has given to all resources of a type.
-fn former_version(kind: Kind, resources: &Resources) -> String {
+/// Returns the version that 0.3.0 gave to all resources of a type.
+fn version_of_0_3(kind: Kind, resources: &Resources) -> String {
     let all = resources.all(kind);
-    version_of(all.map(|current| current.former.as_ref().unwrap_or(current)))
+    version_of(all.map(|current| current.in_form(ListenerForm::V0_3)))
+}
+
+/// Returns the form of the listeners that a client is not known to hold. A bare hash as its first version marks a
+/// state-of-the-world client that 0.6.0 or an earlier release configured.
+fn default_form(state: &KindState) -> ListenerForm {
+    match state.first_version.len() {
+        HASH_DIGITS => ListenerForm::V0_4,
+        _ => ListenerForm::Current,
+    }
 }
 
 /// Truncates an Envoy's error message.

@@ -190,6 +190,9 @@ fn resources_are_those_of_go_sidecar_in_every_mode() {
         assert_eq!(at(listener.address.as_ref()), address);
         let (manager, routes) = manager(&composer, name);
         assert_eq!(manager.stat_prefix, "ingress_http");
+        let http1 = manager.http_protocol_options.as_ref().unwrap();
+        assert!(http1.accept_http_10);
+        assert_eq!(http1.default_host_for_http_10, address);
         let router = &manager.http_filters[0];
         assert_eq!(router.name, "envoy.filters.http.router");
         let Some(http_filter::ConfigType::TypedConfig(config)) = &router.config_type else {
@@ -513,12 +516,18 @@ fn listeners_are_encoded_as_in_the_releases() {
             .unwrap()
             .get(Kind::Listener, name)
             .unwrap();
-        let former = listener.former.as_ref().unwrap_or(listener);
-        [&*former.version, &*listener.version]
+        [
+            ListenerForm::V0_3,
+            ListenerForm::V0_4,
+            ListenerForm::Current,
+        ]
+        .map(|form| &*listener.in_form(form).version)
     };
-    // Of 0.3.0 and 0.4.0.
-    assert_eq!(versions("web:80"), ["2272dd0b75f1eb5b", "8b419ba421ac17aa"]);
-    assert_eq!(versions("db:81"), ["619606933300b6bc"; 2]);
+    assert_eq!(
+        versions("web:80"),
+        ["2272dd0b75f1eb5b", "8b419ba421ac17aa", "a83ef26deb8b90f3"]
+    );
+    assert_eq!(versions("db:81"), ["619606933300b6bc"; 3]);
 }
 
 #[test]

@@ -502,45 +502,52 @@ proptest! {
 #[test]
 fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
     let name: Arc<str> = "web:80".into();
-    let listener = |current: &str, former: &str| {
-        let resource = Resource::new(&name, current.into()).with_former(former.into());
+    let listener = |inputs: &str| {
+        let resource = Resource::new(&name, format!("{inputs} current").into())
+            .with_former(ListenerForm::V0_4, format!("{inputs} 0.4").into())
+            .with_former(ListenerForm::V0_3, format!("{inputs} 0.3").into());
         [(Kind::Listener, name.clone(), Some(resource))]
     };
-    for protocol in [Protocol::Delta, Protocol::Sotw] {
-        for (before, expected) in [
-            ("former", "former"),
-            ("current", "current"),
-            ("other", "current"),
-        ] {
-            let mut client = Client::new(protocol);
-            client.publish(services(&["web:80"], Some(before)));
-            let mut client = client.start();
-            let first = Request {
-                version: version_of(client.resources.all(Kind::Listener)),
-                ..Request::default()
-            };
-            client.resources.apply(listener("current", "former"));
-            client.reconnect();
-            client.resubscribe(Kind::Cluster);
-            client.resubscribe(Kind::Endpoints);
-            match protocol {
-                Protocol::Delta => client.resubscribe(Kind::Listener),
-                Protocol::Sotw => client.send(Kind::Listener, first),
-            }
-            let assert_holds = |client: &mut Client, content: &str| {
-                client.settle();
-                let version = &client.versions[Kind::Listener.index()]["web:80"];
-                let expected = Resource::new(&name, content.into()).version;
-                assert_eq!(*version, expected, "{protocol:?} {before} {content}");
-            };
-            assert_holds(&mut client, expected);
-            client.publish(services(&["db:81"], Some("1")));
-            assert_holds(&mut client, expected);
-            client
-                .resources
-                .apply(listener("changed", "former, changed"));
-            client.publish([]);
-            assert_holds(&mut client, "changed");
+    for (protocol, before, expected, after_change) in [
+        (Protocol::Delta, "a 0.3", "a 0.3", "b current"),
+        (Protocol::Delta, "a 0.4", "a 0.4", "b current"),
+        (Protocol::Delta, "a current", "a current", "b current"),
+        (Protocol::Delta, "other 0.4", "a current", "b current"),
+        (Protocol::Sotw, "a 0.3", "a 0.3", "b 0.4"),
+        (Protocol::Sotw, "a 0.4", "a 0.4", "b 0.4"),
+        (Protocol::Sotw, "a current", "a current", "b current"),
+        (Protocol::Sotw, "other 0.4", "a 0.4", "b 0.4"),
+        (Protocol::Sotw, "other current", "a current", "b current"),
+    ] {
+        let mut client = Client::new(protocol);
+        client.publish(services(&["web:80"], Some(before)));
+        let mut client = client.start();
+        let mut first = Request {
+            version: version_of(client.resources.all(Kind::Listener)),
+            ..Request::default()
+        };
+        if before.ends_with("current") {
+            first.version.push_str(CURRENT_FORM_SUFFIX);
         }
+        client.resources.apply(listener("a"));
+        client.reconnect();
+        client.resubscribe(Kind::Cluster);
+        client.resubscribe(Kind::Endpoints);
+        match protocol {
+            Protocol::Delta => client.resubscribe(Kind::Listener),
+            Protocol::Sotw => client.send(Kind::Listener, first),
+        }
+        let assert_holds = |client: &mut Client, content: &str| {
+            client.settle();
+            let version = &client.versions[Kind::Listener.index()]["web:80"];
+            let expected = Resource::new(&name, content.into()).version;
+            assert_eq!(*version, expected, "{protocol:?} {before} {content}");
+        };
+        assert_holds(&mut client, expected);
+        client.publish(services(&["db:81"], Some("1")));
+        assert_holds(&mut client, expected);
+        client.resources.apply(listener("b"));
+        client.publish([]);
+        assert_holds(&mut client, after_change);
     }
 }
