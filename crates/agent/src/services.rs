@@ -114,7 +114,8 @@ impl Agent {
     /// Returns a dialer that also reaches the containers which discovery has found to be isolated from this host.
     fn instance_dialer(&self) -> Dialer {
         let host_rx = self.host_tx.subscribe();
-        Dialer::new(self.resolver.clone()).entering(move |listed| {
+        let resolver = self.resolver.clone().with_static_addresses(host_rx.clone());
+        Dialer::new(resolver).entering(move |listed| {
             let host = host_rx.borrow();
             let (_, namespace) = host.namespaces().find(|(ip, _)| *ip == listed)?;
             Some(namespace)

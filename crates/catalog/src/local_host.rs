@@ -46,6 +46,8 @@ pub struct LocalHost {
     pub is_private: bool,
     /// Containers with private ports, by the ID of their instances.
     pub containers: BTreeMap<String, PrivateContainer>,
+    /// Addresses that this host announces for the DNS names in its static file, by lower-case name.
+    pub static_addresses: BTreeMap<String, IpAddr>,
     /// Services that Compose runs here without the file of `sidecar compose`, as `PROJECT/SERVICE`.
     pub unshared_services: BTreeSet<String>,
     /// The homes of services with data, as far as this host knows them.

@@ -108,6 +108,14 @@ pub enum Access {
 }
 
 impl Port {
+    /// Whether the text in [`Self::ip`] is a DNS name. A mistyped address such as `10.0.0.300` is not.
+    pub fn is_dns_name(ip: &str) -> bool {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let mut labels = ip.strip_suffix('.').unwrap_or(ip).split('.');
+        labels.all(|label| !label.is_empty() && label.bytes().all(is_allowed))
+            && ip.bytes().any(|byte| byte.is_ascii_alphabetic())
+    }
+
     /// Transport protocol, if it is a known one.
     pub fn protocol(&self) -> Option<Protocol> {
         Protocol::parse(&self.kind)

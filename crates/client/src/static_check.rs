@@ -15,9 +15,10 @@ use catalog::{Author, Now, Port, Protocol, Service, State, Status, json::encode_
 use config::{Config, advertise::advertise_address, checks::health_config};
 use discovery::{
     Instance,
-    static_file::{self, StaticConfig, StaticError, StaticServices},
+    static_file::{self, DnsNames, StaticConfig, StaticError, StaticServices},
 };
 use health::CheckStatus;
+use net::resolver::Resolver;
 use routes::Routes;
 use tokio::sync::watch;
 
@@ -61,7 +62,13 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
         remarks: remarks.iter().map(ToString::to_string).collect(),
     };
     let free = free_service_port(&instances);
-    for instance in instances {
+    let mut names = DnsNames::new(Resolver::default(), advertise_ip, watch::Sender::default());
+    names.follow(&instances).await;
+    preview
+        .remarks
+        .extend(names.problems().iter().map(ToString::to_string));
+    for mut instance in instances {
+        names.apply(&mut instance);
         let remarks = &mut preview.remarks;
         remarks.extend(unrouted(&instance.service, free));
         let check = health::preview(&health, &instance);

@@ -2,10 +2,13 @@
 //!
 //! That agent gets the records of its instances from the cluster. The proxy connects to their addresses only if it can test
 //! their residences. At a boot it routes before the engine starts, and has to leave the published ports to their containers.
+//!
+//! The file also has the addresses of the DNS names in the static file, for a next agent that starts while DNS is down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    net::IpAddr,
 };
 
 use catalog::{LocalHost, PrivateContainer, Protocol};
@@ -26,7 +29,7 @@ const FILE: StateFile = StateFile {
     loss: "unpublished ports are refused until the engine answers",
 };
 
-/// Facts of [`LocalHost`] that only the engine can tell.
+/// Facts of [`LocalHost`] that only the engine or DNS can tell.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredContainers {
     /// The numbers of processes and interfaces begin anew with each start of the kernel.
@@ -34,6 +37,8 @@ pub struct StoredContainers {
     containers: BTreeMap<String, PrivateContainer>,
     #[serde(default)]
     published: BTreeSet<(Protocol, u16)>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    static_addresses: BTreeMap<String, IpAddr>,
 }
 
 impl StoredContainers {
@@ -41,14 +46,18 @@ impl StoredContainers {
     pub fn restore(&self, host: &mut LocalHost) {
         host.containers.clone_from(&self.containers);
         host.published.clone_from(&self.published);
+        host.static_addresses.clone_from(&self.static_addresses);
     }
 
     /// Takes the facts of `host`, and returns whether they differ.
     fn update(&mut self, host: &LocalHost) -> bool {
-        let differs = self.containers != host.containers || self.published != host.published;
+        let differs = self.containers != host.containers
+            || self.published != host.published
+            || self.static_addresses != host.static_addresses;
         if differs {
             self.containers.clone_from(&host.containers);
             self.published.clone_from(&host.published);
+            self.static_addresses.clone_from(&host.static_addresses);
         }
         differs
     }

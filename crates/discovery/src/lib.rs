@@ -23,7 +23,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use catalog::{LocalHost, Service, Timestamp};
+use catalog::{LocalHost, Port, Service, Timestamp};
 use tokio::sync::watch;
 
 use self::binding::Binding;
@@ -84,6 +84,8 @@ pub struct Instance {
     /// Identity, ports and mode. Status is [`catalog::Status::Unknown`] and `updated` is
     /// [`Timestamp::EPOCH`]: health and the catalog's writer fill them.
     pub service: Service,
+    /// The ports as the static file has them, if `service` has addresses in place of their DNS names.
+    pub written_ports: Option<Vec<Port>>,
     /// Health check, as configured by its owner.
     pub check: CheckSpec,
     /// Result of the engine's own check; `None` without one.
@@ -120,6 +122,7 @@ impl Instance {
     pub fn new(service: Service, check: CheckSpec) -> Self {
         Self {
             service,
+            written_ports: None,
             check,
             engine_health: None,
             listener: None,
@@ -138,10 +141,21 @@ impl Instance {
     }
 
     /// Names that a container passes on to its replacement: its own, and that of its Compose service. Only the latter has a
-    /// slash.
+    /// slash. A static service with DNS names passes on its ports, as `NAME:PORT`.
     pub fn container_names(&self) -> Vec<String> {
         let names = self.container_name.iter().chain(&self.compose_service);
-        names.cloned().collect()
+        let ports = self.written_ports.iter().flatten();
+        let targets = ports.map(|port| format!("{}:{}", port.ip, port.port));
+        names.cloned().chain(targets).collect()
+    }
+
+    /// This instance with its DNS names in place of their addresses; `None` if no name was resolved.
+    pub fn as_written(&self) -> Option<Self> {
+        self.written_ports.is_some().then(|| {
+            let mut written = self.clone();
+            written.service.ports = written.written_ports.take();
+            written
+        })
     }
 }
 

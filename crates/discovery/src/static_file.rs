@@ -5,6 +5,7 @@
 //! reads it at once. `schema` has the JSON's shape; its names and defaults are Go Sidecar's, except that an absent type
 //! means `tcp`, an absent mode `http`, and that identities are stable.
 
+mod dns_names;
 mod schema;
 
 #[cfg(test)]
@@ -18,11 +19,12 @@ use std::{
     time::SystemTime,
 };
 
-use catalog::{HOST_PORTS_MAX, Service, Timestamp};
+use catalog::{HOST_PORTS_MAX, Port, Service, Timestamp};
 use problem::{Problem, Reporter, shell_word};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+pub use self::dns_names::DnsNames;
 use self::schema::{List, StaticTarget};
 use super::{
     CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
@@ -35,6 +37,8 @@ use host::{
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// Key of the remarks about failed lookups.
+const DNS_REMARKS: &str = "DNS names";
 
 /// Path of the file, and defaults for missing values.
 #[derive(Debug, Clone)]
@@ -243,7 +247,8 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
     instance
 }
 
-/// Whether a record stems from a static file, also from that of a previous agent.
+/// Whether a record stems from a static file, also from that of a previous agent. A record with a resolved DNS name is not
+/// recognised; [`Instance::container_names`] identifies its target.
 pub fn is_target(record: &Service) -> bool {
     record.id == stable_id(record)
 }
@@ -296,6 +301,7 @@ pub async fn read(config: &StaticConfig) -> Result<StaticServices, StaticError> 
 /// changes, even if the file seems unchanged; publishes its status to `sources_tx`.
 pub async fn run(
     config: StaticConfig,
+    names: DnsNames,
     sources_tx: watch::Sender<Sources>,
     reload_rx: watch::Receiver<u64>,
     events_tx: SourceSender,
@@ -303,6 +309,7 @@ pub async fn run(
 ) {
     let mut watcher = StaticFileWatcher {
         config,
+        names,
         reporter: StatusReporter::new(SourceName::Static, sources_tx),
         events_tx,
         announced: BTreeMap::new(),
@@ -315,6 +322,7 @@ pub async fn run(
 
 struct StaticFileWatcher {
     config: StaticConfig,
+    names: DnsNames,
     reporter: StatusReporter,
     events_tx: SourceSender,
     /// Instances of its last valid content, by ID.
@@ -325,7 +333,10 @@ impl StaticFileWatcher {
     async fn watch(&mut self, reload_rx: watch::Receiver<u64>) {
         let mut watcher = FileWatcher::new(&[&self.config.path]).reloaded_by(reload_rx);
         loop {
-            if watcher.changed().await {
+            let Ok(is_reload) = self.follow_names_until_edit(&mut watcher).await else {
+                return;
+            };
+            if is_reload {
                 // After a reload the error is logged again, for the operator.
                 self.reporter.outage = Reporter::default();
             }
@@ -346,10 +357,36 @@ impl StaticFileWatcher {
         }
     }
 
+    /// Announces new addresses until the file changes. Returns whether a reload was the cause. An error means that the receiver
+    /// is closed.
+    async fn follow_names_until_edit(&mut self, watcher: &mut FileWatcher) -> Result<bool, ()> {
+        let mut edit = std::pin::pin!(watcher.changed());
+        loop {
+            let (path, problems) = (
+                self.config.path.display().to_string(),
+                self.names.problems(),
+            );
+            self.reporter.remark(DNS_REMARKS, &path, None, problems);
+            tokio::select! {
+                is_reload = &mut edit => return Ok(is_reload),
+                () = self.names.changed() => {}
+            }
+            let instances = self.announced.values_mut();
+            let moved = instances
+                .filter_map(|instance| self.names.apply(instance).then(|| instance.clone()));
+            for instance in Vec::from_iter(moved) {
+                tracing::info!(service = %instance.service.name, "the DNS name of a static service has a new address");
+                self.send(SourceEvent::Apply(instance)).await?;
+            }
+        }
+    }
+
     /// Sends the instances of the file. An error means that the receiver is closed.
     async fn announce(&mut self, content: StaticServices) -> Result<(), ()> {
+        self.names.follow(&content.instances).await;
         let mut now = BTreeMap::new();
         for mut instance in content.instances {
+            self.names.apply(&mut instance);
             if let Some(previous) = self.announced.get(&instance.service.id) {
                 instance.service.created = previous.service.created;
             }
@@ -403,10 +440,14 @@ fn remarks_on(service: &Service) -> Vec<String> {
         faults.push(format!("ProxyMode {mode:?} is not one of http, tcp, ws"));
     }
     let ports = service.port_list().iter();
-    let ports = ports.filter(|port| Service::address_of(port).is_none());
-    faults.extend(
-        ports.map(|port| format!("IP {:?} of port {} is not an address", port.ip, port.port)),
-    );
+    let ports =
+        ports.filter(|port| Service::address_of(port).is_none() && !Port::is_dns_name(&port.ip));
+    faults.extend(ports.map(|port| {
+        format!(
+            "IP {:?} of port {} is not an address or a DNS name",
+            port.ip, port.port
+        )
+    }));
     let remark = |fault| format!("static service {name:?}: {fault}; proxies ignore it");
     faults.into_iter().map(remark).collect()
 }

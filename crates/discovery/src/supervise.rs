@@ -11,7 +11,7 @@ use super::{
     Settings, SourceName, SourceSender,
     docker::{self, DockerConfig, EngineEndpoint, EngineError},
     kubernetes,
-    static_file::{self, StaticConfig},
+    static_file::{self, DnsNames, StaticConfig},
 };
 use net::resolver::Resolver;
 
@@ -57,6 +57,11 @@ pub async fn run(
     events_tx: SourceSender,
     shutdown: CancellationToken,
 ) {
+    if !sources.contains(&SourceName::Static) {
+        // Nothing would refresh the addresses that the previous agent stored.
+        let host_tx = &settings.host_tx;
+        host_tx.send_if_modified(|host| !std::mem::take(&mut host.static_addresses).is_empty());
+    }
     let mut tasks = JoinSet::new();
     let supervisor = Supervisor {
         settings,
@@ -204,7 +209,16 @@ impl Supervisor {
                     hostname,
                     advertise_ip,
                 };
-                static_file::run(config, sources_tx, settings.reload_rx, events_tx, stop).await;
+                let names = DnsNames::new(resolver, advertise_ip, settings.host_tx);
+                static_file::run(
+                    config,
+                    names,
+                    sources_tx,
+                    settings.reload_rx,
+                    events_tx,
+                    stop,
+                )
+                .await;
             }
         }
     }

@@ -349,6 +349,9 @@ pub fn remarks(instance: &Instance, advertise_ip: IpAddr, bind_ip: IpAddr) -> Ve
 
 /// Makes the check plan of an instance.
 pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
+    // The `Host` header and TLS need the DNS name of a static service. The dialer maps it to the announced address.
+    let written = instance.as_written();
+    let instance = written.as_ref().unwrap_or(instance);
     let mut plan = CheckPlan {
         kind: CheckKind::AlwaysSuccessful,
         check: Check::AlwaysSuccessful,

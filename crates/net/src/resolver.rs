@@ -11,6 +11,7 @@ mod query;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod tracker;
 
 use std::{
     collections::HashMap,
@@ -21,10 +22,12 @@ use std::{
     time::Duration,
 };
 
+use catalog::LocalHost;
 use futures_util::future::BoxFuture;
 use hickory_proto::rr::{Name, RData, RecordType, rdata::SRV};
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
+pub use self::tracker::NameTracker;
 use self::{
     hosts::Hosts,
     query::{QueryAnswer, QueryError, query},
@@ -50,6 +53,8 @@ const DNS_PORT: u16 = 53;
 #[derive(Debug, Clone)]
 pub struct Resolver {
     inner: Arc<Inner>,
+    /// See [`Self::with_static_addresses`].
+    host_rx: Option<watch::Receiver<LocalHost>>,
 }
 
 #[derive(Debug)]
@@ -98,7 +103,23 @@ impl Resolver {
         };
         Self {
             inner: Arc::new(inner),
+            host_rx: None,
         }
+    }
+
+    /// Answers the names in [`LocalHost::static_addresses`] without asking DNS. A health check then tests the address that
+    /// clients get, and passes while DNS is down.
+    #[must_use]
+    pub fn with_static_addresses(mut self, host_rx: watch::Receiver<LocalHost>) -> Self {
+        self.host_rx = Some(host_rx);
+        self
+    }
+
+    fn static_address(&self, name: &str) -> Option<IpAddr> {
+        let host = self.host_rx.as_ref()?.borrow();
+        host.static_addresses
+            .get(&name.to_ascii_lowercase())
+            .copied()
     }
 
     /// All addresses of a name, the best reachable first. An address as text resolves to itself. Never empty.
@@ -114,7 +135,15 @@ impl Resolver {
             return Ok(vec![address]);
         }
         let system = self.inner.system();
-        let mut addresses = match system.cached(name) {
+        // Unrelated checks use `localhost` too, and may need its other address.
+        let announced = self
+            .static_address(name)
+            .filter(|address| !address.is_loopback());
+        let known = announced
+            .map(|address| vec![address])
+            .or_else(|| system.local(name))
+            .or_else(|| system.cached(name));
+        let mut addresses = match known {
             Some(addresses) => addresses,
             None => {
                 let (records, ttl) = search(&system.settings, name, LookupKind::Addresses).await?;
@@ -208,8 +237,8 @@ impl Inner {
 }
 
 impl SystemConfig {
-    /// The addresses of a name that needs no query.
-    fn cached(&self, name: &str) -> Option<Vec<IpAddr>> {
+    /// The addresses of a name in `/etc/hosts`, or of `localhost`.
+    fn local(&self, name: &str) -> Option<Vec<IpAddr>> {
         if let Some(addresses) = self.hosts.addresses(name) {
             return Some(addresses.to_vec());
         }
@@ -218,6 +247,10 @@ impl SystemConfig {
         if absolute == "localhost" || absolute.ends_with(".localhost") {
             return Some(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
         }
+        None
+    }
+
+    fn cached(&self, name: &str) -> Option<Vec<IpAddr>> {
         let cache = host::lock(&self.cache);
         let (expiry, addresses) = cache.get(name)?;
         (Instant::now() < *expiry).then(|| addresses.clone())

@@ -1,5 +1,6 @@
 //! Problems of instances that get no traffic.
 
+use catalog::Port;
 use problem::Problem;
 
 use super::{Exclusion, ExclusionReason, data_homes};
@@ -27,8 +28,15 @@ impl Exclusion {
             ExclusionReason::ModeDiffers(_) => {
                 format!("give all instances of {service} the same ProxyMode")
             }
+            ExclusionReason::NoAddress(name) if Port::is_dns_name(name) => {
+                format!(
+                    "make {name} resolve on the host whose static file lists it; that host needs sidecar 0.7.0 or later"
+                )
+            }
             ExclusionReason::NoAddress(_) => {
-                format!("publish the port, or set SIDECAR_ADVERTISE_IP on {host}")
+                format!(
+                    "in a static file, correct its IP; otherwise publish the port, or set SIDECAR_ADVERTISE_IP on {host}"
+                )
             }
             ExclusionReason::OnLoopback(_) => {
                 command = "sidecar join-token";

@@ -7,5 +7,6 @@ mod docker_outage;
 mod docker_tls;
 mod kubernetes;
 mod static_file;
+mod static_names;
 mod two_hosts_docker;
 pub(crate) mod unpublished_ports;

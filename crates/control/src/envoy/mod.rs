@@ -5,7 +5,6 @@
 //!   `draining`: draining instances, which routes omit; `service_settings`: settings of this host's operator;
 //! - `subscription`: content and order of the responses on a stream; all these are pure, except for the
 //!   file of `service_settings`;
-//! - `hostnames`: host name resolution;
 //! - `server`: the gRPC service; `status`: its status; `traffic`: Envoy's traffic counters;
 //!   `bootstrap`: Envoy's bootstrap file.
 //!
@@ -15,7 +14,6 @@ pub mod bootstrap;
 mod calls;
 mod draining;
 mod encode;
-mod hostnames;
 mod messages;
 mod names;
 mod outcomes;
@@ -34,23 +32,22 @@ use std::{
 };
 
 use futures_util::future::OptionFuture;
-use net::resolver::Resolver;
+use net::resolver::{NameTracker, Resolver};
 use problem::{Problem, Reporter};
 use routes::View;
 use tokio::time::Instant;
 
 pub use self::traffic::Admin;
-use self::{
-    hostnames::{HostResolver, LOOKUP_TTL},
-    resources::Composer,
-    server::XdsServer,
-    service_settings::SettingsFile,
-};
+use self::{resources::Composer, server::XdsServer, service_settings::SettingsFile};
 pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedStatus, StreamStatus};
 use proxy::plane::{Detail, NextCheck, Plane, Report};
 
 /// Time within which an Envoy that starts together with the agent connects.
 const EXPECTED_WITHIN: Duration = Duration::from_secs(5);
+/// Interval between lookups of a host name.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum time that new endpoints wait for the first lookup of their host.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Settings of the xDS server.
 #[derive(Debug, Clone)]
@@ -75,11 +72,13 @@ pub struct Settings {
 pub struct EnvoyPlane {
     server: XdsServer,
     composer: Composer,
-    hosts: Option<HostResolver>,
+    /// Host names, with `ENVOY_USE_HOSTNAMES`. If one does not resolve, its endpoints keep their own addresses.
+    hosts: Option<NameTracker>,
+    lookup_reporter: Reporter,
     settings_file: Option<SettingsFile>,
     is_needed: bool,
-    /// Number of the last routes, and the time at which resources were published for them.
-    published: Option<(u64, Instant)>,
+    /// Number of the last routes for which resources were published.
+    published: Option<u64>,
     /// Time by which an Envoy should have connected.
     expected: Instant,
     /// Problems that leave the routes as they are.
@@ -92,7 +91,10 @@ impl EnvoyPlane {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
             composer: Composer::new(settings.bind).with_fallback(settings.is_needed),
-            hosts: settings.hostnames.map(HostResolver::new),
+            hosts: settings
+                .hostnames
+                .map(|resolver| NameTracker::new(resolver, LOOKUP_INTERVAL)),
+            lookup_reporter: Reporter::default(),
             settings_file: settings.settings_file.map(SettingsFile::new),
             is_needed: settings.is_needed,
             published: None,
@@ -126,11 +128,16 @@ impl EnvoyPlane {
 
     fn publish(&mut self, routes: u64) {
         if let Some(hosts) = &mut self.hosts {
-            hosts.want(&self.composer.hostnames());
-            self.composer.set_hosts(Arc::new(hosts.addresses()));
+            hosts.set_names(&self.composer.hostnames());
+            self.composer
+                .set_hosts(Arc::new(hosts.addresses().collect()));
+            let problems = hosts
+                .errors()
+                .map(|(name, reason)| lookup_problem(name, reason));
+            self.lookup_reporter.set(problems);
         }
         self.server.status.counted(|kind| self.composer.count(kind));
-        self.published = Some((routes, Instant::now()));
+        self.published = Some(routes);
         self.offer(routes);
     }
 
@@ -143,6 +150,13 @@ impl EnvoyPlane {
             self.server.publish(routes, resources);
         }
     }
+}
+
+fn lookup_problem(name: &str, reason: &str) -> Problem {
+    Problem::warning("envoy", format!("cannot resolve the name of a host, {name}"))
+        .about(name)
+        .because(reason)
+        .fix("add it to DNS or /etc/hosts; until then Envoy uses its last address, or those of its ports")
 }
 
 impl Plane for EnvoyPlane {
@@ -159,8 +173,8 @@ impl Plane for EnvoyPlane {
         };
         self.composer.follow(routes, &view.catalog);
         if let Some(hosts) = &mut self.hosts {
-            hosts.want(&self.composer.hostnames());
-            hosts.settle().await;
+            hosts.set_names(&self.composer.hostnames());
+            hosts.settle(FIRST_LOOKUP_TIMEOUT).await;
         }
         self.publish(routes.number);
         None
@@ -169,8 +183,8 @@ impl Plane for EnvoyPlane {
     async fn check(&mut self) -> NextCheck {
         self.server.listen().await;
         self.reporter.set(self.connection_problem());
-        let (routes, time) = self.published?;
-        if self.read_settings().await || time.elapsed() >= LOOKUP_TTL {
+        let routes = self.published?;
+        if self.read_settings().await {
             self.publish(routes);
         }
         None
@@ -191,10 +205,10 @@ impl Plane for EnvoyPlane {
     }
 
     async fn event(&mut self) -> NextCheck {
-        let lookup = OptionFuture::from(self.hosts.as_mut().map(HostResolver::next));
+        let lookup = OptionFuture::from(self.hosts.as_mut().map(NameTracker::changed));
         tokio::select! {
-            () = self.server.status.progress.notified() => self.offer(self.published?.0),
-            Some(()) = lookup => self.publish(self.published?.0),
+            () = self.server.status.progress.notified() => self.offer(self.published?),
+            Some(()) = lookup => self.publish(self.published?),
         }
         None
     }

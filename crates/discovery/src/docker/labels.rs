@@ -236,6 +236,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         bindings: ports.bindings,
         container_ports: tcp_ports.map(PublishedPort::private).collect(),
         sockets: Vec::new(),
+        written_ports: None,
         own_network: own_network(container, context.advertise_ip),
         is_unlabelled: is_unlabelled(container, context.naming),
         is_leaving: container.is_paused(),

@@ -1,7 +1,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use catalog::LocalHost;
 use expect_test::expect;
+use net::resolver::Resolver;
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinHandle, time::timeout};
 
@@ -15,6 +17,14 @@ fn config(path: impl Into<PathBuf>) -> StaticConfig {
         hostname: "web-01".into(),
         advertise_ip,
     }
+}
+
+fn dns_names(host: LocalHost) -> DnsNames {
+    DnsNames::new(
+        Resolver::default(),
+        config("").advertise_ip,
+        watch::Sender::new(host),
+    )
 }
 
 fn parsed(value: &Value) -> Vec<Instance> {
@@ -352,6 +362,7 @@ impl Watched {
         let (reload_tx, reload_rx) = watch::channel(0);
         let task = run(
             config(path),
+            dns_names(LocalHost::default()),
             sources_tx.clone(),
             reload_rx,
             events_tx,
@@ -527,6 +538,7 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
     let path = config.path.clone();
     let mut watcher = StaticFileWatcher {
         config,
+        names: dns_names(LocalHost::default()),
         reporter: StatusReporter::new(SourceName::Static, watch::Sender::default()),
         events_tx,
         announced: BTreeMap::new(),
@@ -576,4 +588,42 @@ fn ports_of_other_hosts_have_one_limit() {
     let error = parse(&text, &config("static.json"), Timestamp::EPOCH).unwrap_err();
     let expected = "has 33792 ports of other hosts, expected at most 32768";
     assert!(error.to_string().ends_with(expected), "{error}");
+}
+
+#[test]
+fn ip_that_is_neither_an_address_nor_a_name_gets_a_remark() {
+    let remarks = |ip| {
+        let file = json!([{"Service": {"Name": "a", "Ports": [{"Port": 1, "IP": ip}]}}]);
+        content(&file.to_string()).remarks.len()
+    };
+    assert_eq!(["db", "DB-1.eu_west.example.", "::1"].map(remarks), [0; 3]);
+    assert_eq!(
+        ["10.0.0.300", "db:5432", "db..lab", "[::1]"].map(remarks),
+        [1; 4]
+    );
+}
+
+#[tokio::test]
+async fn routed_name_has_its_stored_address_until_the_first_answer() {
+    // Names below `localhost` resolve without a DNS server.
+    let written = parsed(&json!([{"Service": {"Name": "db", "Ports": [
+        {"Port": 1, "ServicePort": 2, "IP": "DB.localhost"},
+        {"Port": 3, "IP": "DB.localhost"},
+    ]}}]));
+    let mut names = dns_names(LocalHost {
+        static_addresses: [("db.localhost".to_owned(), [10, 0, 0, 7].into())].into(),
+        ..LocalHost::default()
+    });
+    let mut instance = written[0].clone();
+    let ips = |instance: &Instance| [0, 1].map(|at| instance.service.port_list()[at].ip.clone());
+    names.follow(&written).await;
+    assert!(names.apply(&mut instance));
+    assert_eq!(ips(&instance), ["10.0.0.7", "DB.localhost"]);
+
+    names.changed().await;
+    assert!(names.apply(&mut instance));
+    assert_eq!(ips(&instance), ["127.0.0.1", "DB.localhost"]);
+    assert!(!names.apply(&mut instance));
+    assert_eq!(instance.as_written().as_ref(), written.first());
+    assert_eq!(instance.container_names()[0], "DB.localhost:1");
 }

@@ -27,8 +27,14 @@ fn problem_names_the_instance_the_cause_and_the_remedy() {
             "",
         ),
         (
-            NoAddress("x".into()),
-            "\"x\"",
+            NoAddress("db.lab".into()),
+            "db.lab",
+            "make db.lab resolve",
+            "",
+        ),
+        (
+            NoAddress("0.0.0.0".into()),
+            "0.0.0.0",
             "SIDECAR_ADVERTISE_IP on alpha",
             "",
         ),

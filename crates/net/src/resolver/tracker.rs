@@ -1,0 +1,208 @@
+//! Follows the addresses of a set of names in the background.
+//!
+//! Each name has one address. It stays for as long as DNS lists it, so round-robin answers change no route, and it stays while
+//! lookups fail.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{ResolveError, Resolver};
+use crate::interfaces::source_towards;
+
+/// Maximum number of concurrent lookups, and of queued results.
+const LOOKUPS_MAX: usize = 32;
+
+/// The current addresses of some names.
+#[derive(Debug)]
+pub struct NameTracker {
+    resolver: Resolver,
+    interval: Duration,
+    /// An address of the preferred family.
+    family: Option<IpAddr>,
+    names: BTreeMap<String, TrackedName>,
+    slots: Arc<Semaphore>,
+    lookups_tx: mpsc::Sender<Lookup>,
+    lookups_rx: mpsc::Receiver<Lookup>,
+}
+
+#[derive(Debug)]
+struct TrackedName {
+    /// Address from the last successful lookup.
+    address: Option<IpAddr>,
+    /// Reason why the latest lookup failed.
+    error: Option<String>,
+    _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug)]
+struct Lookup {
+    name: String,
+    result: Result<Vec<IpAddr>, ResolveError>,
+}
+
+impl NameTracker {
+    /// Creates a tracker that repeats each lookup after `interval`.
+    pub fn new(resolver: Resolver, interval: Duration) -> Self {
+        let (lookups_tx, lookups_rx) = mpsc::channel(LOOKUPS_MAX);
+        Self {
+            resolver,
+            interval,
+            family: None,
+            names: BTreeMap::new(),
+            slots: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+            lookups_tx,
+            lookups_rx,
+        }
+    }
+
+    /// Prefers addresses in the same family as `address`.
+    #[must_use]
+    pub fn preferring_family_of(mut self, address: IpAddr) -> Self {
+        self.family = Some(address);
+        self
+    }
+
+    /// Sets the names to follow, and forgets all others.
+    pub fn set_names(&mut self, names: &BTreeSet<&str>) {
+        self.names.retain(|name, _| names.contains(name.as_str()));
+        for name in names {
+            if !self.names.contains_key(*name) {
+                self.insert(name, None);
+            }
+        }
+    }
+
+    /// Starts to follow a name, with its last known address.
+    pub fn insert(&mut self, name: &str, address: Option<IpAddr>) {
+        let tracked = TrackedName {
+            address,
+            error: None,
+            _task: self.spawn_lookups(name.to_owned()),
+        };
+        self.names.insert(name.to_owned(), tracked);
+    }
+
+    fn spawn_lookups(&self, name: String) -> AbortOnDropHandle<()> {
+        let (resolver, interval) = (self.resolver.clone(), self.interval);
+        let (slots, lookups_tx) = (self.slots.clone(), self.lookups_tx.clone());
+        AbortOnDropHandle::new(host::task::spawn(async move {
+            while let Ok(slot) = slots.acquire().await {
+                // resolv.conf bounds the lookup. A shorter timeout would never reach its second name server.
+                let result = resolver.lookup(&name).await;
+                drop(slot);
+                let name = name.clone();
+                if lookups_tx.send(Lookup { name, result }).await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(interval).await;
+            }
+        }))
+    }
+
+    /// Waits until every name has an address or an error, at most for `timeout`.
+    pub async fn settle(&mut self, timeout: Duration) {
+        let is_pending = |name: &TrackedName| name.address.is_none() && name.error.is_none();
+        let first_results = async {
+            while self.names.values().any(is_pending) {
+                self.changed().await;
+            }
+        };
+        // Later results arrive through `changed`.
+        let _ = tokio::time::timeout(timeout, first_results).await;
+    }
+
+    /// Applies lookup results until an address or an error changes. Cancel safe.
+    pub async fn changed(&mut self) {
+        // The tracker holds a sender, so the channel never closes.
+        while let Some(Lookup { name, result }) = self.lookups_rx.recv().await {
+            let Some(tracked) = self.names.get_mut(&name) else {
+                continue;
+            };
+            let has_route = |address| source_towards(address).is_some();
+            let (address, error) = match result {
+                Ok(listed) => (
+                    select(&listed, tracked.address, self.family, has_route),
+                    None,
+                ),
+                Err(error) => (tracked.address, Some(error.reason)),
+            };
+            if (address, &error) != (tracked.address, &tracked.error) {
+                (tracked.address, tracked.error) = (address, error);
+                return;
+            }
+        }
+    }
+
+    /// The names that have an address.
+    pub fn addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
+        let names = self.names.iter();
+        names.filter_map(|(name, tracked)| Some((name.clone(), tracked.address?)))
+    }
+
+    /// The names whose latest lookup failed, with the reason.
+    pub fn errors(&self) -> impl Iterator<Item = (&str, &str)> {
+        let names = self.names.iter();
+        names.filter_map(|(name, tracked)| Some((name.as_str(), tracked.error.as_deref()?)))
+    }
+}
+
+/// Selects one of the `listed` addresses, which are sorted by reachability.
+fn select(
+    listed: &[IpAddr],
+    current: Option<IpAddr>,
+    family: Option<IpAddr>,
+    has_route: impl Fn(IpAddr) -> bool,
+) -> Option<IpAddr> {
+    let wants_v4 = family.as_ref().or_else(|| listed.first())?.is_ipv4();
+    let rank = |address: &IpAddr| (address.is_ipv4() != wants_v4, Some(*address) != current);
+    let best = listed.iter().copied().min_by_key(rank)?;
+    // If the answer for one family is lost, the lookup still succeeds with the other, which this host may be unable to use.
+    let kept = current.filter(|current| current.is_ipv4() != best.is_ipv4() && !has_route(best));
+    kept.or(Some(best))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selection_is_stable_and_prefers_the_family() {
+        let [first, second, v6]: [IpAddr; 3] =
+            ["10.0.0.1", "10.0.0.2", "fd00::1"].map(|text| text.parse().unwrap());
+        for (listed, current, has_route, expected) in [
+            (&[first, second][..], None, true, first),
+            (&[first, second], Some(second), true, second),
+            (&[first], Some(second), false, first),
+            (&[v6, first], Some(v6), true, first),
+            (&[v6], Some(first), true, v6),
+            (&[v6], Some(first), false, first),
+        ] {
+            let selected = select(listed, current, Some(first), |_| has_route);
+            assert_eq!(selected, Some(expected), "{listed:?} {current:?}");
+        }
+        assert_eq!(select(&[v6, first], None, None, |_| true), Some(v6));
+    }
+
+    #[tokio::test]
+    async fn failed_lookup_keeps_the_last_address_until_the_name_is_removed() {
+        let (minute, address) = (Duration::from_secs(60), "10.0.0.7".parse().unwrap());
+        let mut tracker = NameTracker::new(Resolver::default(), minute);
+        // Neither an invalid name nor an IP address needs a DNS server.
+        tracker.insert("not a name", Some(address));
+        tracker.changed().await;
+        assert_eq!(tracker.errors().count(), 1);
+        assert!(tracker.addresses().eq([("not a name".to_owned(), address)]));
+
+        tracker.set_names(&BTreeSet::from(["10.0.0.7", "nor is this"]));
+        tracker.settle(minute).await;
+        assert!(tracker.addresses().eq([("10.0.0.7".to_owned(), address)]));
+        assert!(tracker.errors().map(|(name, _)| name).eq(["nor is this"]));
+    }
+}
