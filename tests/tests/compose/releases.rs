@@ -354,14 +354,33 @@ fn container_of_another_project_keeps_the_address_or_is_named() {
         let settings = "expose: ['80'], deploy: { update_config: { order: start-first } }";
         shop.write("compose.yaml", &server("app", "expose: ['80']"));
         shop.types("V=first sidecar deploy app --watch 0s");
-        shop.types("docker run -d --name entrance --network shop_default --stop-signal KILL lab/app:1 busybox sleep 999");
+        // Like Caddy, it resolves the name for each request and tries every address.
+        shop.write(
+            "client",
+            "while :; do
+  (for ip in $(busybox nslookup -type=a app. | busybox awk '/^Address: / { print $2 }'); do
+    busybox timeout 5 busybox wget -qO- http://$ip/ && exit
+  done; echo outage)
+  echo; busybox sleep 0.1
+done",
+        );
+        shop.types("docker run -d --name entrance --network shop_default --stop-signal KILL lab/app:1 sh -c \"$(cat client)\"");
+        await_output(shop, "docker logs entrance", "first");
         let address = shop.types(
             "docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' shop-app-1",
         );
         assert_says(
             &shop.types("V=second sidecar deploy --watch 1s"),
-            &["stops first: entrance is outside", "no calls seen"],
+            &["start again at the old address", "no calls seen"],
         );
+        assert_says(
+            &ends(shop, "V=bad sidecar deploy", 6),
+            &["the old app serves"],
+        );
+        await_output(shop, "docker logs entrance", "second");
+        let answers = shop.types("docker logs entrance");
+        assert!(!answers.contains("outage"), "{answers}");
+        assert_eq!(replicas(shop, "app").len(), 1);
         assert_says(
             &shop.types(&format!(
                 "docker exec entrance busybox wget -qO- http://{address}/"

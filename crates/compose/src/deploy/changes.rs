@@ -63,7 +63,14 @@ impl Changes {
             .filter(move |network| network.service == service)
     }
 
-    pub(crate) fn first_neighbour(&self, service: &str) -> Option<&String> {
-        self.networks_of(service).next()?.neighbours.first()
+    pub(crate) fn has_neighbours(&self, service: &str) -> bool {
+        self.networks_of(service).next().is_some()
+    }
+
+    /// The addresses of a service that its neighbours may have cached.
+    pub(crate) fn cached_addresses(&self, service: &str) -> Vec<IpAddr> {
+        self.networks_of(service)
+            .flat_map(|network| network.addresses.clone())
+            .collect()
     }
 }

@@ -13,7 +13,7 @@ pub mod engine;
 pub(crate) mod forecast;
 pub mod images;
 mod memory;
-mod neighbours;
+pub(crate) mod neighbours;
 mod order;
 mod part;
 pub(crate) mod ports;

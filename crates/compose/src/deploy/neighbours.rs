@@ -29,8 +29,7 @@ pub(super) async fn find(
         for service in release.services() {
             let mut addresses = last_addresses(release, record, service);
             addresses.retain(|address| subnets.iter().any(|subnet| subnet.contains(address)));
-            let was_down = release.has_direct_callers(service)
-                && release.service(service).networks.contains_key(key)
+            let was_down = release.service(service).networks.contains_key(key)
                 && has_been_down(release, record, service);
             if addresses.is_empty() && !was_down {
                 continue;
@@ -54,7 +53,10 @@ pub(super) async fn find(
     Ok(shared)
 }
 
-fn last_addresses(release: &Release<'_>, record: &Record, service: &str) -> Vec<IpAddr> {
+pub(crate) fn last_addresses(release: &Release<'_>, record: &Record, service: &str) -> Vec<IpAddr> {
+    if let Some(pending) = record.pending_addresses.get(service) {
+        return pending.clone();
+    }
     let running = release.containers(service).filter(|one| one.is_up());
     let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
     match record.addresses.get(service) {
@@ -66,7 +68,17 @@ fn last_addresses(release: &Release<'_>, record: &Record, service: &str) -> Vec<
 /// A container gives up its address whenever it stops.
 fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool {
     let mut containers = release.containers(service).peekable();
+    if let Some(pending) = record.pending_addresses.get(service) {
+        // A neighbour that has restarted since the unfinished run knows a temporary address.
+        let is_held = |address| {
+            containers
+                .clone()
+                .any(|one| one.addresses.contains(address))
+        };
+        return !pending.iter().all(is_held);
+    }
     match containers.peek() {
+        _ if !release.has_direct_callers(service) => false,
         Some(_) => containers.any(|container| !container.is_up() || container.restarts > 0),
         None => record.addresses.contains_key(service),
     }

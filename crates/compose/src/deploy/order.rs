@@ -99,11 +99,10 @@ fn may_join(
         other.way != Way::StartFirst && other.services.iter().any(|name| backups.contains(name))
     });
     // The engine gives out the lowest free address, so another container would take the one that a neighbour knows.
-    let must_keep_address = all().any(|one| {
-        one.way != Way::StartFirst && changes.first_neighbour(one.services[0]).is_some()
-    });
+    let must_keep_address =
+        all().any(|one| one.way != Way::StartFirst && changes.has_neighbours(one.services[0]));
     let second_copy = |one: &Replacement<'_>| match one.way {
-        Way::StartFirst => changes.memory.used.get(one.services[0]).copied(),
+        Way::StartFirst | Way::ViaTemporary => changes.memory.used.get(one.services[0]).copied(),
         Way::StopFirst(_) => Some(0),
     };
     let needed: Option<u64> = all().map(|one| Some(second_copy(one)? + TASK_MEMORY)).sum();
@@ -162,8 +161,7 @@ fn add_start<'a>(
     let mut awaited = release.service(name).healthy_dependencies();
     // Containers that start together may exchange their addresses.
     let has_known_address = |name: &str| {
-        release.containers(name).any(LocalContainer::is_up)
-            || changes.first_neighbour(name).is_some()
+        release.containers(name).any(LocalContainer::is_up) || changes.has_neighbours(name)
     };
     match steps.last_mut() {
         Some(Step::Start(services))

@@ -20,6 +20,9 @@ pub struct Record {
     /// The last addresses of a service with the label `SidecarDirect`. The engine forgets those of a container that stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// The old addresses of a service until its replacement via temporary containers is complete or rolled back.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Record {

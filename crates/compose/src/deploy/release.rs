@@ -55,8 +55,11 @@ pub struct Replacement<'a> {
 pub enum Way {
     /// The new containers start beside the old ones.
     StartFirst,
+    /// Temporary containers start beside the old ones, and serve until permanent ones have the old addresses. So callers that
+    /// resolve the name each time see no outage, and those that cache an address recover.
+    ViaTemporary,
     /// The old ones stop before that, for this reason.
-    StopFirst(String),
+    StopFirst(&'static str),
 }
 
 /// Names the services of some containers.

@@ -139,7 +139,9 @@ impl<'a> Release<'a> {
             serving.partition(|container| is_outdated(container));
         // A stand-in has no calls to finish, and must not stay beside its service.
         let has_old = old.iter().any(|container| !container.is_stand_in);
-        let is_replaced = has_old || !changes.record.predecessors(name).is_empty();
+        let is_replaced = has_old
+            || !changes.record.predecessors(name).is_empty()
+            || changes.record.pending_addresses.contains_key(name);
         if wanted > 0 && self.is_local(name) && is_replaced {
             return vec![Step::Replace(vec![self.replacement(name, changes)])];
         }
@@ -179,20 +181,17 @@ impl<'a> Release<'a> {
 
     fn replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
         let services = self.with_companions(name, changes);
-        let reason = if self.changed_ingress(name, changes).is_some() {
-            Some("its published ports pass to another container".to_owned())
+        let way = if self.changed_ingress(name, changes).is_some() {
+            Way::StopFirst("its published ports pass to another container")
         } else if services.len() > 1 {
-            Some("other containers join it".to_owned())
+            Way::StopFirst("other containers join it")
         } else {
-            self.reason_to_stop_first(name, changes)
+            self.way_without_companions(name, changes)
         };
-        Replacement {
-            services,
-            way: reason.map_or(Way::StartFirst, Way::StopFirst),
-        }
+        Replacement { services, way }
     }
 
-    fn reason_to_stop_first(&self, name: &str, changes: &Changes) -> Option<String> {
+    fn way_without_companions(&self, name: &str, changes: &Changes) -> Way {
         let service = self.service(name);
         let old = self
             .containers(name)
@@ -205,21 +204,17 @@ impl<'a> Release<'a> {
             // Also with `SidecarData=false`, two servers must not write to one place.
             (Order::Unstated, _) if self.plan.has_data_here(name) => "it has a writable mount",
             (_, Some(obstacle)) => obstacle,
-            (Order::StartFirst, None) => return None,
+            (Order::StartFirst, None) => return Way::StartFirst,
             _ if self.has_direct_callers(name) => {
                 "it is called directly, so it has to keep its address"
             }
             _ if !self.has_port(name, changes) => "it has no port, and may be a scheduler",
             // The label asks for a start beside the old containers, as `start-first` does.
-            _ if self.ingress(name).is_some() => return None,
-            _ => {
-                let neighbour = changes.first_neighbour(name)?;
-                return Some(format!(
-                    "{neighbour} is outside the project, and may keep its address (if not, set update_config.order: start-first)"
-                ));
-            }
+            _ if self.ingress(name).is_some() => return Way::StartFirst,
+            _ if changes.has_neighbours(name) => return Way::ViaTemporary,
+            _ => return Way::StartFirst,
         };
-        Some(reason.to_owned())
+        Way::StopFirst(reason)
     }
 
     /// Whether the file shows a port of a service, or its program listens. The image's `EXPOSE` may be that of a sibling.

@@ -36,7 +36,7 @@ pub async fn changes(
     let has_direct = release
         .services()
         .any(|name| release.has_direct_callers(name));
-    if !changes.outdated.is_empty() || has_direct {
+    if !changes.outdated.is_empty() || has_direct || !changes.record.pending_addresses.is_empty() {
         changes.memory = memory::measure(containers);
         let found = neighbours::find(docker, release, &changes.record).await;
         changes.shared_networks =

@@ -82,10 +82,10 @@ impl Host {
 }
 
 fn replacement(Replacement { services, way }: &Replacement<'_>) -> String {
-    let verb = if *way == Way::StartFirst {
-        "swap"
-    } else {
-        "recreate"
+    let verb = match way {
+        Way::StartFirst => "swap",
+        Way::ViaTemporary => "double-swap",
+        Way::StopFirst(_) => "recreate",
     };
     format!("{verb} {}", services.join(" "))
 }
@@ -325,7 +325,7 @@ fn server_stops_only_after_its_backup_has_recovered() {
 }
 
 #[test]
-fn service_with_a_neighbour_stops_first_and_alone() {
+fn service_with_a_neighbour_is_replaced_alone_via_a_temporary_container() {
     let mut host = Host::new(
         json!({ "app": { "expose": ["80"] }, "cron": {} }),
         "app-1 cron-1",
@@ -339,7 +339,7 @@ fn service_with_a_neighbour_stops_first_and_alone() {
         was_down: false,
         addresses: Vec::new(),
     });
-    assert_eq!(host.steps("app-1 cron-1"), "recreate app, recreate cron");
+    assert_eq!(host.steps("app-1 cron-1"), "double-swap app, recreate cron");
 }
 
 #[test]

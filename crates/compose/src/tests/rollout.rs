@@ -4,6 +4,7 @@ mod fake;
 
 use std::{
     cell::{Cell, RefCell},
+    net::IpAddr,
     num::NonZeroUsize,
     time::Duration,
 };
@@ -17,6 +18,7 @@ use crate::{
     deploy::{
         changes::{Changes, SharedNetwork},
         effects::Engine as _,
+        neighbours::last_addresses,
         release::Release,
         rollout::Rollout,
     },
@@ -67,17 +69,21 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
         snapshots: world.snapshots.clone(),
         ..Changes::default()
     };
-    for container in &world.containers {
-        let id = || container.id.clone();
-        if plan.is_direct(&container.service) {
+    for (name, service) in &project.services {
+        let addresses = last_addresses(&release, &world.record, name);
+        let has_neighbour = plan.is_direct(name) || service.networks.contains_key("edge");
+        if has_neighbour && !addresses.is_empty() {
             changes.shared_networks.push(SharedNetwork {
                 neighbours: vec!["nginx".into()],
-                service: container.service.clone(),
+                service: name.clone(),
                 bridge: Some("default".into()),
-                addresses: container.addresses.clone(),
+                addresses,
                 was_down: false,
             });
         }
+    }
+    for container in &world.containers {
+        let id = || container.id.clone();
         changes
             .outdated
             .extend(fake.is_outdated(container).then(id));
@@ -101,6 +107,10 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
         outcome = rollout.run(&steps) => Some(outcome),
         () = fake.killed.notified() => None,
     };
+    if outcome.is_none() {
+        // Placeholders exit with the command.
+        fake.world.borrow_mut().placeholders.clear();
+    }
     Run {
         outcome,
         calls: fake.calls.take(),
@@ -128,11 +138,25 @@ fn published() -> Value {
     json!({ "ports": [{ "target": 80, "published": "80" }] })
 }
 
+/// A service in the network `edge`, where an nginx of another project runs.
+fn behind_nginx(replicas: usize, parallelism: usize) -> Value {
+    json!({ "networks": { "edge": {} }, "scale": replicas, "deploy": { "update_config": { "parallelism": parallelism } } })
+}
+
+fn addresses(world: &World) -> BTreeSet<IpAddr> {
+    let web = world
+        .containers
+        .iter()
+        .filter(|one| one.service == "web" && one.is_up());
+    web.flat_map(|one| one.addresses.clone()).collect()
+}
+
 /// The services before and after a release, for each kind of step. `former` is an earlier name of `web`.
 fn situations() -> Vec<(Value, Value)> {
     let unchanged = [
         json!({ "api": {} }),
         json!({ "api": { "scale": 2, "deploy": { "update_config": { "parallelism": 1 } } } }),
+        json!({ "api": behind_nginx(1, 0) }),
         json!({ "web": published() }),
         json!({ "api": {}, "worker": {} }),
         json!({ "web": {}, "worker": { "network_mode": "service:web", "depends_on": { "web": {} } } }),
@@ -177,6 +201,7 @@ fn is_released(world: &World, project: &Project) -> bool {
         && world.containers.iter().all(is_current)
         && world.snapshots.is_empty()
         && world.record.unfinished.is_empty()
+        && world.record.pending_addresses.is_empty()
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,10 +276,6 @@ async fn old_containers_return_after_a_crash() {
 #[tokio::test(start_paused = true)]
 async fn direct_service_keeps_its_addresses_through_good_and_broken_releases() {
     let direct = json!({ "scale": 2, "labels": { "SidecarDirect": "true" }, "expose": ["80"] });
-    let addresses = |world: &World| {
-        let web = world.containers.iter().filter(|one| one.service == "web");
-        BTreeSet::from_iter(web.flat_map(|one| one.addresses.clone()))
-    };
     let earlier = ["a", "b", "c"];
     let all = running(&json!({ "a": {}, "b": {}, "c": {}, "web": direct })).await;
     for staying in 0..1 << earlier.len() {
@@ -273,6 +294,42 @@ async fn direct_service_keeps_its_addresses_through_good_and_broken_releases() {
             assert_eq!(run.has_succeeded(), release == "new", "{run:?}");
             assert_eq!(addresses(&run.world), addresses(&all), "{run:?}");
             assert!(run.world.placeholders.is_empty(), "{run:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_with_a_neighbour_serves_throughout_and_ends_at_its_old_addresses() {
+    for (replicas, parallelism) in [(1, 0), (2, 0), (2, 1)] {
+        let web = behind_nginx(replicas, parallelism);
+        let mut world = running(&json!({ "a": {}, "web": web })).await;
+        // The engine would prefer this lower address.
+        world.containers.retain(|one| one.service == "web");
+        let version = |image| with_image(&json!({ "web": web }), image);
+        let has_old_addresses = |run: &Run| addresses(&run.world) == addresses(&world);
+        for image in ["new", CRASHES, HANGS, ERRS] {
+            let run = deploy(&world, &version(image), None).await;
+            assert_eq!(run.has_succeeded(), image == "new", "{run:?}");
+            assert!(run.outages.is_empty() && has_old_addresses(&run), "{run:?}");
+        }
+        let (new, mut repaired) = (version("new"), BTreeSet::new());
+        for at in 0..deploy(&world, &new, None).await.calls.len() {
+            let run = deploy(&world, &new, Some((Fault::Interruption, at))).await;
+            assert!(run.outages.is_empty() && has_old_addresses(&run), "{run:?}");
+            for fault in [Fault::Kill, Fault::Failure] {
+                let broken = deploy(&world, &new, Some((fault, at))).await;
+                // A failed placeholder only causes a warning.
+                if broken.has_succeeded() || !repaired.insert(broken.world.summary()) {
+                    continue;
+                }
+                for project in ["new", "old"].map(version) {
+                    let next = deploy(&broken.world, &project, None).await;
+                    assert!(
+                        is_released(&next.world, &project) && has_old_addresses(&next),
+                        "{broken:?}\n{next:?}"
+                    );
+                }
+            }
         }
     }
 }

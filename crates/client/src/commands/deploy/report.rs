@@ -143,6 +143,9 @@ fn replacement(Replacement { services, way }: &Replacement<'_>) -> String {
     let services = services.join(", ");
     match way {
         Way::StartFirst => format!("replace {services}: start it beside the old one"),
+        Way::ViaTemporary => format!(
+            "replace {services}: start it beside the old one, then again at the old address"
+        ),
         Way::StopFirst(reason) => format!("replace {services}: stop it first, since {reason}"),
     }
 }

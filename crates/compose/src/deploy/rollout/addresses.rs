@@ -57,6 +57,40 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         recorded.extend(present);
     }
 
+    pub(super) fn has_cached_address(&self, container: &LocalContainer) -> bool {
+        let cached = self
+            .rollout
+            .changes
+            .borrow()
+            .cached_addresses(&container.service);
+        container
+            .addresses
+            .iter()
+            .any(|address| cached.contains(address))
+    }
+
+    /// Number of containers to start so that the cached addresses of a service answer again, as far as its replicas allow.
+    pub(super) fn missing_at_cached_addresses(
+        &self,
+        name: &str,
+        serving: &[LocalContainer],
+    ) -> usize {
+        let changes = self.rollout.changes.borrow();
+        let is_vacant =
+            |address: &&IpAddr| !serving.iter().any(|one| one.addresses.contains(address));
+        let vacant = changes
+            .networks_of(name)
+            .map(|network| network.addresses.iter().filter(is_vacant).count());
+        let permanent = serving
+            .iter()
+            .filter(|one| self.has_cached_address(one))
+            .count();
+        vacant
+            .max()
+            .unwrap_or(0)
+            .min(self.release.replicas(name).saturating_sub(permanent))
+    }
+
     /// By network. A fixed address needs no help.
     fn known_addresses(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let changes = self.rollout.changes.borrow();
@@ -105,13 +139,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Names the neighbours that may know other addresses of a local service than it has now.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
-        if self
-            .rollout
-            .changes
-            .borrow()
-            .first_neighbour(name)
-            .is_none()
-        {
+        if !self.rollout.changes.borrow().has_neighbours(name) {
             return;
         }
         let Ok(containers) = self.engine.containers(name).await else {

@@ -144,11 +144,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Removes all containers of a service but the best ones.
     async fn reduce(&self, service: &str, kept: usize) -> Result<(), Failure> {
-        let containers = self.engine.containers(service).await?;
-        let is_good =
-            |container: &LocalContainer| container.is_up() && !self.is_outdated(container);
-        let (good, others): (Vec<_>, Vec<_>) = containers.into_iter().partition(is_good);
-        let surplus: Vec<_> = good.into_iter().chain(others).skip(kept).collect();
-        self.discard(&surplus).await
+        let mut containers = self.engine.containers(service).await?;
+        containers.sort_by_key(|container| {
+            let is_good = container.is_up() && !self.is_outdated(container);
+            (!is_good, !self.has_cached_address(container))
+        });
+        self.discard(containers.get(kept..).unwrap_or_default())
+            .await
     }
 }

@@ -11,7 +11,7 @@ use crate::{
         effects::{Agent, Ending, Engine},
         ports::{self, PortUse, Ports, Required},
         record::Record,
-        release::Step,
+        release::{Step, Way},
     },
     project::container::LocalContainer,
 };
@@ -74,11 +74,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 }
             }
             Step::Replace(replacements) => {
-                for name in replacements
-                    .iter()
-                    .flat_map(|replacement| &replacement.services)
-                {
-                    self.record_predecessors(name).await?;
+                for replacement in replacements {
+                    for name in &replacement.services {
+                        self.record_predecessors(name).await?;
+                        if replacement.way == Way::ViaTemporary {
+                            let cached = self.rollout.changes.borrow().cached_addresses(name);
+                            self.record()
+                                .pending_addresses
+                                .insert((*name).to_owned(), cached);
+                        }
+                    }
                 }
             }
             Step::Retire(orphan) if self.release.may_return(&[orphan]) => {
@@ -232,6 +237,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         let mut record = self.record();
         record.unfinished.clear();
+        record.pending_addresses.clear();
         record
             .ports
             .retain(|name, _| self.release.plan.is_here(name));

@@ -1,4 +1,4 @@
-//! The two ways to replace the containers of a service.
+//! The ways to replace the containers of a service.
 
 use docker::ContainerState;
 
@@ -18,14 +18,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.await_dependencies(&replacement.services).await?;
         self.end(Ending::Done);
         let attempt = Box::pin(self.attempt(replacement));
-        let outcome = match &replacement.way {
-            Way::StartFirst => attempt.await,
-            Way::StopFirst(reason) => {
-                self.announce_stop(name, reason);
-                let attempt = Box::pin(self.keeping_addresses(&replacement.services, attempt));
-                self.in_turn(name, attempt).await
-            }
+        if let Way::StopFirst(reason) = replacement.way {
+            self.announce_stop(name, reason);
+        }
+        let outcome = if replacement.way == Way::StartFirst {
+            attempt.await
+        } else {
+            let attempt = Box::pin(self.keeping_addresses(&replacement.services, attempt));
+            self.in_turn(name, attempt).await
         };
+        if outcome.is_ok() {
+            self.record().pending_addresses.remove(name);
+        }
         self.warn_of_lost_addresses(name).await;
         outcome
     }
@@ -33,12 +37,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn attempt(&self, replacement: &Replacement<'_>) -> Result<(), Failure> {
         let (services, name) = (&replacement.services, replacement.services[0]);
         let outcome = match replacement.way {
-            Way::StartFirst => self.start_first(name).await,
+            Way::StartFirst | Way::ViaTemporary => self.start_first(name).await,
             Way::StopFirst(_) => self.stop_first(services).await,
         };
         match outcome {
             Ok(new) => {
                 self.accept(services, &new);
+                if replacement.way == Way::ViaTemporary {
+                    Box::pin(self.reclaim_addresses(name)).await?;
+                }
                 self.reduce(name, self.release.replicas(name)).await
             }
             Err(failure) => Err(self.take_back(replacement, failure).await),
@@ -132,6 +139,60 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.undrain(container).await?;
         }
         Ok(new)
+    }
+
+    /// Starts the permanent containers, which get the addresses of the old ones. If they fail, the temporary ones stay.
+    async fn reclaim_addresses(&self, name: &str) -> Result<(), Failure> {
+        self.begin_finishing();
+        let containers = self.engine.containers(name).await?;
+        let (serving, stopped): (Vec<_>, Vec<_>) =
+            containers.into_iter().partition(LocalContainer::is_up);
+        let missing = self.missing_at_cached_addresses(name, &serving);
+        if missing == 0 {
+            return Ok(());
+        }
+        // Compose would start them.
+        self.remove(&stopped).await?;
+        let Err(mut failure) = self.scale_up(name, &serving, missing).await else {
+            return Ok(());
+        };
+        self.begin_undoing();
+        self.discard(&self.added_containers(name, &serving).await?)
+            .await?;
+        failure.problem.remedy = format!(
+            "{name} runs the new version; run the command again to give it its old address"
+        );
+        Err(failure)
+    }
+
+    /// Adds containers of a version that has passed, so they are not watched.
+    async fn scale_up(
+        &self,
+        name: &str,
+        serving: &[LocalContainer],
+        count: usize,
+    ) -> Result<(), Failure> {
+        self.begin(name, "start again at the old address");
+        let start = async {
+            self.engine
+                .up(&[name], Existing::ScaleTo(serving.len() + count))
+                .await?;
+            let added = self.added_containers(name, serving).await?;
+            self.await_health(&added, Patience::None, self.deadline())
+                .await
+        };
+        let added = self.holding(&[name], serving, Box::pin(start)).await?;
+        self.tolerate_unconfirmed(self.guarded(&added, self.await_routes(&added)).await)
+    }
+
+    async fn added_containers(
+        &self,
+        name: &str,
+        before: &[LocalContainer],
+    ) -> Result<Vec<LocalContainer>, Failure> {
+        let mut containers = self.engine.containers(name).await?;
+        containers.retain(|container| before.iter().all(|earlier| earlier.id != container.id));
+        Ok(containers)
     }
 
     fn announce_stop(&self, name: &str, reason: &str) {

@@ -23,8 +23,16 @@ pub(super) struct Task<'a, E, A> {
     pub(super) engine: &'a E,
     pub(super) agent: &'a A,
     number: usize,
-    /// Whether it has failed. Nothing interrupts the way back.
-    is_undoing: Cell<bool>,
+    phase: Cell<Phase>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Ctrl-C interrupts only this phase.
+    Deploying,
+    /// The new version has passed, and the old containers cannot be restored.
+    Finishing,
+    RollingBack,
 }
 
 impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
@@ -35,7 +43,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
             engine: rollout.engine,
             agent: rollout.agent,
             number,
-            is_undoing: Cell::new(false),
+            phase: Cell::new(Phase::Deploying),
         }
     }
 
@@ -79,19 +87,23 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     pub(super) fn heed_interruption(&self) -> Result<(), Failure> {
-        if self.rollout.is_interrupted.get() && !self.is_undoing() {
+        if self.rollout.is_interrupted.get() && self.phase.get() == Phase::Deploying {
             return Err(Failure::no("interrupted"));
         }
         Ok(())
     }
 
+    pub(super) fn begin_finishing(&self) {
+        self.phase.set(Phase::Finishing);
+    }
+
     pub(super) fn begin_undoing(&self) {
         self.end(Ending::Failed);
-        self.is_undoing.set(true);
+        self.phase.set(Phase::RollingBack);
     }
 
     pub(super) fn is_undoing(&self) -> bool {
-        self.is_undoing.get()
+        self.phase.get() == Phase::RollingBack
     }
 
     /// The containers of these services, in their order.

@@ -170,7 +170,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut others = self.containers(services).await?;
         let old = self.predecessors(services, &others);
         others.retain(|container| !self.is_predecessor(container));
-        let starts_first = *way == Way::StartFirst;
+        let starts_first = !matches!(way, Way::StopFirst(_));
         let has_run = others
             .iter()
             .any(|container| !self.is_outdated(container) && container.last_run.is_some());
@@ -185,10 +185,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 "{name} has no earlier container that worked; to go back, deploy the earlier files"
             ));
         }
+        let has_old_address =
+            |new: &LocalContainer| *way == Way::ViaTemporary && self.has_cached_address(new);
         // New containers that may run beside the old ones serve until those do.
         let (in_the_way, beside): (Vec<_>, Vec<_>) = others
             .into_iter()
-            .partition(|new| !starts_first || is_in_the_way(new, &old));
+            .partition(|new| !starts_first || has_old_address(new) || is_in_the_way(new, &old));
         self.discard(&in_the_way).await?;
         self.tolerate(self.engine.change_files(services, Event::Rollback));
         self.restore(&old).await?;
@@ -196,6 +198,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.record()
             .unfinished
             .retain(|name, _| !services.contains(&name.as_str()));
+        self.record().pending_addresses.remove(name);
         let was_away = !old.iter().any(Predecessor::runs);
         Ok(format!(
             "the old {name} serves{}",
