@@ -451,3 +451,29 @@ fn deploy_from_a_new_directory_may_leave_logs_behind_but_no_data() {
         );
     });
 }
+
+#[test]
+fn renewed_stand_ins_keep_their_addresses() {
+    on_one_host(|shop| {
+        let web = server("web", "stop_grace_period: $GRACE").replace("services:", "");
+        let network = "networks: { default: { name: shared, external: true } }\n";
+        shop.write(
+            "compose.yaml",
+            &(server("api", "expose: ['80']") + &web + network),
+        );
+        shop.types("docker network create shared && docker run -d --name early --network shared lab/app:1 busybox sleep 999");
+        shop.types("V=first GRACE=10s sidecar deploy api web --watch 0s");
+        // The engine would prefer this lower address.
+        shop.types("docker rm -f early");
+        let inspect = |field: &str| {
+            shop.types(&format!(
+                "docker inspect -f '{{{{{field}}}}}' shop-api-stand-in-1 shop-web-stand-in-1"
+            ))
+        };
+        let addresses = || inspect(".NetworkSettings.Networks.shared.IPAddress");
+        let before = addresses();
+        shop.types("V=first GRACE=20s sidecar deploy --renew-stand-ins --watch 0s");
+        assert_eq!(inspect(".Config.StopTimeout"), "25\n25");
+        assert_eq!(addresses(), before);
+    });
+}

@@ -1,5 +1,5 @@
 //! The containers that share a network with a service, and call it without a stand-in: those outside the project, and with the
-//! label `SidecarDirect` also those inside.
+//! label `SidecarDirect` also those inside. The neighbours of a stand-in are all its callers.
 
 use std::net::IpAddr;
 
@@ -90,7 +90,11 @@ fn may_keep_address(release: &Release<'_>, container: &Description, service: &st
         return false;
     }
     if label("com.docker.compose.project") == Some(&release.project.name) {
-        return release.has_direct_callers(service) && label(SERVICE) != Some(service);
+        // An ingress has an owner, and is called only at its published ports.
+        let is_stand_in = release.owner(service).is_none()
+            && release.containers(service).all(|old| old.is_stand_in);
+        return (is_stand_in || release.has_direct_callers(service))
+            && label(SERVICE) != Some(service);
     }
     // A reverse proxy that reads the settings of containers follows their changes.
     !release.service(service).has_proxy_settings()

@@ -226,7 +226,7 @@ fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
 fn notes_on_recreation(plan: &Plan<'_>) -> Vec<String> {
     let explained = |drawback: &Drawback| match drawback {
         Drawback::WrongLink(host) => format!("the name {host} has another meaning now"),
-        Drawback::NewAddress(callee) => format!("{callee} gets another address"),
+        Drawback::NewAddress(callee) => format!("{callee} may get another address"),
         Drawback::NoLink(callee) => {
             format!("it would call only this host's {callee}, without the stand-in")
         }
