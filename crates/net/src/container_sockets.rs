@@ -59,6 +59,23 @@ pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
     })
 }
 
+/// Returns the arguments of each process of the host that runs the program with this name.
+pub fn command_lines(program: &str) -> Vec<Vec<String>> {
+    let read = |process: u32, file| fs::read_to_string(format!("{}/{process}/{file}", *ROOT)).ok();
+    processes_in(Path::new(*ROOT))
+        .take(PROCESSES_MAX)
+        .filter(|process| read(*process, "comm").is_some_and(|name| name.trim_end() == program))
+        .filter_map(|process| {
+            Some(
+                read(process, "cmdline")?
+                    .split_terminator('\0')
+                    .map(str::to_owned)
+                    .collect(),
+            )
+        })
+        .collect()
+}
+
 fn is_in_container(root: &str, process: u32, id: &str) -> bool {
     let groups = fs::read_to_string(format!("{root}/{process}/cgroup")).unwrap_or_default();
     // Podman's monitor has the ID in the name of its group, too, and runs outside of the container.

@@ -1,7 +1,7 @@
 //! Stand-ins whose callers stop at the same time.
 
 use super::*;
-use crate::fixtures::dock::program_beside_engine;
+use crate::fixtures::dock::{engine_process, program_beside_engine};
 
 /// After its stop signal, `worker` is busy until the engine has closed its socket. Then it calls the remote `db`, and the local
 /// `api`, which serves until that is done. It stays busy while the file `busy` exists.
@@ -31,7 +31,7 @@ fn services() -> String {
 }
 
 #[test]
-fn stand_in_outlasts_its_callers_only_when_the_engine_shuts_down() {
+fn stand_in_outlasts_its_callers_in_a_stop_but_not_in_a_restart() {
     let lab = Lab::new(&["front", "back"]);
     let engines = [
         Engine::start_newest(&lab, lab.host(0), "front"),
@@ -69,10 +69,22 @@ fn stand_in_outlasts_its_callers_only_when_the_engine_shuts_down() {
         });
         front.types("rm busy");
     });
-    front.types("docker wait shop-api-1 && rm done result && docker start shop-api-1");
-    wait("the worker reaches db", || {
-        front.attempts("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/ http://api/")
-    });
+    let start_again = || {
+        front.types("docker wait shop-api-1 && rm done result && docker compose start");
+        wait("the worker reaches db", || {
+            front
+                .attempts("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/ http://api/")
+        });
+    };
+    start_again();
+
+    // As on a real host, the agent sees the process of this command.
+    front.types(&format!(
+        "nsenter --pid --target {} docker stop $(docker ps -q)",
+        engine_process(&lab)
+    ));
+    assert_says(&front.types("cat result"), &["back", "+api"]);
+    start_again();
 
     // Both steps would time out if a stand-in waited for its kill.
     front.types("docker stop shop-db-1");

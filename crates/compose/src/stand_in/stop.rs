@@ -1,7 +1,7 @@
 //! The time between the stop signal of a stand-in and its end.
 //!
 //! Compose stops callers before their stand-ins, but an engine that shuts down signals all containers at once. Only the agent can
-//! tell that from a stop or a restart, so the stand-in serves on for as long as the agent says.
+//! tell that from a restart, so the stand-in serves on for as long as the agent says.
 
 use std::{path::Path, time::Duration};
 

@@ -1,16 +1,17 @@
-//! The containers that a stand-in has to outlast, because they may still call its service while the engine shuts down.
+//! The containers that a stand-in has to outlast, because they may still call its service while they stop.
 //!
 //! An engine that shuts down signals all containers at once. By then it takes no new request, but still writes to its open event
 //! streams. The watcher gives its stream up when a request fails, so this module has its own, on hosts with a stand-in.
 //!
-//! A stand-in never waits while the engine is up, because a stop cannot be told from a restart. In `docker compose restart`, it
-//! would restart last, and could lose the address that its restarted callers have already resolved.
+//! While the engine is up, its events do not tell a stop from a restart. In `docker compose restart`, a stand-in that waited would
+//! restart last, and could lose the address that its restarted callers have already resolved. So it waits only if this host runs
+//! `docker stop` for both the stand-in and a caller, as `docker stop $(docker ps -q)` does.
 
 use std::{convert::Infallible, time::Duration};
 
 use catalog::LocalHost;
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction};
-use net::resolver::Resolver;
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction, short_id};
+use net::{container_sockets::command_lines, resolver::Resolver};
 use tokio::{sync::watch, time::sleep};
 
 use super::project::STAND_IN;
@@ -29,9 +30,10 @@ pub struct StandInCallers {
     running_tx: watch::Sender<Vec<Running>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Running {
     id: String,
+    name: String,
     networks: Vec<String>,
     /// The service, if it is a stand-in.
     stands_in_for: Option<String>,
@@ -49,8 +51,13 @@ impl StandInCallers {
 
     /// Whether a stand-in of a service has to keep serving after its stop signal.
     pub async fn need(&self, service: &str) -> bool {
-        let has_callers = has_callers(&self.running_tx.borrow(), service);
-        has_callers && self.client().ping(PING_TIMEOUT).await.is_err()
+        let running = self.running_tx.borrow().clone();
+        if !has_callers(&running, service) {
+            return false;
+        }
+        let commands = host::task::blocking(|| command_lines("docker")).await;
+        has_callers(&stopped_by(&commands, &running), service)
+            || self.client().ping(PING_TIMEOUT).await.is_err()
     }
 
     /// Follows the engine, from the first stand-in of this host on.
@@ -98,6 +105,7 @@ impl StandInCallers {
                 let networks = container.networks().map(|(name, _)| name.to_owned());
                 all.push(Running {
                     id: container.id.clone(),
+                    name: container.display_name().to_owned(),
                     networks: networks.collect(),
                     stands_in_for: container.label(STAND_IN).map(str::to_owned),
                 });
@@ -108,6 +116,18 @@ impl StandInCallers {
     fn client(&self) -> DockerClient {
         DockerClient::new(self.endpoint.clone(), self.resolver.clone())
     }
+}
+
+/// The containers that these `docker` commands stop.
+fn stopped_by(commands: &[Vec<String>], all: &[Running]) -> Vec<Running> {
+    let is_named = |container: &&Running| {
+        let mut targets = commands
+            .iter()
+            .flat_map(|args| args.iter().skip_while(|arg| *arg != "stop"));
+        targets
+            .any(|target| *target == container.name || short_id(target) == short_id(&container.id))
+    };
+    all.iter().filter(is_named).cloned().collect()
 }
 
 fn has_callers(all: &[Running], service: &str) -> bool {
@@ -128,6 +148,7 @@ mod tests {
     fn callers_share_a_network_with_the_stand_in_and_are_not_stand_ins() {
         let running = |network: &str, service: Option<&str>| Running {
             id: String::new(),
+            name: String::new(),
             networks: vec![network.to_owned()],
             stands_in_for: service.map(str::to_owned),
         };
