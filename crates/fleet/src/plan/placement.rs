@@ -182,6 +182,38 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
         .then(|| problem.fix("if it is to lose its services, list the host with [] for one run"))
 }
 
+/// Hosts that have never joined the old server take its replacement for a first deploy. Only the flags show that the user expects data.
+pub fn empty_starts(hosts: &[Host], wishes: &Wishes, skipped: &[String]) -> Vec<Problem> {
+    let is_new =
+        |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();
+    if !hosts.iter().all(is_new) || (skipped.is_empty() && !wishes.moves_data) {
+        return Vec::new();
+    }
+    let empty_start = |name: &String| {
+        let target = hosts
+            .iter()
+            .find(|host| host.choice.contains(name) && host.data(name) == Data::Declared)?;
+        let problem = Problem::failed(
+            "data",
+            format!("{name} has no data to start with on {}", target.destination),
+        )
+        .because("none of the hosts in this run has any")
+        .fix(
+            "if another server has its data, list that with [], and use --move-data without --skip",
+        );
+        Some(if wishes.moves_data && !skipped.is_empty() {
+            problem
+        } else {
+            problem.demoted()
+        })
+    };
+    let names = services(hosts).into_iter().map(|service| &service.name);
+    names
+        .filter(|name| hosts.iter().all(|host| host.data(name) != Data::Here))
+        .filter_map(empty_start)
+        .collect()
+}
+
 /// Applies the rule on data to hosts that may not know each other yet. Adds its objections, and those of the hosts that still hold.
 pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> Vec<Move> {
     let (mut moves, mut judged) = (Vec::<Move>::new(), Vec::new());

@@ -98,6 +98,11 @@ pub(super) fn all(
                 .filter_map(|host| host.require_v0_7("joining with both --force and --move-data")),
         );
     }
+    hosts.problems.extend(placement::empty_starts(
+        &hosts.facts,
+        &wishes,
+        &options.target.skip,
+    ));
     let moves = check_data(hosts, project, &wishes, UNCHANGED)?;
     Ok(Checked { joining, moves })
 }

@@ -245,3 +245,30 @@ fn joining_host_does_not_replace_an_unlisted_home() {
         "{text}"
     );
 }
+
+#[test]
+fn lone_new_server_reports_that_it_has_no_data_to_move() {
+    use problem::Severity::{Failed, Warning};
+    let hosts = moving(&[("db", &["rows"])]);
+    let severity = |hosts, moves_data, skipped: &[String]| {
+        let wishes = Wishes {
+            moves_data,
+            ..Wishes::default()
+        };
+        Some(
+            placement::empty_starts(hosts, &wishes, skipped)
+                .first()?
+                .severity,
+        )
+    };
+    let (new, old) = (&hosts[1..], &["h0".to_owned()]);
+    assert_eq!(
+        [severity(&hosts, true, &[]), severity(new, false, &[])],
+        [None; 2]
+    );
+    assert_eq!(
+        [severity(new, true, &[]), severity(new, false, old)],
+        [Some(Warning); 2]
+    );
+    assert_eq!(severity(new, true, old), Some(Failed));
+}
