@@ -76,7 +76,8 @@ pub enum Request {
     RemoveProbe,
     /// Stops these services, which have just moved here, unless clients may have written to them. Answers whether it did.
     AbortMove(Vec<String>),
-    /// Makes this host the home of these stopped services again, and restarts their containers.
+    /// Makes this host the home of these stopped services again, and restarts their containers. Answers with the services whose
+    /// containers a stand-in has replaced since.
     RevertMove(Vec<String>),
     /// [`Teardown`].
     PlanTeardown {
@@ -207,6 +208,8 @@ pub struct Service {
     /// Whether this host would run it: it is chosen, or a job that a chosen one awaits.
     pub is_local: bool,
     pub is_built: bool,
+    /// Whether plain Compose runs it on this host, so that other hosts cannot reach it.
+    pub is_unmanaged: bool,
     pub depends_on: Vec<String>,
     /// The other services that its settings name, or that are replaced with it.
     pub calls: Vec<String>,

@@ -52,6 +52,9 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
             && service.replicas() > 0,
         is_job: project.is_job(name),
         is_local: plan.local.contains(name) && plan.is_active(name),
+        is_unmanaged: plan
+            .container(name)
+            .is_some_and(|container| container.is_running && container.is_uncovered()),
         is_built: service.build.is_some(),
         shares: others(project, name, |other| {
             has_same_files(other) || !project.shared(name, other).is_empty()

@@ -6,7 +6,8 @@
 //! late as possible, since it may depend on a later start. Nothing is removed before all else has passed.
 //!
 //! A service that moves with its data is down until it starts on its new host, so that start comes before all unrelated work. Its
-//! health check follows at once, while the old container still exists for a rollback.
+//! health check follows at once, while the old container still exists for a rollback. That needs its callees to be reachable.
+//! They are not while plain Compose runs them, so then moved services start together and are checked late, like any first start.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +19,7 @@ use crate::messages::{Action, Data, Order, Service, Stage};
 
 #[derive(Debug)]
 pub enum Step {
-    /// `rollback` takes the services out of the new host's placement again.
-    Move { planned: Move, rollback: Order },
-    /// The moved services are healthy, so later failures do not roll their move back.
-    ConfirmMoves,
+    Move(Move),
     /// These hosts work at the same time.
     Release(Vec<(usize, Order)>),
 }
@@ -46,7 +44,7 @@ struct Scheduler<'a> {
     uses: Reach,
     moves: &'a [Move],
     open_moves: Vec<&'a Move>,
-    /// The moves that have stopped their services, and are not confirmed.
+    /// The moves whose services start and are checked before any other work.
     active_moves: Vec<&'a Move>,
     unchecked: Vec<Task>,
     steps: Vec<Step>,
@@ -69,20 +67,17 @@ pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
     while !open.is_empty() {
         let mut ready = scheduler.take_ready(&mut open);
         if let Some(position) = scheduler.due_move(&ready) {
-            // The health of the moved service may depend on these.
-            scheduler.add_first_starts(&mut ready);
-            scheduler.begin_move(position);
+            scheduler.begin_move(position, &mut ready);
             open.splice(..0, ready);
         } else {
             scheduler.add(ready);
-            scheduler.confirm_moves(&open);
+            scheduler.check_moves(&open);
         }
     }
     // A forced move back to a copy that still runs has no task.
-    while !scheduler.open_moves.is_empty() {
-        scheduler.begin_move(0);
-        scheduler.confirm_moves(&[]);
-    }
+    scheduler
+        .steps
+        .extend(scheduler.open_moves.drain(..).cloned().map(Step::Move));
     let unchecked = std::mem::take(&mut scheduler.unchecked);
     scheduler.add_step(Stage::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
@@ -255,14 +250,16 @@ impl Scheduler<'_> {
             .position(|open| open.services.iter().any(is_concerned))
     }
 
-    fn begin_move(&mut self, position: usize) {
-        let rollback = self.order(self.open_moves[position].to, Stage::Start, Vec::new());
-        let planned = self.open_moves.remove(position);
-        self.active_moves.push(planned);
-        self.steps.push(Step::Move {
-            planned: planned.clone(),
-            rollback,
-        });
+    fn begin_move(&mut self, position: usize, ready: &mut Vec<Task>) {
+        let planned = self.open_moves[position];
+        let mut all_services = self.hosts.iter().flat_map(|host| &host.survey.services);
+        if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
+            // The health of the moved service may depend on these.
+            self.add_first_starts(ready);
+            self.active_moves.push(planned);
+        }
+        self.open_moves.remove(position);
+        self.steps.push(Step::Move(planned.clone()));
     }
 
     fn is_stopped_for_move(&self, task: &Task) -> bool {
@@ -273,20 +270,17 @@ impl Scheduler<'_> {
     }
 
     /// Checks the moved services once all of them have started.
-    fn confirm_moves(&mut self, open: &[Task]) {
-        if self.active_moves.is_empty() || open.iter().any(|task| self.is_stopped_for_move(task)) {
+    fn check_moves(&mut self, open: &[Task]) {
+        if open.iter().any(|task| self.is_stopped_for_move(task)) {
             return;
         }
-        if self.active_moves.iter().any(|active| active.is_reversible) {
-            let (moved, others): (Vec<_>, Vec<_>) = self
-                .unchecked
-                .iter()
-                .partition(|task| self.is_stopped_for_move(task));
-            self.unchecked = others;
-            self.add_step(Stage::Check, &moved);
-        }
+        let (moved, others): (Vec<_>, Vec<_>) = self
+            .unchecked
+            .iter()
+            .partition(|task| self.is_stopped_for_move(task));
+        self.unchecked = others;
+        self.add_step(Stage::Check, &moved);
         self.active_moves.clear();
-        self.steps.push(Step::ConfirmMoves);
     }
 
     /// Takes out the tasks that start a service which runs nowhere, unless they wait for a move.

@@ -300,6 +300,6 @@ fn home_moves_also_to_a_copy_that_needs_no_start() {
     let moves = placement::moves(&hosts, &wishes, &mut Vec::new());
     assert!(matches!(
         schedule::steps(&hosts, &moves, &wishes)[..],
-        [Step::Move { .. }, Step::ConfirmMoves, Step::Release(_)]
+        [Step::Move(_), Step::Release(_)]
     ));
 }

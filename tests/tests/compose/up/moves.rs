@@ -45,7 +45,7 @@ fn failed_move_rolls_back_and_no_copy_is_ever_lost() {
             "on two differs from the one that db runs on one",
             "stop_grace_period",
             "kB) to two",
-            "db runs on one again",
+            "one runs db again",
         ],
     );
     assert_eq!(page_of(checkout, "db"), "orders");
@@ -150,4 +150,28 @@ fn new_server_gets_nested_and_shared_mounts_but_never_starts_empty() {
         three.types("docker exec shop-db-1 /bin/busybox find /wal /nas -type f"),
         "/wal/segment\n/nas/photo"
     );
+}
+
+#[test]
+fn failed_move_out_of_plain_compose_returns_to_its_data() {
+    let lab = Lab::new(&["one", "two", "laptop"]);
+    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &engines);
+    let (laptop, [one, _]) = with_logins(&lab, &engines);
+    let checkout = &laptop.project;
+    // The database starts only on its first host. Without `depends_on`, `web` is deployed before that is noticed.
+    let file = shop_with("[ -e /host/marker ]")
+        .replace(", depends_on: [db]", "")
+        .replace("'rows:/data'", "'rows:/data', './host:/host:ro'");
+    for directory in [checkout, &one] {
+        directory.write("compose.yaml", &file);
+    }
+    one.types("mkdir host; touch host/marker; docker compose up -d");
+    store(&one, "orders");
+    checkout.write("sidecar.yaml", ON_TWO);
+    assert_says(
+        &checkout.attempts(MOVE).unwrap_err(),
+        &["one runs db again"],
+    );
+    assert_eq!(page_of(checkout, "db"), "orders");
 }

@@ -95,13 +95,14 @@ impl Departures {
         Ok(())
     }
 
-    /// Takes the homes back, and waits until the old containers serve.
+    /// Takes the homes back, and waits until the old containers serve. Returns the services whose containers are gone.
     pub(super) async fn revert(
         &mut self,
         docker: &DockerClient,
+        project: &str,
         hostname: &str,
         names: &[String],
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<String>, Failure> {
         let (agent, mut old) = (agent()?, Vec::new());
         for service in self
             .0
@@ -112,6 +113,11 @@ impl Departures {
                 .await?;
             old.extend(service.containers);
         }
+        let present = containers::of_services(docker, project, names).await?;
+        let gone = old.extract_if(.., |container| {
+            present.iter().all(|other| other.id != container.id)
+        });
+        let gone = gone.map(|container| container.service).collect();
         containers::start(docker, &old).await?;
         // The agent does not know the containers of plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
@@ -128,7 +134,7 @@ impl Departures {
                 )));
             }
         }
-        Ok(())
+        Ok(gone)
     }
 
     /// At the end of a session, starts the services whose home has not moved.

@@ -162,11 +162,12 @@ impl Session {
             Request::AbortMove(services) => {
                 Frame::of(&arrival::abort(docker, parts?, project, hostname, &services).await?)
             }
-            Request::RevertMove(services) => self
-                .departures
-                .revert(docker, hostname, &services)
-                .await
-                .map(done)?,
+            Request::RevertMove(services) => Frame::of(
+                &self
+                    .departures
+                    .revert(docker, project, hostname, &services)
+                    .await?,
+            ),
             Request::PlanTeardown { removes_volumes } => {
                 let down =
                     Down::plan(docker, &self.opening, &self.description, removes_volumes).await?;

@@ -7,6 +7,7 @@ use fleet::{
     plan::{
         Host,
         moves::{Location, Move, Storage, Transfer, size},
+        rollback::FailedRun,
     },
     transport::{frames::stream, ssh::Session},
 };
@@ -141,47 +142,70 @@ fn copy(
     Ok(())
 }
 
-/// Rolls back the unconfirmed moves, each with the order that restores its new host. Returns the `remedy` of the failure, after a
-/// sentence on where each service is now.
-pub(super) fn roll_back(hosts: &mut Hosts, unconfirmed: &[(&Move, Order)], remedy: &str) -> String {
-    let (mut sentences, mut all_returned) = (Vec::new(), true);
-    for (planned, restore) in unconfirmed.iter().rev() {
-        let [from, to] = hosts
-            .sessions
-            .get_disjoint_mut([planned.from, planned.to])
-            .expect("a move has two hosts");
-        let outcome = revert(from, to, planned);
-        // An order also leaves out the services of all later moves.
-        all_returned &= outcome.is_ok();
-        if all_returned && let Err(fault) = to.ask::<()>(&Request::Release(restore.clone())) {
-            print_problems(&[fault.problem.demoted()]);
+/// Rolls back the unconfirmed moves, and returns a sentence on each. `complete` adds the user's flags to an order.
+pub(super) fn roll_back(
+    hosts: &mut Hosts,
+    run: &FailedRun<'_>,
+    complete: &dyn Fn(&Order) -> Order,
+) -> Vec<String> {
+    let (mut sentences, mut reverted, mut to_recreate) = (Vec::new(), Vec::new(), Vec::new());
+    for planned in run.unconfirmed(&hosts.facts) {
+        match revert(hosts, planned) {
+            Ok(without_container) => {
+                reverted.push(planned);
+                to_recreate.extend(without_container);
+            }
+            Err(reason) => sentences.push(format!(
+                "the move of {services} to {new} {reason}; to continue on {new}, fix the cause and run the command again; \
+                 to return to the earlier data on {old}, list {services} there and run `sidecar up --force`, which deletes neither copy",
+                services = planned.services.join(", "),
+                old = hosts.facts[planned.from].destination,
+                new = hosts.facts[planned.to].destination,
+            )),
         }
-        let (services, old, new) = (
-            planned.services.join(", "),
-            &from.destination,
-            &to.destination,
-        );
-        sentences.push(match outcome {
-            Ok(()) => format!("the move was rolled back, and {services} runs on {old} again with its data; the files on {new} are kept"),
-            Err(reason) => format!(
-                "the move of {services} to {new} {reason}; to return to the data on {old}, list {services} there and run \
-                 `sidecar up --force`, which deletes neither copy"
-            ),
-        });
     }
-    sentences.extend((!remedy.is_empty()).then(|| remedy.to_owned()));
-    sentences.join("; ")
+    let mut still_down = Vec::new();
+    for (host, session) in hosts.sessions.iter_mut().enumerate() {
+        let Some(mut order) = run.repair(&hosts.facts, host, &reverted) else {
+            continue;
+        };
+        order.subjects = to_recreate
+            .iter()
+            .filter(|name| order.services.contains(name))
+            .cloned()
+            .collect();
+        if let Err(fault) = session.ask::<()>(&Request::Release(complete(&order))) {
+            print_problems(&[*fault.problem]);
+            still_down.extend(order.subjects);
+        }
+    }
+    for planned in reverted {
+        let [old, new] = [planned.from, planned.to].map(|host| &hosts.facts[host].destination);
+        let services = planned.services.join(", ");
+        let state = match planned
+            .services
+            .iter()
+            .any(|name| still_down.contains(name))
+        {
+            true => format!("but {services} failed on {old} too"),
+            false => format!("and {old} runs {services} again"),
+        };
+        sentences.push(format!(
+            "the move was rolled back, {state}; the files on {new} are kept"
+        ));
+    }
+    sentences
 }
 
-/// The error completes a sentence about the move.
-fn revert(from: &mut Session, to: &mut Session, planned: &Move) -> Result<(), String> {
+/// Returns the services that need a new container on the old host. The error completes a sentence about the move.
+fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     if !planned.is_reversible {
         return Err("was not rolled back".to_owned());
     }
     let (services, began) = (&planned.services, Instant::now());
     let failed =
         |Fault { problem, .. }| format!("could not be rolled back ({}: {problem})", problem.part);
-    if !to
+    if !hosts.sessions[planned.to]
         .ask::<bool>(&Request::AbortMove(services.clone()))
         .map_err(failed)?
     {
@@ -189,12 +213,14 @@ fn revert(from: &mut Session, to: &mut Session, planned: &Move) -> Result<(), St
             "was not rolled back, because clients may have written to the new copy".to_owned(),
         );
     }
-    from.ask::<()>(&Request::RevertMove(services.clone()))
+    let old = &mut hosts.sessions[planned.from];
+    let without_container = old
+        .ask(&Request::RevertMove(services.clone()))
         .map_err(failed)?;
     print_done(
-        &from.destination,
+        &old.destination,
         began,
         &format!("{}: roll back the move", services.join(", ")),
     );
-    Ok(())
+    Ok(without_container)
 }

@@ -2,7 +2,7 @@
 
 use fleet::{
     messages::{Fault, Order, Request},
-    plan::{Wishes, membership::Joining, schedule::Step},
+    plan::{Wishes, membership::Joining, rollback::FailedRun, schedule::Step},
 };
 
 use super::{hosts::Hosts, moves, report::print_problems};
@@ -41,16 +41,9 @@ pub(super) fn run(
         moves_data: common.moves_data,
         ..order.clone()
     };
-    let mut unconfirmed = Vec::new();
-    for step in steps {
+    for (position, step) in steps.iter().enumerate() {
         let outcome = match step {
-            Step::Move { planned, rollback } => moves::run(hosts, planned)
-                .map(|()| unconfirmed.push((planned, complete(rollback))))
-                .map_err(with_host),
-            Step::ConfirmMoves => {
-                unconfirmed.clear();
-                Ok(())
-            }
+            Step::Move(planned) => moves::run(hosts, planned).map_err(with_host),
             Step::Release(orders) => {
                 let requests = orders
                     .iter()
@@ -59,7 +52,13 @@ pub(super) fn run(
             }
         };
         if let Err(mut failure) = outcome {
-            failure.problem.remedy = moves::roll_back(hosts, &unconfirmed, &failure.problem.remedy);
+            let run = FailedRun {
+                completed: &steps[..position],
+                failed: step,
+            };
+            let mut sentences = moves::roll_back(hosts, &run, &complete);
+            sentences.extend(Some(failure.problem.remedy).filter(|remedy| !remedy.is_empty()));
+            failure.problem.remedy = sentences.join("; ");
             return Err(failure);
         }
     }

@@ -108,8 +108,7 @@ pub(super) fn numbered(
 fn actions(hosts: &[Host], step: &Step) -> Vec<(usize, String)> {
     let orders = match step {
         Step::Release(orders) => orders,
-        Step::ConfirmMoves => return Vec::new(),
-        Step::Move { planned: moved, .. } => {
+        Step::Move(moved) => {
             let what = if moved.transfers.is_empty() {
                 "only the home".to_owned()
             } else {

@@ -1,7 +1,10 @@
 use super::*;
 use crate::{
     messages::{Container, Extent, Fault, Revision, ServiceImage},
-    plan::moves::{self, Location, Move, Storage},
+    plan::{
+        moves::{self, Location, Move, Storage},
+        rollback::FailedRun,
+    },
 };
 
 /// The first host has 3 MB in each mount, and the others have `target`.
@@ -157,42 +160,63 @@ fn nested_mounts_move_with_their_parent() {
     assert_eq!(Vec::from_iter(sources), ["/data", "/data2"]);
 }
 
-#[test]
-fn each_service_is_down_only_for_its_own_copy_and_is_checked_before_its_old_host_changes() {
+/// `db` and `queue` move, and `web` is replaced on their old host.
+fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<Step>) {
     let mut hosts = moving(&[("db", &["rows"]), ("queue", &["jobs"])]);
     hosts[0].survey.services.push(Service {
         name: "web".into(),
+        is_unmanaged,
         ..Service::default()
     });
     hosts[0].work.actions.push(("web".into(), Action::Replace));
     let (planned, _) = plan(&hosts, separate_disks(0));
     let steps = schedule::steps(&hosts, &planned, &Wishes::default());
-    let steps = steps.iter().map(|step| match step {
-        Step::Move { planned, rollback } => format!(
-            "move {}, or keep [{}]",
-            planned.services.concat(),
-            rollback.services.concat()
-        ),
-        Step::ConfirmMoves => "confirm".to_owned(),
+    (hosts, steps)
+}
+
+fn titles(steps: &[Step]) -> String {
+    let titles = steps.iter().map(|step| match step {
+        Step::Move(planned) => format!("Move {}", planned.services.join(" ")),
         Step::Release(orders) => {
-            format!("{:?} {}", orders[0].1.stage, orders[0].1.subjects.concat())
+            format!("{:?} {}", orders[0].1.stage, orders[0].1.subjects.join(" "))
         }
     });
+    Vec::from_iter(titles).join(", ")
+}
+
+#[test]
+fn each_service_is_down_only_for_its_own_copy_and_is_checked_before_its_old_host_changes() {
     assert_eq!(
-        Vec::from_iter(steps),
-        [
-            "move db, or keep []",
-            "Start db",
-            "Check db",
-            "confirm",
-            "move queue, or keep [db]",
-            "Start queue",
-            "Check queue",
-            "confirm",
-            "Release web",
-            "Remove "
-        ]
+        titles(&two_moves(false).1),
+        "Move db, Start db, Check db, Move queue, Start queue, Check queue, Release web, Remove "
     );
+}
+
+#[test]
+fn services_of_plain_compose_are_checked_once_all_their_callees_are_reachable() {
+    assert_eq!(
+        titles(&two_moves(true).1),
+        "Move db, Move queue, Start db queue, Release web, Check db queue, Remove "
+    );
+}
+
+#[test]
+fn failure_rolls_back_only_the_unconfirmed_moves() {
+    let placements = |is_unmanaged, failed: usize| {
+        let (hosts, steps) = two_moves(is_unmanaged);
+        let run = FailedRun {
+            completed: &steps[..failed],
+            failed: &steps[failed],
+        };
+        let repairs = [0, 1].map(|host| run.repair(&hosts, host, &run.unconfirmed(&hosts)));
+        repairs.map(|order| {
+            order.map_or_else(|| "unchanged".to_owned(), |order| order.services.join(" "))
+        })
+    };
+    assert_eq!(placements(false, 2), ["unchanged", ""]);
+    assert_eq!(placements(false, 5), ["queue", "db"]);
+    assert_eq!(placements(false, 6), ["unchanged"; 2]);
+    assert_eq!(placements(true, 4), ["db queue", ""]);
 }
 
 #[test]

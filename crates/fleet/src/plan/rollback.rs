@@ -1,0 +1,87 @@
+//! The moves that a failed step rolls back, and the placement of their hosts afterwards.
+
+use std::collections::BTreeSet;
+
+use super::{facts::Host, moves::Move, schedule::Step};
+use crate::messages::{Order, Stage};
+
+/// A run that has failed.
+#[derive(Debug)]
+pub struct FailedRun<'a> {
+    pub completed: &'a [Step],
+    /// A failed stage has stored its placement too. A failed move undoes itself.
+    pub failed: &'a Step,
+}
+
+impl<'a> FailedRun<'a> {
+    /// The completed moves with a service that has not passed its health check, the latest first.
+    pub fn unconfirmed(&self, hosts: &[Host]) -> Vec<&'a Move> {
+        let has_passed = |host: usize, name: &String| {
+            let mut orders = self
+                .completed
+                .iter()
+                .filter_map(|step| order_for(host, step));
+            hosts[host].action(name).is_none()
+                || orders.any(|order| order.stage != Stage::Start && order.subjects.contains(name))
+        };
+        self.moves()
+            .rev()
+            .filter(|planned| {
+                !planned
+                    .services
+                    .iter()
+                    .all(|name| has_passed(planned.to, name))
+            })
+            .collect()
+    }
+
+    /// The order that gives a host its services and stand-ins after some moves were `reverted`; `None` if it has them.
+    pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Order> {
+        let mut steps = self.completed.iter().chain([self.failed]).rev();
+        let last = steps.find_map(|step| order_for(host, step));
+        let applied = BTreeSet::from_iter(
+            last.map_or(&hosts[host].description.services, |order| &order.services),
+        );
+        let mut wanted = applied.clone();
+        for planned in self.moves() {
+            let home = if reverted.contains(&planned) {
+                planned.from
+            } else {
+                planned.to
+            };
+            if home == host {
+                wanted.extend(&planned.services);
+            } else {
+                wanted.retain(|name| !planned.services.contains(name));
+            }
+        }
+        let is_involved = reverted
+            .iter()
+            .any(|planned| [planned.from, planned.to].contains(&host));
+        (is_involved && wanted != applied).then(|| Order {
+            services: wanted.into_iter().cloned().collect(),
+            moving: self
+                .moves()
+                .flat_map(|planned| planned.services.clone())
+                .collect(),
+            ..Order::default()
+        })
+    }
+
+    fn moves(&self) -> impl DoubleEndedIterator<Item = &'a Move> {
+        self.completed.iter().filter_map(|step| match step {
+            Step::Move(planned) => Some(planned),
+            Step::Release(_) => None,
+        })
+    }
+}
+
+fn order_for(host: usize, step: &Step) -> Option<&Order> {
+    let Step::Release(orders) = step else {
+        return None;
+    };
+    orders
+        .iter()
+        .find(|(other, _)| *other == host)
+        .map(|(_, order)| order)
+}
