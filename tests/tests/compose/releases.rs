@@ -382,6 +382,10 @@ done",
         assert!(!answers.contains("outage"), "{answers}");
         assert_eq!(replicas(shop, "app").len(), 1);
         assert_says(
+            &shop.types("docker exec entrance busybox wget -qO- http://shop-app-1/; V=second sidecar deploy"),
+            &["second", "up to date"],
+        );
+        assert_says(
             &shop.types(&format!(
                 "docker exec entrance busybox wget -qO- http://{address}/"
             )),

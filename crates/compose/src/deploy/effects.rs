@@ -41,6 +41,7 @@ pub trait Engine {
     ) -> Result<(), Failure>;
     /// Removes a container, and keeps its volumes.
     async fn remove(&self, id: &str) -> Result<(), Failure>;
+    async fn rename(&self, id: &str, name: &str) -> Result<(), Failure>;
     async fn has_image_of(&self, container: &LocalContainer) -> bool;
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure>;
     /// Creates the container of a snapshot, and returns its ID. `returned` has the old and new IDs of those that were created

@@ -159,6 +159,16 @@ impl Engine for DockerEngine {
             .map_err(|error| engine_failure("`docker rm` has failed", &error))
     }
 
+    async fn rename(&self, id: &str, name: &str) -> Result<(), Failure> {
+        let renamed = self.docker.rename(id, name).await;
+        renamed.map_err(|error| {
+            engine_failure(
+                &format!("cannot rename the new container to {name}"),
+                &error,
+            )
+        })
+    }
+
     async fn has_image_of(&self, container: &LocalContainer) -> bool {
         self.docker.image(&container.image_id).await.is_ok()
     }

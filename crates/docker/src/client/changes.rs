@@ -48,6 +48,12 @@ impl DockerClient {
         self.change_state(id, "/stop").await
     }
 
+    /// Gives a container another name, also in the DNS of its networks.
+    pub async fn rename(&self, id: &str, name: &str) -> Result<(), EngineError> {
+        let path = container_path(id, &format!("/rename?name={}", percent_encoded(name)));
+        self.post(&path, Content::None).await.map(drop)
+    }
+
     /// Removes a container if it exists, running or not. Its volumes stay.
     pub async fn remove(&self, id: &str) -> Result<(), EngineError> {
         self.delete(&container_path(id, "?force=1")).await

@@ -182,7 +182,33 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .await
         };
         let added = self.holding(&[name], serving, Box::pin(start)).await?;
+        self.pass_names_on(name, &added, serving).await;
         self.tolerate_unconfirmed(self.guarded(&added, self.await_routes(&added)).await)
+    }
+
+    /// A neighbour may also call a container by its own name, such as `shop-web-1`. Compose numbers containers by a label, so the
+    /// rename does not affect it.
+    async fn pass_names_on(
+        &self,
+        service: &str,
+        added: &[LocalContainer],
+        serving: &[LocalContainer],
+    ) {
+        let mut names: Vec<_> = self
+            .release
+            .containers(service)
+            .map(|old| &old.name)
+            .collect();
+        names.retain(|name| {
+            added
+                .iter()
+                .chain(serving)
+                .all(|other| other.name != **name)
+        });
+        names.sort();
+        for (container, name) in added.iter().zip(names) {
+            self.tolerate(self.engine.rename(&container.id, name).await);
+        }
     }
 
     async fn added_containers(

@@ -355,6 +355,20 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
+    async fn rename(&self, id: &str, name: &str) -> Result<(), Failure> {
+        let mut world = self.call("rename").await?;
+        assert!(
+            world.containers.iter().all(|other| other.name != name),
+            "{name} is in use"
+        );
+        let container = world
+            .containers
+            .iter_mut()
+            .find(|container| container.id == id);
+        container.expect("it has just started").name = name.to_owned();
+        Ok(())
+    }
+
     async fn has_image_of(&self, container: &LocalContainer) -> bool {
         container.image_id != "lost"
     }
