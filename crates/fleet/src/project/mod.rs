@@ -1,8 +1,7 @@
 //! The project on the user's machine, read without Docker: its `settings`, the `references` of its Compose files with their
-//! `variables`, and the `checkout` with the files to send. `name` finds the cases in which Compose means another project.
+//! `variables`, and the `checkout` with the files to send.
 
 pub mod checkout;
-pub mod name;
 pub mod references;
 pub mod settings;
 #[cfg(test)]

@@ -246,7 +246,7 @@ pub fn unknown(kind: &str, word: &str, known: &[&str]) -> String {
 }
 
 /// The name that Compose makes of a text.
-pub(super) fn project_name(text: &str) -> String {
+pub(crate) fn project_name(text: &str) -> String {
     let mut name = text.to_lowercase();
     name.retain(|char| char.is_ascii_alphanumeric() || "-_".contains(char));
     name.trim_start_matches(['-', '_']).to_owned()

@@ -14,7 +14,7 @@ use compose::{
 };
 use fleet::{
     messages::{Fault, Order, Request, Survey},
-    project::name,
+    name,
     transport::frames::Frame,
 };
 use problem::Problem;

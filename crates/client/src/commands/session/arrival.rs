@@ -22,19 +22,20 @@ const HISTORY: Duration = Duration::from_secs(24 * 3600);
 pub(super) async fn abort(
     docker: &DockerClient,
     parts: &mut Parts,
+    received: &[Received],
     project: &str,
     hostname: &str,
     names: &[String],
 ) -> Result<bool, Fault> {
-    let received: Vec<_> = parts
-        .received
-        .extract_if(.., |received| names.contains(&received.place.service))
+    let received: Vec<_> = received
+        .iter()
+        .filter(|received| names.contains(&received.place.service))
         .collect();
     let mut new = containers::of_services(docker, project, names)
         .await
         .map_err(Failure::from)?;
     let may_have_writes = async || {
-        if !received.is_empty() && received.iter().all(Received::is_unchanged) {
+        if !received.is_empty() && received.iter().all(|copy| copy.is_unchanged()) {
             return false;
         }
         for service in &parts.services {

@@ -20,6 +20,7 @@ use crate::terminal::Failure;
 /// A volume or directory that this session has filled.
 pub(super) struct Received {
     pub(super) place: Place,
+    pub(super) checksum: String,
     fingerprint: String,
 }
 
@@ -86,8 +87,7 @@ pub(super) fn send(place: &Place, inbox: &Inbox) -> Result<String, Fault> {
     data::send(&path_of(place)?, inbox)
 }
 
-/// Returns the checksum.
-pub(super) fn receive(parts: &mut Parts, place: Place, inbox: &Inbox) -> Result<String, Fault> {
+pub(super) fn receive(parts: &mut Parts, place: Place, inbox: &Inbox) -> Result<Received, Fault> {
     // First, since the project's files may include a link that changes where the mount leads.
     parts.install()?;
     // Builds and other releases have taken time since the check.
@@ -103,12 +103,11 @@ pub(super) fn receive(parts: &mut Parts, place: Place, inbox: &Inbox) -> Result<
     }
     let outcome = data::receive(&path_of(&place)?, inbox);
     let recorded = record_copy(parts, &place);
-    let checksum = outcome?;
-    parts.received.push(Received {
+    Ok(Received {
         place,
+        checksum: outcome?,
         fingerprint: recorded?,
-    });
-    Ok(checksum)
+    })
 }
 
 /// Records that a later move may replace the files, as long as they stay as they are now. Returns their fingerprint.

@@ -31,7 +31,7 @@ use fleet::{
 };
 use problem::Problem;
 
-use self::{departure::Departures, down::Down, parts::Parts};
+use self::{data::Received, departure::Departures, down::Down, parts::Parts};
 use super::deploy::lock;
 use crate::terminal::{Exit, Failure};
 
@@ -49,6 +49,7 @@ struct Session {
     description: Description,
     parts: Option<Parts>,
     departures: Departures,
+    received: Vec<Received>,
     probe: Option<Probe>,
     down: Option<Down>,
     lock: Option<UnixDatagram>,
@@ -77,6 +78,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
         description,
         parts: None,
         departures: Departures::default(),
+        received: Vec::new(),
         probe: None,
         down: None,
         lock: None,
@@ -144,7 +146,12 @@ impl Session {
                 .await
                 .map(done)?,
             Request::Send(place) => Frame::of(&data::send(&place, inbox)?),
-            Request::Receive(place) => Frame::of(&data::receive(parts?, place, inbox)?),
+            Request::Receive(place) => {
+                let received = data::receive(parts?, place, inbox)?;
+                let answer = Frame::of(&received.checksum);
+                self.received.push(received);
+                answer
+            }
             Request::MoveHome(host) => self.departures.move_home(&host).await.map(done)?,
             Request::CreateProbe(place) => Frame::of(
                 &self
@@ -159,9 +166,10 @@ impl Session {
                 self.probe = None;
                 done(())
             }
-            Request::AbortMove(services) => {
-                Frame::of(&arrival::abort(docker, parts?, project, hostname, &services).await?)
-            }
+            Request::AbortMove(services) => Frame::of(
+                &arrival::abort(docker, parts?, &self.received, project, hostname, &services)
+                    .await?,
+            ),
             Request::RevertMove(services) => Frame::of(
                 &self
                     .departures

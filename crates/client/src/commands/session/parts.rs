@@ -22,10 +22,7 @@ use fleet::{
 };
 use problem::Problem;
 
-use super::{
-    data::Received,
-    description::{PROJECTS, agent},
-};
+use super::description::{PROJECTS, agent};
 use crate::commands::commit;
 
 pub(super) struct Parts {
@@ -36,7 +33,6 @@ pub(super) struct Parts {
     view: PathBuf,
     /// From the check.
     pub(super) services: Vec<Service>,
-    pub(super) received: Vec<Received>,
     is_override_outdated: bool,
 }
 
@@ -75,7 +71,6 @@ impl Parts {
             view,
             upload,
             services: Vec::new(),
-            received: Vec::new(),
             is_override_outdated: false,
         })
     }

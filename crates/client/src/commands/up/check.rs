@@ -5,13 +5,14 @@ use std::thread;
 use fleet::{
     files::{content, git, manifest::Manifest},
     messages::{Fault, Order, Request, Revision},
+    name,
     plan::{
         Host, Wishes,
         membership::{self, Joining},
         moves::{self, Move},
         placement,
     },
-    project::{checkout::Checkout, name, references::NameSource},
+    project::{checkout::Checkout, references::NameSource},
     transport::{
         frames::{next_chunk, stream},
         ssh::Session,

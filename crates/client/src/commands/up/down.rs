@@ -9,8 +9,9 @@ use std::{
 use clap::Args;
 use fleet::{
     messages::{Fault, Opening, Request, Teardown},
+    name,
     plan::{Host, schedule},
-    project::{checkout::Checkout, name},
+    project::checkout::Checkout,
 };
 use host::text::counted;
 use problem::Problem;

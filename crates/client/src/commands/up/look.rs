@@ -8,8 +8,9 @@ use std::{
 use clap::Args;
 use fleet::{
     messages::{Container, Opening, Request},
+    name,
     plan::Host,
-    project::{checkout::Checkout, name, settings::unknown},
+    project::{checkout::Checkout, settings::unknown},
     transport::ssh,
 };
 use problem::Problem;

@@ -4,12 +4,15 @@ use std::{collections::BTreeSet, path::Path};
 
 use problem::Problem;
 
-use super::{
-    checkout::Checkout,
-    references::{NAME_VARIABLE, NameSource, References},
-    settings::{Settings, project_name},
+use crate::{
+    files::manifest::Manifest,
+    plan::Host,
+    project::{
+        checkout::Checkout,
+        references::{NAME_VARIABLE, NameSource, References},
+        settings::{Settings, project_name},
+    },
 };
-use crate::{files::manifest::Manifest, plan::Host};
 
 /// Returns an error if the user's shell selects another project than the checkout does.
 pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
