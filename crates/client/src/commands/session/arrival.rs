@@ -35,7 +35,9 @@ pub(super) async fn abort(
         .await
         .map_err(Failure::from)?;
     let may_have_writes = async || {
-        if !received.is_empty() && received.iter().all(|copy| copy.is_unchanged()) {
+        // A running server may hold acknowledged writes in memory.
+        let has_exited = !new.iter().any(LocalContainer::is_up);
+        if has_exited && !received.is_empty() && received.iter().all(|copy| copy.is_unchanged()) {
             return false;
         }
         for service in &parts.services {
