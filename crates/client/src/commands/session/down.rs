@@ -148,7 +148,9 @@ impl Down {
             .map_err(|error| Failure::no(format!("cannot list the volumes: {error}")))?;
         let choice = choice.after_teardown(&volumes);
         // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
-        if let Some(Source { target, files, .. }) = &self.source {
+        if let Some(Source { target, files, .. }) = &self.source
+            && target.previous.is_some()
+        {
             target.replace_with(target.draft(&(choice.head() + "services: {}\n"), files)?)?;
         }
         let is_default =
