@@ -59,7 +59,7 @@ pub(crate) fn grouped(program: Command) -> Command {
     }
     let _ = write!(
         text,
-        "\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
+        "{heading}Options:{heading:#}\n{{options}}{{after-help}}"
     );
     program.help_template(text)
 }
