@@ -75,8 +75,8 @@ fn survey() -> Survey {
         let is_apart =
             network(&process.to_string()).is_some_and(|other| Some(other) != own_network);
         if is_apart && let Some(id) = container_of(process) {
-            // The lowest number is usually that of the first process, which outlives the others.
-            survey.containers.entry(id).or_insert(process);
+            let first = survey.containers.entry(id).or_insert(process);
+            *first = older(*first, process);
         }
         // A service with a network of its own may have got its socket from systemd.
         if !PORT_HOLDERS.contains(&&*process_name(process)) {
@@ -85,6 +85,25 @@ fn survey() -> Survey {
         }
     }
     survey
+}
+
+/// The first process of a container outlives the others. It need not have the lowest number, since numbers wrap around.
+fn older(one: u32, other: u32) -> u32 {
+    /// The position of `starttime` among the fields after the program's name.
+    const START_TIME: usize = 19;
+    let start_time = |process: &u32| {
+        let status = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+        status
+            .rsplit_once(") ")?
+            .1
+            .split(' ')
+            .nth(START_TIME)?
+            .parse()
+            .ok()
+    };
+    std::cmp::min_by_key(one, other, |process| {
+        start_time(process).unwrap_or(u64::MAX)
+    })
 }
 
 /// Identifies the network of a process. Unlike the link `ns/net`, this needs no privilege.
@@ -179,6 +198,13 @@ mod tests {
 
     use super::*;
     use crate::connections::Observer;
+
+    #[test]
+    fn older_process_is_found_in_either_order() {
+        let (init, own, exited) = (1, std::process::id(), u32::MAX);
+        assert_eq!([older(init, own), older(own, init)], [init; 2]);
+        assert_eq!(older(exited, own), own);
+    }
 
     #[test]
     fn connections_are_counted_where_they_are_visible() {
