@@ -1,9 +1,7 @@
-//! The error of this crate.
-
-use std::fmt;
+//! The errors of Docker and Compose, in the words of this program.
 
 use docker::EngineError;
-use problem::Problem;
+use problem::{Error, Problem};
 
 /// What `docker` and Compose say, in lower case, to a user who may not open the engine's socket.
 const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
@@ -14,60 +12,8 @@ const QUOTATIONS: [&str; 3] = [
     "Invalid template",
 ];
 
-/// Reason for which the command cannot go on.
-#[derive(Debug)]
-pub struct Failure {
-    pub kind: FailureKind,
-    pub problem: Box<Problem>,
-}
-
-/// The failures that have exit codes of their own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FailureKind {
-    /// The command line is invalid.
-    Usage,
-    /// No agent answers.
-    Unreachable,
-    /// The agent denies access.
-    Refused,
-    /// A container has failed.
-    Unhealthy,
-    /// A host has not confirmed its routes.
-    Unrouted,
-    /// A file, a program or the engine has failed.
-    Other,
-}
-
-impl Failure {
-    pub(crate) fn of(problem: Problem) -> Self {
-        Self {
-            kind: FailureKind::Other,
-            problem: Box::new(problem),
-        }
-    }
-
-    /// Creates a failure whose text is not divided into cause and remedy.
-    pub(crate) fn no(text: impl Into<String>) -> Self {
-        Self::of(Problem::failed("compose", text))
-    }
-
-    pub(crate) fn usage(text: impl Into<String>) -> Self {
-        Self::no(text).with_kind(FailureKind::Usage)
-    }
-
-    pub(crate) fn with_kind(self, kind: FailureKind) -> Self {
-        Self { kind, ..self }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.problem.fmt(f)
-    }
-}
-
 /// Returns the failure of a request to the engine.
-pub(crate) fn engine_failure(what: &str, error: &EngineError) -> Failure {
+pub(crate) fn engine_failure(what: &str, error: &EngineError) -> Error {
     failure(what, &cause_of(error))
 }
 
@@ -87,17 +33,17 @@ pub(crate) fn cause_of(error: &EngineError) -> String {
 }
 
 /// Returns the failure of a call of `docker` or Compose, whose message is the `cause`.
-pub(crate) fn failure(what: &str, cause: &str) -> Failure {
+pub(crate) fn failure(what: &str, cause: &str) -> Error {
     let problem = Problem::failed("compose", what);
     // That message quotes the whole request, which would hide the remedy.
     if cause.to_lowercase().contains(SOCKET_DENIED) {
         let problem = problem.because("this user has no permission to use Docker's socket");
-        return Failure::of(problem.fix("repeat the command with sudo"));
+        return Error::from(problem.fix("repeat the command with sudo"));
     }
     let quotation = QUOTATIONS
         .iter()
         .find_map(|words| Some(cause.find(words)? + words.len()));
-    Failure::of(problem.because(&cause[..quotation.unwrap_or(cause.len())]))
+    Error::from(problem.because(&cause[..quotation.unwrap_or(cause.len())]))
 }
 
 #[cfg(test)]

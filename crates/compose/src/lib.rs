@@ -19,5 +19,3 @@ pub mod stand_in;
 #[cfg(test)]
 mod tests;
 pub mod up;
-
-pub use self::failure::{Failure, FailureKind};

@@ -13,6 +13,7 @@ use std::{
 };
 
 use data_encoding::HEXLOWER;
+use problem::Error;
 use ring::digest::{Context, SHA256};
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
         content::{add_to_hash, make_directory},
         tree::{at, walk},
     },
-    messages::{Extent, Fault},
+    messages::Extent,
     transport::{
         frames::{Frame, next_chunk, stream},
         inbox::Inbox,
@@ -123,7 +124,7 @@ impl Drop for Probe {
 }
 
 /// Writes a stream to the standard output, and returns the checksum. That is taken afterwards, so it shows a late writer.
-pub fn send(path: &Path, inbox: &Inbox) -> Result<String, Fault> {
+pub fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     let mut tar = tar(path, NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
         .arg(path.file_name().unwrap_or_default());
@@ -141,7 +142,7 @@ pub fn send(path: &Path, inbox: &Inbox) -> Result<String, Fault> {
 }
 
 /// Replaces all at a path by a stream, durably. Returns the checksum.
-pub fn receive(path: &Path, inbox: &Inbox) -> Result<String, Fault> {
+pub fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     make_directory(path.parent().unwrap_or(path))?;
     // The directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {

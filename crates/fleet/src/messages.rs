@@ -89,29 +89,6 @@ pub enum Request {
     FinishTeardown,
 }
 
-/// The failure of a request.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Fault {
-    /// The exit code of the command.
-    pub exit: u8,
-    pub problem: Box<Problem>,
-}
-
-impl From<Problem> for Fault {
-    fn from(problem: Problem) -> Self {
-        Self {
-            exit: 1,
-            problem: Box::new(problem),
-        }
-    }
-}
-
-impl From<std::io::Error> for Fault {
-    fn from(error: std::io::Error) -> Self {
-        Problem::failed("up", error.to_string()).into()
-    }
-}
-
 /// A host, before it has seen the release.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

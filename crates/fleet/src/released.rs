@@ -7,11 +7,12 @@ use host::{
     json,
     released::{self, assert_messages_survive},
 };
+use problem::Error;
 use serde_json::Value;
 
 use crate::{
     files::directory::{Directory, Event},
-    messages::{Description, Extent, Fault, Opening, Request, Survey, Work},
+    messages::{Description, Extent, Opening, Request, Survey, Work},
     project::settings::Settings,
     transport::frames::{Frame, GREETING, PROTOCOL},
 };
@@ -125,7 +126,7 @@ fn every_message_of_a_session_is_read_and_written_whole() {
                         assert_messages_survive::<Request>([message]);
                     }
                     Frame::Message(answer) => assert_answer_survives(&request, answer),
-                    Frame::Fault(error) => assert_messages_survive::<Fault>([error]),
+                    Frame::Error(error) => assert_messages_survive::<Error>([error]),
                     Frame::Chunk(_) | Frame::Heartbeat => {}
                 },
             }

@@ -1,10 +1,12 @@
-//! Problems that an operator can correct, and the register of the current ones.
+//! Problems that an operator can correct, the register of the current ones, and the [`Error`] of commands.
 //!
 //! The part that knows a fault makes its [`Problem`] and passes it to a [`Reporter`]. The log, `/api/v2/local`, the
 //! metrics, the page, `doctor` and `explain` show that value and add no text of their own. Events without a duration,
 //! such as a dropped message, are plain log lines.
 
+mod error;
 mod finding;
+pub mod printable;
 mod register;
 
 use std::fmt;
@@ -13,6 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    error::{Error, Exit},
     finding::{Finding, Mark},
     register::{Reporter, current},
 };

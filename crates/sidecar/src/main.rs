@@ -3,17 +3,14 @@
 use std::{env, net::SocketAddr, process::ExitCode};
 
 use clap::CommandFactory as _;
-use client::{
-    commands, keygen, static_check,
-    terminal::{Exit, Failure, Output},
-};
+use client::{commands, keygen, static_check, terminal::Output};
 use config::LogFormat;
 use control::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
 use control::worker;
 use haproxy_api::settings::HaproxyApiFlags;
-use host::process;
-use host::process::signals::Signals;
+use host::{process, process::signals::Signals};
+use problem::{Error, Exit};
 use sidecar::{
     cli::{self, Cli, Command, StaticAction},
     man_page,
@@ -33,7 +30,7 @@ fn main() -> ExitCode {
     let exit = match cli::parse() {
         Ok(cli) => run(&cli).unwrap_or_else(|error| {
             // Other fatal errors have the exit code 1, as in the original.
-            let exit = error.downcast_ref().map(|failure: &Failure| failure.exit);
+            let exit = error.downcast_ref().map(|error: &Error| error.exit);
             if exit != Some(Exit::Ok) {
                 print_error(&format!("{error:#}"));
             }

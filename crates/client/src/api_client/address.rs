@@ -18,8 +18,7 @@ use net::{
     connector::Address,
     http_client::{check_url, without_credentials},
 };
-
-use crate::terminal::Failure;
+use problem::Error;
 
 /// Default port of the API.
 const PORT: u16 = 7777;
@@ -123,7 +122,7 @@ impl Connection {
         &self,
         environment: &BTreeMap<String, String>,
         agents: &[SocketAddr],
-    ) -> Result<Place, Failure> {
+    ) -> Result<Place, Error> {
         let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
         let flag = self.addr.as_ref().map(|text| ("--addr", text));
         let given = flag.or_else(|| Some(("SIDECAR_ADDR", variable("SIDECAR_ADDR")?)));
@@ -144,7 +143,7 @@ impl Connection {
         };
         let is_tls = is_tls || self.tls;
         if self.ca.is_some() && !is_tls {
-            return Err(Failure::usage(
+            return Err(Error::usage(
                 "--ca requires TLS: add --tls, or https:// to the address",
             ));
         }
@@ -173,17 +172,17 @@ impl Connection {
 }
 
 /// Reads the first token of a file, which may hold more tokens, and comments.
-fn read_token(name: &str, path: &Path) -> Result<HeaderValue, Failure> {
+fn read_token(name: &str, path: &Path) -> Result<HeaderValue, Error> {
     let name = format!("{name}: {}", path.display());
     let text = user_file::read(path, secret_file::FILE_BYTES_MAX);
-    let text = text.map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+    let text = text.map_err(|error| Error::usage(format!("{name}: {error}")))?;
     let mut lines = text.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
     usable_token(&name, first.unwrap_or_default())
 }
 
 /// Trims and validates a token. Errors do not repeat any part of it.
-fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Failure> {
+fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
     let token = invisible::trim(text);
     let expected = match HeaderValue::from_str(&format!("Bearer {token}")) {
         _ if token.is_empty() => "it is empty",
@@ -194,17 +193,17 @@ fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Failure> {
         }
         _ => "it contains blanks or characters other than printable ASCII",
     };
-    Err(Failure::usage(format!(
+    Err(Error::usage(format!(
         "{name} is not a valid token: {expected}"
     )))
 }
 
 /// Parses an address such as `web-01`, `10.0.0.1:7777` or `https://web-01`, and returns whether it asks for TLS.
-fn chosen(name: &str, text: &str) -> Result<(bool, Address), Failure> {
+fn chosen(name: &str, text: &str) -> Result<(bool, Address), Error> {
     let fail = |reason: &str| {
         let expected = "expected HOST, HOST:PORT, http://HOST:PORT or https://HOST:PORT";
         let text = without_credentials(text);
-        Failure::usage(format!(
+        Error::usage(format!(
             "{name}={text:?} is not an agent address: {reason}; {expected}"
         ))
     };
@@ -239,13 +238,13 @@ fn chosen(name: &str, text: &str) -> Result<(bool, Address), Failure> {
 fn own(
     http_bind: Option<&String>,
     agents: &[SocketAddr],
-) -> Result<(SocketAddr, Vec<SocketAddr>), Failure> {
+) -> Result<(SocketAddr, Vec<SocketAddr>), Error> {
     let mut agents: Vec<SocketAddr> = agents.iter().copied().map(reachable).collect();
     let default = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), PORT);
     let own = match (http_bind, agents.as_slice()) {
         (Some(text), _) => reachable(text.parse().map_err(|_| {
             let why = "expected IP:PORT; or set the address of the agent with --addr";
-            Failure::usage(format!("SIDECAR_HTTP_BIND={text:?} is not usable: {why}"))
+            Error::usage(format!("SIDECAR_HTTP_BIND={text:?} is not usable: {why}"))
         })?),
         (None, [only]) => *only,
         (None, _) => default,
@@ -270,7 +269,7 @@ mod tests {
 
     use super::*;
 
-    fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<Place, Failure> {
+    fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<Place, Error> {
         let connection = Connection {
             addr: addr.map(str::to_owned),
             ..Connection::default()

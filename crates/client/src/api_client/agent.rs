@@ -13,7 +13,7 @@ use net::{
     pem, percent_encoded,
     resolver::Resolver,
 };
-use problem::{Code, Problem};
+use problem::{Code, Error, Exit, Problem};
 use rustls::pki_types::CertificateDer;
 use serde::de::DeserializeOwned;
 
@@ -21,7 +21,7 @@ use super::{
     address::{Connection, Place, Trust},
     events::Subscription,
 };
-use crate::terminal::{Exit, Failure, text::printable};
+use crate::terminal::text::printable;
 
 /// Maximum length of a document. A document with 100,000 instances is half as long.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -53,29 +53,29 @@ pub(crate) struct Document<T> {
 
 impl<T: DeserializeOwned> Document<T> {
     /// Deserialises the document.
-    pub(crate) fn read(&self) -> Result<T, Failure> {
+    pub(crate) fn read(&self) -> Result<T, Error> {
         self.read_as()
     }
 
     /// Deserialises the document as another type, such as one that keeps all keys.
-    pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Failure> {
+    pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Error> {
         host::json::decode(&self.text).map_err(|error| {
             let problem =
                 Problem::failed("agent", format!("unexpected response from {}", self.url))
                     .because(error)
                     .fix("does the agent have another version?");
-            Failure::of(Exit::No, problem)
+            problem.into()
         })
     }
 }
 
 impl Agent {
     /// Returns the client for the agent that the flags or the environment of this process select.
-    pub(crate) fn of(connection: &Connection) -> Result<Self, Failure> {
+    pub(crate) fn of(connection: &Connection) -> Result<Self, Error> {
         Self::at(connection.place(&environment(), &api_beacon::published())?)
     }
 
-    pub(crate) fn at(place: Place) -> Result<Self, Failure> {
+    pub(crate) fn at(place: Place) -> Result<Self, Error> {
         let resolver = Resolver::default();
         let dialer = match &place.trust {
             Trust::System => Ok(Dialer::new(resolver)),
@@ -86,7 +86,7 @@ impl Agent {
                 .and_then(|mut all| Dialer::pinned(resolver, all.swap_remove(0)))
                 .map_err(|reason| format!("SIDECAR_API_TLS_CERT={}: {reason}", path.display())),
         };
-        let dialer = dialer.map_err(Failure::usage)?;
+        let dialer = dialer.map_err(Error::usage)?;
         Ok(Self {
             place,
             client: HttpClient::new(dialer),
@@ -94,19 +94,19 @@ impl Agent {
     }
 
     /// Subscribes to the changes after the one with this ID, or to new ones.
-    pub(crate) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Failure> {
+    pub(crate) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Error> {
         let path = "/api/v2/events?topics=changes";
         let after = after.and_then(|id| HeaderValue::from_str(id).ok());
         let response = self.request(path, false, after, Duration::ZERO).await?;
         if response.status != 200 {
             let problem = self.unexpected(path, "it did not return an event stream");
-            return Err(Failure::of(Exit::No, problem));
+            return Err(problem.into());
         }
         Ok(Subscription::new(response))
     }
 
     /// Sends a query.
-    pub(super) async fn get<T>(&self, path: &str) -> Result<Document<T>, Failure> {
+    pub(super) async fn get<T>(&self, path: &str) -> Result<Document<T>, Error> {
         Ok(self.document(path, self.text(path, false, Duration::ZERO).await?))
     }
 
@@ -115,7 +115,7 @@ impl Agent {
         &self,
         path: &str,
         patience: Duration,
-    ) -> Result<Document<T>, Failure> {
+    ) -> Result<Document<T>, Error> {
         Ok(self.document(path, self.text(path, false, patience).await?))
     }
 
@@ -124,7 +124,7 @@ impl Agent {
         &self,
         path: &str,
         patience: Duration,
-    ) -> Result<Document<T>, Failure> {
+    ) -> Result<Document<T>, Error> {
         Ok(self.document(path, self.text(path, true, patience).await?))
     }
 
@@ -142,7 +142,7 @@ impl Agent {
         path: &str,
         is_command: bool,
         patience: Duration,
-    ) -> Result<String, Failure> {
+    ) -> Result<String, Error> {
         let response = self.request(path, is_command, None, patience).await?;
         self.body(response, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
             .await
@@ -155,7 +155,7 @@ impl Agent {
         is_command: bool,
         last_event: Option<HeaderValue>,
         patience: Duration,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Answer, Error> {
         let place = &self.place;
         let mut headers = HeaderMap::new();
         headers.extend(last_event.map(|id| (HeaderName::from_static("last-event-id"), id)));
@@ -189,7 +189,7 @@ impl Agent {
                         "pass the token with --token-file or SIDECAR_API_TOKEN, or run the command on that host",
                     );
                 }
-                return Err(Failure::of(Exit::Refused, problem));
+                return Err(Error::new(Exit::Refused, problem));
             }
             (_, reason) => {
                 let reason = reason.as_deref().unwrap_or("no reason given");
@@ -201,10 +201,10 @@ impl Agent {
             503 => Some(Code::Unavailable),
             _ => None,
         };
-        Err(Failure::of(Exit::No, problem))
+        Err(problem.into())
     }
 
-    async fn body(&self, head: Answer, limit: usize, time: Duration) -> Result<String, Failure> {
+    async fn body(&self, head: Answer, limit: usize, time: Duration) -> Result<String, Error> {
         let body = head.document(limit, Deadline::after(time)).await;
         let body = body.map_err(|error| self.unreachable(&error))?;
         Ok(String::from_utf8_lossy(&body).into_owned())
@@ -217,7 +217,7 @@ impl Agent {
     }
 
     /// Returns an error with the address, the cause and a remedy.
-    fn unreachable(&self, error: &HttpError) -> Failure {
+    fn unreachable(&self, error: &HttpError) -> Error {
         let refused = match self.place.chosen_by {
             None => "is it running? start it, or select another with --addr HOST[:PORT]",
             Some(_) => "is it running there, and its API reachable (SIDECAR_HTTP_BIND)?",
@@ -255,7 +255,7 @@ impl Agent {
             others => format!("select an agent of this host with --addr: {others}"),
         };
         let problem = Problem::failed("agent", format!("cannot reach the agent at {place}"));
-        Failure::of(Exit::Unreachable, problem.because(cause).fix(remedy))
+        Error::new(Exit::Unreachable, problem.because(cause).fix(remedy))
     }
 }
 

@@ -12,12 +12,12 @@ use catalog::HomeReason;
 use host::text::values::print_duration;
 use keys::store::command_proof::Proof;
 use net::percent_encoded;
+use problem::Error;
 
 use super::{
     agent::{Agent, Document, with_query},
     queries::HOMES_PATIENCE,
 };
-use crate::terminal::Failure;
 
 /// Extra time for the agent to save the drain of its host, and to inspect its processes.
 const HOST_DRAIN_PATIENCE: Duration = Duration::from_secs(10);
@@ -66,7 +66,7 @@ impl Agent {
         id: &str,
         action: DrainAction,
         times: DrainTimes,
-    ) -> Result<Document<Commanded>, Failure> {
+    ) -> Result<Document<Commanded>, Error> {
         let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
         let [timeout, wait, idle] =
             [times.timeout, times.wait, times.idle].map(|time| time.map(print_duration));
@@ -86,7 +86,7 @@ impl Agent {
         timeout: Option<Duration>,
         wait: Duration,
         is_forced: bool,
-    ) -> Result<Document<HostCommanded>, Failure> {
+    ) -> Result<Document<HostCommanded>, Error> {
         let patience = wait + HOST_DRAIN_PATIENCE;
         let (timeout, wait) = (timeout.map(print_duration), print_duration(wait));
         let query = [
@@ -100,27 +100,27 @@ impl Agent {
 
     /// Makes one attempt to take or renew this host's turn to replace a service.
     #[cfg(target_os = "linux")]
-    pub(crate) async fn take_turn(&self, service: &str) -> Result<Turn, Failure> {
+    pub(crate) async fn take_turn(&self, service: &str) -> Result<Turn, Error> {
         let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
         self.command(&path, TURN_PATIENCE).await?.read()
     }
 
     #[cfg(target_os = "linux")]
-    pub(crate) async fn end_turn(&self, service: &str) -> Result<Turn, Failure> {
+    pub(crate) async fn end_turn(&self, service: &str) -> Result<Turn, Error> {
         let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
         self.command(&path, Duration::ZERO).await?.read()
     }
 
     /// Keeps calls from this host's instances of a service, `except` those with these IDs, for the next 5 s.
     #[cfg(target_os = "linux")]
-    pub(crate) async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure> {
+    pub(crate) async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
         let path = with_query(&path, &[("except", Some(&except.join(",")))]);
         self.command::<Hold>(&path, Duration::ZERO).await.map(drop)
     }
 
     #[cfg(target_os = "linux")]
-    pub(crate) async fn end_hold(&self, service: &str) -> Result<(), Failure> {
+    pub(crate) async fn end_hold(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
         self.command::<Hold>(&path, Duration::ZERO).await.map(drop)
     }
@@ -131,7 +131,7 @@ impl Agent {
         &self,
         project: &str,
         commit: Option<&str>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}", percent_encoded(project));
         let path = with_query(&path, &[("commit", commit)]);
         self.command::<DeployNoted>(&path, NOTE_PATIENCE)
@@ -139,7 +139,7 @@ impl Agent {
             .map(drop)
     }
 
-    pub(crate) async fn forget_host(&self, host: &str) -> Result<Document<ForgottenHost>, Failure> {
+    pub(crate) async fn forget_host(&self, host: &str) -> Result<Document<ForgottenHost>, Error> {
         let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
         self.command(&path, FORGET_PATIENCE).await
     }
@@ -151,7 +151,7 @@ impl Agent {
         host: &str,
         reason: HomeReason,
         is_forced: bool,
-    ) -> Result<Document<HomeChange>, Failure> {
+    ) -> Result<Document<HomeChange>, Error> {
         let path = format!("/api/v2/homes/{}", percent_encoded(service));
         let reason = encode(&reason);
         let query = [
@@ -163,22 +163,22 @@ impl Agent {
             .await
     }
 
-    pub(crate) async fn forget_home(&self, service: &str) -> Result<Document<HomeChange>, Failure> {
+    pub(crate) async fn forget_home(&self, service: &str) -> Result<Document<HomeChange>, Error> {
         let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
         self.command(&path, HOMES_PATIENCE).await
     }
 
-    pub(crate) async fn join(&self, proof: Option<Proof>) -> Result<Joined, Failure> {
+    pub(crate) async fn join(&self, proof: Option<Proof>) -> Result<Joined, Error> {
         let path = with_proof("/api/v2/host/join", proof.as_ref());
         self.command(&path, KEYS_PATIENCE).await?.read()
     }
 
-    pub(crate) async fn invite_hosts(&self, proof: Option<Proof>) -> Result<Invitation, Failure> {
+    pub(crate) async fn invite_hosts(&self, proof: Option<Proof>) -> Result<Invitation, Error> {
         let path = with_proof("/api/v2/invitations", proof.as_ref());
         self.command(&path, KEYS_PATIENCE).await?.read()
     }
 
-    pub(crate) async fn invite_guest(&self, proof: Option<Proof>) -> Result<Guest, Failure> {
+    pub(crate) async fn invite_guest(&self, proof: Option<Proof>) -> Result<Guest, Error> {
         let path = with_proof("/api/v2/guests", proof.as_ref());
         self.command(&path, KEYS_PATIENCE).await?.read()
     }
@@ -187,7 +187,7 @@ impl Agent {
         &self,
         host: &str,
         proof: Option<Proof>,
-    ) -> Result<Document<Expelled>, Failure> {
+    ) -> Result<Document<Expelled>, Error> {
         let path = format!("/api/v2/hosts/{}/expel", percent_encoded(host));
         let path = with_proof(&path, proof.as_ref());
         self.command(&path, KEYS_PATIENCE).await
@@ -199,7 +199,7 @@ impl Agent {
         change: &str,
         without: &[String],
         proof: Option<Proof>,
-    ) -> Result<ChangeReport, Failure> {
+    ) -> Result<ChangeReport, Error> {
         let mut path = with_proof(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
         for host in without {
             path += &format!("&without={}", percent_encoded(host));

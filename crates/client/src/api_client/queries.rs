@@ -14,10 +14,10 @@ use api::schema::{
 };
 use host::text::values::print_duration;
 use net::percent_encoded;
+use problem::{Error, Exit};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::agent::{Agent, Document, with_query};
-use crate::terminal::{Exit, Failure};
 
 /// Time that the agent may wait for its proxy process.
 const PROBE_PATIENCE: Duration = Duration::from_secs(3);
@@ -48,46 +48,46 @@ pub(crate) struct Goal<'a> {
 }
 
 impl Agent {
-    pub(crate) async fn overview(&self) -> Result<Overview, Failure> {
+    pub(crate) async fn overview(&self) -> Result<Overview, Error> {
         self.get("/api/v2/overview").await?.read()
     }
 
-    pub(crate) async fn settings(&self) -> Result<Settings, Failure> {
+    pub(crate) async fn settings(&self) -> Result<Settings, Error> {
         self.get("/api/v2/settings").await?.read()
     }
 
     /// Fetches the status of the agent's parts.
-    pub(crate) async fn local(&self) -> Result<Local, Failure> {
+    pub(crate) async fn local(&self) -> Result<Local, Error> {
         self.get("/api/v2/local").await?.read()
     }
 
     /// The same, after the agent has tested its proxy process.
-    pub(crate) async fn probed(&self) -> Result<Local, Failure> {
+    pub(crate) async fn probed(&self) -> Result<Local, Error> {
         self.get_later("/api/v2/local?probe=true", PROBE_PATIENCE)
             .await?
             .read()
     }
 
     #[cfg(target_os = "linux")]
-    pub(crate) async fn engine(&self) -> Result<EngineIdentity, Failure> {
+    pub(crate) async fn engine(&self) -> Result<EngineIdentity, Error> {
         self.get("/api/v2/engine").await?.read()
     }
 
     /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
-    pub(crate) async fn cluster_problems(&self) -> Result<Option<ClusterProblems>, Failure> {
+    pub(crate) async fn cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
         read_if_known(self.get_later("/api/v2/problems", TRAFFIC_PATIENCE).await)
     }
 
-    pub(crate) async fn proxy(&self) -> Result<Proxy, Failure> {
+    pub(crate) async fn proxy(&self) -> Result<Proxy, Error> {
         self.get("/api/v2/proxy").await?.read()
     }
 
-    pub(crate) async fn routes(&self) -> Result<Routes, Failure> {
+    pub(crate) async fn routes(&self) -> Result<Routes, Error> {
         self.get("/api/v2/routes").await?.read()
     }
 
     /// Fetches the address at which the routes are served. Fails if there is none.
-    pub(crate) async fn bind_ip(&self) -> Result<IpAddr, Failure> {
+    pub(crate) async fn bind_ip(&self) -> Result<IpAddr, Error> {
         #[derive(Deserialize)]
         struct Binding {
             bind_ip: IpAddr,
@@ -96,40 +96,40 @@ impl Agent {
         Ok(bind_ip)
     }
 
-    pub(crate) async fn admissions(&self) -> Result<Admissions, Failure> {
+    pub(crate) async fn admissions(&self) -> Result<Admissions, Error> {
         self.get("/api/v2/admissions").await?.read()
     }
 
     /// Returns the reason why the agent does not have the keys of its cluster.
-    pub(crate) async fn exclusion(&self) -> Result<Option<String>, Failure> {
+    pub(crate) async fn exclusion(&self) -> Result<Option<String>, Error> {
         let admissions: Admissions = self.get("/api/v2/admissions?lists=false").await?.read()?;
         Ok(admissions.exclusion)
     }
 
-    pub(crate) async fn hosts(&self) -> Result<Hosts, Failure> {
+    pub(crate) async fn hosts(&self) -> Result<Hosts, Error> {
         self.hosts_document().await?.read()
     }
 
-    pub(crate) async fn hosts_document(&self) -> Result<Document<Hosts>, Failure> {
+    pub(crate) async fn hosts_document(&self) -> Result<Document<Hosts>, Error> {
         self.get("/api/v2/hosts").await
     }
 
-    pub(crate) async fn services(&self) -> Result<Services, Failure> {
+    pub(crate) async fn services(&self) -> Result<Services, Error> {
         self.services_document().await?.read()
     }
 
-    pub(crate) async fn services_document(&self) -> Result<Document<Services>, Failure> {
+    pub(crate) async fn services_document(&self) -> Result<Document<Services>, Error> {
         self.get("/api/v2/services").await
     }
 
-    pub(crate) async fn instances(&self) -> Result<Instances, Failure> {
+    pub(crate) async fn instances(&self) -> Result<Instances, Error> {
         self.instances_with(Filter::default()).await?.read()
     }
 
     pub(crate) async fn instances_with(
         &self,
         filter: Filter<'_>,
-    ) -> Result<Document<Instances>, Failure> {
+    ) -> Result<Document<Instances>, Error> {
         let query = [
             ("service", filter.service),
             ("host", filter.host),
@@ -138,7 +138,7 @@ impl Agent {
         self.get(&with_query("/api/v2/instances", &query)).await
     }
 
-    pub(crate) async fn instance(&self, host: &str, id: &str) -> Result<InstanceDetail, Failure> {
+    pub(crate) async fn instance(&self, host: &str, id: &str) -> Result<InstanceDetail, Error> {
         let (host, id) = (percent_encoded(host), percent_encoded(id));
         let path = format!("/api/v2/instances/{host}/{id}");
         self.get(&path).await?.read()
@@ -159,12 +159,12 @@ impl Agent {
     }
 
     /// Fetches the meanings of a name on the agent's host.
-    pub(crate) async fn named(&self, name: &str) -> Result<Named, Failure> {
+    pub(crate) async fn named(&self, name: &str) -> Result<Named, Error> {
         let path = format!("/api/v2/names/{}", path_segment(name));
         self.get(&path).await?.read()
     }
 
-    pub(crate) async fn explanation(&self, subject: &str) -> Result<Explanation, Failure> {
+    pub(crate) async fn explanation(&self, subject: &str) -> Result<Explanation, Error> {
         let path = format!("/api/v2/explain/{}", path_segment(subject));
         self.get_later(&path, EXPLAIN_PATIENCE).await?.read()
     }
@@ -175,7 +175,7 @@ impl Agent {
         selector: &str,
         goal: Goal<'_>,
         timeout: Duration,
-    ) -> Result<Document<Waited>, Failure> {
+    ) -> Result<Document<Waited>, Error> {
         let path = format!("/api/v2/wait/{}", percent_encoded(selector));
         let (time, count) = (
             print_duration(timeout),
@@ -194,7 +194,7 @@ impl Agent {
         &self,
         since: Duration,
         service: Option<&str>,
-    ) -> Result<Document<History>, Failure> {
+    ) -> Result<Document<History>, Error> {
         let since = print_duration(since);
         let query = [("since", Some(&*since)), ("service", service)];
         self.get(&with_query("/api/v2/history", &query)).await
@@ -204,7 +204,7 @@ impl Agent {
         &self,
         window: &str,
         service: Option<&str>,
-    ) -> Result<TrafficSummary, Failure> {
+    ) -> Result<TrafficSummary, Error> {
         self.traffic_document(window, service).await?.read()
     }
 
@@ -212,7 +212,7 @@ impl Agent {
         &self,
         window: &str,
         service: Option<&str>,
-    ) -> Result<Document<TrafficSummary>, Failure> {
+    ) -> Result<Document<TrafficSummary>, Error> {
         let query = [("window", Some(window)), ("service", service)];
         let path = with_query("/api/v2/traffic", &query);
         self.get_later(&path, TRAFFIC_PATIENCE).await
@@ -220,19 +220,19 @@ impl Agent {
 
     /// Fetches the calls of the last minute, without extra time for hosts that do not answer.
     #[cfg(target_os = "linux")]
-    pub(crate) async fn recent_traffic(&self, service: &str) -> Result<TrafficSummary, Failure> {
+    pub(crate) async fn recent_traffic(&self, service: &str) -> Result<TrafficSummary, Error> {
         let path = with_query("/api/v2/traffic", &[("service", Some(service))]);
         self.get(&path).await?.read()
     }
 
     /// Fetches the homes for a decision; `None` if the agent is of an earlier version. It `probes` whether they answer.
-    pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Failure> {
+    pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
         read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
     }
 
     /// Fetches what other hosts have of a project; `None` if the agent is of an earlier version.
-    pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Failure> {
+    pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
         read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
     }
@@ -245,8 +245,8 @@ pub fn watch_url(address: SocketAddr) -> String {
 
 /// Reads a response; `None` if the agent's version lacks the path.
 fn read_if_known<T: DeserializeOwned>(
-    response: Result<Document<T>, Failure>,
-) -> Result<Option<T>, Failure> {
+    response: Result<Document<T>, Error>,
+) -> Result<Option<T>, Error> {
     match response {
         Err(failure) if failure.exit == Exit::No => Ok(None),
         document => document?.read().map(Some),

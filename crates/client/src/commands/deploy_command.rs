@@ -2,11 +2,12 @@
 
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
+use problem::{Error, Exit};
 
 use super::up;
 #[cfg(target_os = "linux")]
 use super::{compose, deploy, session};
-use crate::terminal::{Exit, Failure, Output};
+use crate::terminal::Output;
 
 /// Commands for Compose projects.
 #[derive(Debug, Subcommand)]
@@ -42,7 +43,7 @@ impl DeployCommand {
     ///
     /// # Errors
     /// If the command fails.
-    pub fn run<'a>(&'a self, output: &'a mut Output) -> LocalBoxFuture<'a, Result<Exit, Failure>> {
+    pub fn run<'a>(&'a self, output: &'a mut Output) -> LocalBoxFuture<'a, Result<Exit, Error>> {
         // Without the box, the calling crate would compile the commands a second time.
         Box::pin(async move {
             match self {

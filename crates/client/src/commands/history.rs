@@ -9,12 +9,12 @@ use history::{
     HostState, Incident, RosterAction,
     merge::{ClusterEvent, Reached},
 };
+use problem::{Error, Exit};
 
 use super::{drain::duration, projects};
 use crate::{
     api_client::{address::Connection, agent::Agent},
     terminal::{
-        Exit, Failure,
         output::{Output, tell},
         table::Table,
         text::{millis, short_fingerprints, to_millis},
@@ -37,7 +37,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let document = agent
         .history(options.since, options.service.as_deref())

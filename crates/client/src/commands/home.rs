@@ -4,12 +4,11 @@ use api::schema::{Home, HomeChange, Homes, Instance, encode};
 use catalog::HomeReason;
 use clap::Args;
 use cluster::data_homes::older_agents_problem;
-use problem::shell_word;
+use problem::{Error, Exit, shell_word};
 
 use crate::{
     api_client::{address::Connection, agent::Agent},
     terminal::{
-        Exit, Failure,
         output::{Output, tell},
         table::Table,
         text::{age, printable_message, some_of},
@@ -38,10 +37,10 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let Some(mut known) = agent.homes(false).await? else {
-        return Err(Failure::no(
+        return Err(Error::msg(
             "the agent is older than 0.5.0, and knows no homes",
         ));
     };
@@ -71,10 +70,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     })
 }
 
-fn only<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Failure> {
+fn only<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Error> {
     known.of(service).ok_or_else(|| {
         let names = Vec::from_iter(known.homes.iter().map(|home| home.service.clone()));
-        Failure::no(match names.is_empty() {
+        Error::msg(match names.is_empty() {
             true => format!("{service:?} has no home, and no other service has one"),
             false => format!("{service:?} has no home; these have: {}", some_of(&names)),
         })
@@ -87,7 +86,7 @@ async fn show(
     instances: &[Instance],
     options: &Options,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     if options.json {
         output.json(&encode(known))?;
         return Ok(Exit::Ok);

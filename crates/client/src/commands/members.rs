@@ -7,12 +7,12 @@ use api::schema::{
 };
 use clap::Args;
 use keys::trust::to_seconds;
+use problem::{Error, Exit};
 
 use super::traffic::Failing;
 use crate::{
     api_client::{address::Connection, agent::Agent, staleness},
     terminal::{
-        Exit, Failure,
         output::Output,
         table::Table,
         text::{age, short_fingerprints},
@@ -32,7 +32,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     if let Some(host) = &options.forget {
         return forget(&agent, host, options, output).await;
@@ -69,7 +69,7 @@ async fn forget(
     host: &str,
     options: &Options,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let document = agent.forget_host(host).await?;
     let ForgottenHost { name, unconfirmed } = document.read()?;
     if options.json {

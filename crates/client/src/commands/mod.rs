@@ -37,13 +37,11 @@ use ::config::AgentFlags;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 pub use preview::preview_lines;
+use problem::{Error, Exit};
 
 use self::keys::{expel, invite, join, join_token};
 pub use self::{config::print_config, deploy_command::DeployCommand};
-use crate::{
-    connect,
-    terminal::{Exit, Failure, Output},
-};
+use crate::{connect, terminal::Output};
 
 /// Commands for operators.
 #[derive(Debug, Subcommand)]
@@ -92,14 +90,12 @@ pub enum ClientCommand {
 }
 
 /// Runs an endless command until Ctrl-C.
-async fn until_interrupted(
-    task: impl Future<Output = Result<Exit, Failure>>,
-) -> Result<Exit, Failure> {
+async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> Result<Exit, Error> {
     tokio::select! {
         outcome = task => outcome,
         interrupted = tokio::signal::ctrl_c() => match interrupted {
             Ok(()) => Ok(Exit::Ok),
-            Err(error) => Err(Failure::no(format!("cannot listen for signals: {error}"))),
+            Err(error) => Err(Error::msg(format!("cannot listen for signals: {error}"))),
         }
     }
 }
@@ -113,7 +109,7 @@ pub fn run<'a>(
     agent: &'a AgentFlags,
     whole: fn() -> clap::Command,
     output: &'a mut Output,
-) -> LocalBoxFuture<'a, Result<Exit, Failure>> {
+) -> LocalBoxFuture<'a, Result<Exit, Error>> {
     // Without the box, the calling crate would compile the commands a second time.
     Box::pin(dispatch(command, agent, whole, output))
 }
@@ -123,7 +119,7 @@ async fn dispatch(
     agent: &AgentFlags,
     whole: fn() -> clap::Command,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     match command {
         ClientCommand::Status(options) => status::run(options, output).await,
         ClientCommand::Members(options) => members::run(options, output).await,

@@ -8,7 +8,7 @@ use api::schema::{
 };
 use clap::{Args, ValueEnum};
 use host::text::suggest::similar;
-use problem::{Code, shell_word};
+use problem::{Code, Error, Exit, shell_word};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -21,7 +21,6 @@ use crate::{
         staleness,
     },
     terminal::{
-        Exit, Failure,
         output::{Output, tell},
         table::Table,
         text::age,
@@ -81,11 +80,11 @@ impl Status {
     }
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     show(&Agent::of(&options.connection)?, options, output).await
 }
 
-async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Error> {
     // The lists are complete without this document.
     let overview = agent
         .overview()
@@ -113,7 +112,7 @@ struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    async fn show(&mut self) -> Result<(), Failure> {
+    async fn show(&mut self) -> Result<(), Error> {
         let options = self.options;
         let has_filter = options.host.is_some() || options.status.is_some();
         if (has_filter || options.name.is_some())
@@ -149,7 +148,7 @@ impl Listing<'_> {
         &mut self,
         service: Option<&str>,
         names: Option<&[&str]>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, Error> {
         let (agent, Options { host, status, .. }) = (self.agent, self.options);
         let filter = Filter {
             service,
@@ -206,7 +205,7 @@ impl Listing<'_> {
         document: &Document<Services>,
         all: &[ServiceSummary],
         names: Option<&[&str]>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let is_wanted =
             |service: &ServiceSummary| names.is_none_or(|names| names.contains(&&*service.name));
         if self.options.json {
@@ -228,7 +227,7 @@ impl Listing<'_> {
                 let document = agent.instances_with(filter).await?.read()?;
                 unhealthy = document.instances;
             }
-            Ok::<_, Failure>(
+            Ok::<_, Error>(
                 failed_checks(agent, self.overview, listed.iter().copied(), &unhealthy).await,
             )
         };
@@ -253,7 +252,7 @@ impl Listing<'_> {
         Ok(())
     }
 
-    fn tell_of_gone(&mut self, count: usize) -> Result<(), Failure> {
+    fn tell_of_gone(&mut self, count: usize) -> Result<(), Error> {
         self.output
             .lines(&[format!("{count} gone; --all shows them")])
     }
@@ -264,7 +263,7 @@ impl Listing<'_> {
         document: &Document<impl DeserializeOwned>,
         list: &str,
         wanted: &[bool],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let mut text = document.text.clone();
         if wanted.contains(&false) {
             let (mut value, mut wanted): (Value, _) = (document.read_as()?, wanted.iter());
@@ -297,7 +296,7 @@ async fn tell_of_missing(agent: &Agent, listed: &[&ServiceSummary]) {
 }
 
 /// Names those services of removed instances that are down.
-async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), Failure> {
+async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), Error> {
     let Services { services, .. } = agent.services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
         let name = &service.name;
@@ -313,7 +312,7 @@ async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), F
 }
 
 /// Returns the reason for each of the instances that gets no callers, because its service has another home.
-async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failures, Failure> {
+async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failures, Error> {
     let mut reasons = Failures::new();
     let has_data = |instance: &&Instance| instance.project.as_ref().is_some_and(|part| part.data);
     if !instances.iter().any(has_data) {
@@ -363,7 +362,7 @@ pub(super) async fn failed_checks<'a>(
 }
 
 /// Returns the failure for an empty result.
-fn nothing(options: &Options, services: &[ServiceSummary]) -> Failure {
+fn nothing(options: &Options, services: &[ServiceSummary]) -> Error {
     let (name, host) = (options.name.as_deref(), options.host.as_ref());
     let mut text = "no instances".to_owned();
     text.extend(name.map(|name| format!(" of {name:?}")));
@@ -374,7 +373,7 @@ fn nothing(options: &Options, services: &[ServiceSummary]) -> Failure {
     }));
     let unknown = name.filter(|name| projects::select(name, services).is_empty());
     text.extend(unknown.map(|name| format!("; {}", suggestion(name, services))));
-    Failure::no(text)
+    Error::msg(text)
 }
 
 /// Returns the remedy for a name that selects no service.
@@ -529,7 +528,7 @@ mod tests {
         clap::FromArgMatches::from_arg_matches(&command.get_matches_from(arguments)).unwrap()
     }
 
-    async fn printed(script: Script, arguments: &[&str]) -> Result<String, Failure> {
+    async fn printed(script: Script, arguments: &[&str]) -> Result<String, Error> {
         let (agent, _heads_rx) = scripted::agent(script).await;
         let mut output = Output::kept();
         show(&agent, &options(arguments), &mut output).await?;
@@ -708,9 +707,9 @@ mod tests {
         let script = script(r#"{"version":7,"instances":[]}"#);
         let outcome = printed(script.clone(), &["order-db"]).await;
         let expected = r#"no instances of "order-db"; did you mean orders-db?"#;
-        assert_eq!(outcome, Err(Failure::no(expected)));
+        assert_eq!(outcome, Err(Error::msg(expected)));
         let outcome = printed(script, &["web", "--status", "draining"]).await;
         let expected = r#"no instances of "web" that are Draining"#;
-        assert_eq!(outcome, Err(Failure::no(expected)));
+        assert_eq!(outcome, Err(Error::msg(expected)));
     }
 }

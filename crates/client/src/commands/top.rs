@@ -6,6 +6,7 @@ use ::traffic::WINDOWS;
 use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit, encode};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use host::text::counted;
+use problem::{Error, Exit};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -20,7 +21,6 @@ use super::{
 use crate::{
     api_client::{address::Connection, agent::Agent},
     terminal::{
-        Exit, Failure,
         output::{Output, tell},
         screen::{Input, Screen},
         table::Table,
@@ -76,7 +76,7 @@ struct Sample {
     unknown: Option<String>,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let name = options.name.as_deref();
     if options.json && name.is_none() {
@@ -87,7 +87,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     let first = sample(&agent, &options.window, name).await?;
     if let Some((name, remedy)) = name.zip(first.unknown.as_ref()) {
-        return Err(Failure::no(format!(
+        return Err(Error::msg(format!(
             "no project or service has the name {name:?}; {remedy}"
         )));
     }
@@ -102,7 +102,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     Ok(Exit::Ok)
 }
 
-async fn sample(agent: &Agent, window: &str, name: Option<&str>) -> Result<Sample, Failure> {
+async fn sample(agent: &Agent, window: &str, name: Option<&str>) -> Result<Sample, Error> {
     let mut summary = agent.traffic(window, None).await?;
     let Services { services, .. } = agent.services().await?;
     let mut down = traffic::down(&services, &summary.services);
@@ -140,13 +140,13 @@ async fn sample_at(
     window: &str,
     name: Option<&str>,
     at: Instant,
-) -> Result<Sample, Failure> {
+) -> Result<Sample, Error> {
     sleep_until(at).await;
     sample(agent, window, name).await
 }
 
 /// Returns the time at which the agent has new figures.
-fn due(latest: &Result<Sample, Failure>) -> Instant {
+fn due(latest: &Result<Sample, Error>) -> Instant {
     let millis = latest
         .as_ref()
         .map_or(0, |sample| sample.summary.refresh_ms);
@@ -159,7 +159,7 @@ async fn follow(
     options: &Options,
     first: Sample,
     mut screen: Screen,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let (mut window, mut sort, mut latest) = (&*options.window, options.sort, Ok(first));
     let name = options.name.as_deref();
     let mut next = Box::pin(sample_at(agent, window, name, due(&latest)));

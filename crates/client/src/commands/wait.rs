@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
 use clap::Args;
 use host::text::values::print_duration;
+use problem::{Error, Exit};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -19,7 +20,6 @@ use crate::{
         subject::{ONLY_LOCAL_NAMES, Subject},
     },
     terminal::{
-        Exit, Failure,
         output::{Colour, Output, tell},
         text::{millis, printable, some_of},
     },
@@ -55,7 +55,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let subject = Subject::of(&agent, &options.subject).await;
     let until = Instant::now() + options.timeout;

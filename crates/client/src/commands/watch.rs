@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use api::schema::{Change, Hosts, InstanceStatus};
 use clap::Args;
 use host::backoff::Backoff;
+use problem::{Error, Exit};
 use tokio::time::{Instant, sleep};
 
 use super::until_interrupted;
@@ -15,7 +16,6 @@ use crate::{
         events::{Event, Subscription},
     },
     terminal::{
-        Exit, Failure,
         output::{Colour, Notices, Output, stdout_closed, tell},
         text::{millis, printable, to_millis},
         wrap::columns,
@@ -41,7 +41,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     tokio::select! {
         outcome = until_interrupted(options.watch(&agent, output)) => outcome,
@@ -51,7 +51,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 impl Options {
     /// Fails if the first connection fails, or if the agent rejects a later one.
-    async fn watch(&self, agent: &Agent, output: &mut Output) -> Result<Exit, Failure> {
+    async fn watch(&self, agent: &Agent, output: &mut Output) -> Result<Exit, Error> {
         let mut changes = agent.changes(None).await?;
         // A new connection resumes after the last received event.
         let mut last_id = None;
@@ -79,7 +79,7 @@ impl Options {
         agent: &Agent,
         down: &mut DownInstances,
         output: &mut Output,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
         match event.name.as_str() {
             "reset" => tell(MISSED),
@@ -132,7 +132,7 @@ async fn reconnect(
     cause: &str,
     last_id: Option<&str>,
     backoff: &mut Backoff,
-) -> Result<Subscription, Failure> {
+) -> Result<Subscription, Error> {
     let (lost, place) = (Instant::now(), &agent.place);
     tell(&format!(
         "lost the connection to {place}: {cause}; reconnecting"

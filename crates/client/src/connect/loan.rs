@@ -14,11 +14,9 @@ use catalog::Protocol;
 use compose::engine;
 use guest::Serving;
 use net::linux::stand_in::{Message, StandInChannel, UNWANTED, VERSION};
-use problem::{Problem, shell_word};
+use problem::{Error, Exit, Problem, shell_word};
 use routes::PortKey;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::terminal::{Exit, Failure};
 
 /// Time for the proxy to take the socket. It may start only with the first service of a project.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -38,13 +36,13 @@ pub(super) async fn lend(
     directory: &StandInDirectory,
     service: &str,
     port: PortKey,
-) -> Result<SocketAddr, Failure> {
+) -> Result<SocketAddr, Error> {
     let failure = |error| failure(service, port.1, &error);
     let directory = match directory.container == host::process::container::own_id() {
         true => directory.path.clone(),
         false => match engine::host_path(&engine::docker(), directory).await {
             Ok(path) => path,
-            Err(failure) if rustix::process::geteuid().is_root() => return Err(failure.into()),
+            Err(failure) if rustix::process::geteuid().is_root() => return Err(failure),
             // This user may not ask the engine.
             Err(_) => return Err(failure(ErrorKind::PermissionDenied.into())),
         },
@@ -88,11 +86,11 @@ fn open(protocol: Protocol) -> io::Result<(OwnedFd, SocketAddr)> {
     })
 }
 
-fn failure(service: &str, port: u16, error: &io::Error) -> Failure {
+fn failure(service: &str, port: u16, error: &io::Error) -> Error {
     let problem = Problem::failed("connect", format!("{service}:{port} is not served"));
     if error.kind() != ErrorKind::PermissionDenied {
         let problem = problem.because(format!("the proxy of this host does not take it: {error}"));
-        return Failure::of(Exit::No, problem.run("sidecar doctor"));
+        return Error::new(Exit::No, problem.run("sidecar doctor"));
     }
     let service = shell_word(service);
     let problem = problem
@@ -100,7 +98,7 @@ fn failure(service: &str, port: u16, error: &io::Error) -> Failure {
         .fix(format!(
             "use sudo, or set SIDECAR_JOIN to the line of `sudo sidecar invite --guest --only {service}`"
         ));
-    Failure::of(Exit::Refused, problem)
+    Error::new(Exit::Refused, problem)
 }
 
 impl Loan {

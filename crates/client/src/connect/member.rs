@@ -12,15 +12,12 @@ use api::schema::{Plane, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
 use cluster::readiness;
 use guest::{MemberPort, MemberService, Outputs, PortForward};
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 use routes::PortKey;
 
-use crate::{
-    api_client::{
-        address::{Connection, reachable},
-        agent::Agent,
-    },
-    terminal::{Exit, Failure},
+use crate::api_client::{
+    address::{Connection, reachable},
+    agent::Agent,
 };
 
 /// Interval at which the agent is asked for services and routes. Its proxy follows the instances at once.
@@ -40,7 +37,7 @@ pub(super) struct Member {
 
 impl Member {
     /// Returns `None` if no agent runs on this host.
-    pub(super) async fn find() -> Result<Option<Self>, Failure> {
+    pub(super) async fn find() -> Result<Option<Self>, Error> {
         let agent = Agent::of(&Connection::default())?;
         if !agent.place.is_this_host() {
             return Ok(None);
@@ -58,7 +55,7 @@ impl Member {
     }
 
     /// Publishes the local ports, until the proxy refuses one.
-    pub(super) async fn follow(mut self, forwards: Vec<PortForward>, outputs: Outputs) -> Failure {
+    pub(super) async fn follow(mut self, forwards: Vec<PortForward>, outputs: Outputs) -> Error {
         let (mut published, started) = (None, Instant::now());
         loop {
             match self.services().await {
@@ -81,7 +78,7 @@ impl Member {
         }
     }
 
-    async fn services(&self) -> Result<Vec<MemberService>, Failure> {
+    async fn services(&self) -> Result<Vec<MemberService>, Error> {
         let overview = self.agent.overview().await?;
         // An agent that has just started has no routes yet, while its proxy serves the earlier ones.
         let mut awaited = overview.status.awaited.iter();
@@ -90,7 +87,7 @@ impl Member {
         {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem.because(format!("it waits for: {part}"));
-            return Err(Failure::of(Exit::No, problem.run("sidecar doctor")));
+            return Err(Error::new(Exit::No, problem.run("sidecar doctor")));
         }
         let services = self.agent.services().await?;
         let routes = self.agent.routes().await?;
@@ -103,7 +100,7 @@ impl Member {
         &mut self,
         services: &mut [MemberService],
         forwards: &[PortForward],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         for MemberService { name, ports } in services {
             ports.extend(forwarded_scrape_port(name, ports, forwards));
             for port in ports {
@@ -115,7 +112,7 @@ impl Member {
                 } else if !port.is_named && port.is_routed && (is_forwarded || forwards.is_empty())
                 {
                     let none = "this host serves no service ports: SIDECAR_PROXY is none";
-                    let bind = self.plane.bind_ip.ok_or_else(|| Failure::no(none))?;
+                    let bind = self.plane.bind_ip.ok_or_else(|| Error::msg(none))?;
                     port.address = Some(reachable(SocketAddr::new(bind, port.key.1)));
                 }
             }
@@ -123,7 +120,7 @@ impl Member {
         Ok(())
     }
 
-    async fn loan(&mut self, service: &str, port: PortKey) -> Result<SocketAddr, Failure> {
+    async fn loan(&mut self, service: &str, port: PortKey) -> Result<SocketAddr, Error> {
         let mut loans = self.loans.iter();
         if let Some((.., address)) = loans.find(|loan| loan.0 == service && loan.1 == port) {
             return Ok(*address);
@@ -134,16 +131,16 @@ impl Member {
     }
 
     #[cfg(target_os = "linux")]
-    async fn lend(&self, service: &str, port: PortKey) -> Result<SocketAddr, Failure> {
+    async fn lend(&self, service: &str, port: PortKey) -> Result<SocketAddr, Error> {
         let none = "the agent has no state directory, so its proxy serves no projects: set SIDECAR_STATE_DIR";
         let directory = self.plane.stand_ins.as_ref();
-        let directory = directory.ok_or_else(|| Failure::no(none))?;
+        let directory = directory.ok_or_else(|| Error::msg(none))?;
         super::loan::lend(directory, service, port).await
     }
 
     #[cfg(not(target_os = "linux"))]
-    async fn lend(&self, _service: &str, _port: PortKey) -> Result<SocketAddr, Failure> {
-        Err(Failure::no("only members on Linux serve projects"))
+    async fn lend(&self, _service: &str, _port: PortKey) -> Result<SocketAddr, Error> {
+        Err(Error::msg("only members on Linux serve projects"))
     }
 }
 

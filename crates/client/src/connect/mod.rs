@@ -22,7 +22,7 @@ use guest::{
 use host::process::raise_descriptor_limit;
 use keys::{guest_connection::GuestHost, trust::Refusal};
 use net::{connector::Dialer, resolver::Resolver};
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 use proxy::{
     builtin::{self, BuiltinPlane},
     plane::Planes,
@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use traffic::{HostTraffic, Recorder};
 
 use self::{local_api::LocalApi, member::Member, program::Stops, settings::GuestSettings};
-use crate::terminal::{Exit, Failure, Output, output::tell};
+use crate::terminal::{Output, output::tell};
 
 /// Time for which a program waits for the first member. Without a program, the guest waits until it is stopped.
 const PROGRAM_PATIENCE: Duration = Duration::from_secs(10);
@@ -54,9 +54,9 @@ pub struct Options {
     program: Vec<OsString>,
 }
 
-pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let mut stops = Stops::listen()
-        .map_err(|error| Failure::no(format!("cannot listen for signals: {error}")))?;
+        .map_err(|error| Error::msg(format!("cannot listen for signals: {error}")))?;
     let member = match GuestSettings::are_given() {
         true => None,
         false => Member::find().await?,
@@ -93,7 +93,7 @@ enum End {
 /// A run of the command, whose proxy has started.
 struct Session {
     /// Publishes the ports, until it fails.
-    following: Pin<Box<dyn Future<Output = Failure> + Send>>,
+    following: Pin<Box<dyn Future<Output = Error> + Send>>,
     status_reader: StatusReader,
     role: Role,
 }
@@ -110,7 +110,7 @@ async fn connect(
     session: Session,
     stops: &mut Stops,
     output: &mut Output,
-) -> Result<End, Failure> {
+) -> Result<End, Error> {
     let Session {
         mut following,
         mut status_reader,
@@ -123,7 +123,7 @@ async fn connect(
         Duration::MAX
     };
     let first = tokio::select! {
-        first = timeout(patience, status_reader.next()) => first.map_err(|_| Failure::new(Exit::Unreachable, "no member has answered"))?,
+        first = timeout(patience, status_reader.next()) => first.map_err(|_| Error::msg("no member has answered").with_exit(Exit::Unreachable))?,
         failure = &mut following => return Err(failure),
         _ = stops.next() => return Ok(End::Stopped(Exit::No)),
     };
@@ -191,7 +191,7 @@ fn start_guest(
     settings: GuestSettings,
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
-) -> Result<(Session, JoinHandle<()>), Failure> {
+) -> Result<(Session, JoinHandle<()>), Error> {
     let outputs = Outputs::new(CHANGES_MAX);
     let stand_in_directory = settings
         .stand_ins
@@ -226,7 +226,7 @@ fn start_guest(
         (planes.reports, traffic.clone()),
         stand_in_directory,
     );
-    let guest = GuestHost::new(&settings.line).map_err(|error| Failure::no(error.to_string()))?;
+    let guest = GuestHost::new(&settings.line).map_err(|error| Error::msg(error.to_string()))?;
     let subscriber = Subscriber {
         search: Search::new(guest, Dialer::new(Resolver::default()), settings.seeds()),
         serving: Serving::new(&settings.line, forwards, outputs),
@@ -242,14 +242,14 @@ fn start_guest(
     Ok((session, proxy))
 }
 
-fn ended(refusal: Refusal) -> Failure {
+fn ended(refusal: Refusal) -> Error {
     let problem = Problem::failed("guest", refusal.to_string()).fix("for a new line, on a member");
-    Failure::of(Exit::Refused, problem.run("sudo sidecar invite --guest"))
+    Error::new(Exit::Refused, problem.run("sudo sidecar invite --guest"))
 }
 
 /// Fails for a port of the command line that will not work by itself. With a program, any port of another program is a failure
 /// too: it would reach that in place of the service.
-fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Failure> {
+fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
     let has_program = !options.program.is_empty();
     // A service that loses its port to another one is at that number on no host.
     let is_foreign = |port: &GuestPort| {
@@ -265,7 +265,7 @@ fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Failure> 
             false => has_program || port.state.needs_user(),
         });
     match required.find_map(|port| port.problem()) {
-        Some(problem) => Err(Failure::of(Exit::No, problem)),
+        Some(problem) => Err(problem.into()),
         None => Ok(()),
     }
 }

@@ -12,8 +12,7 @@ use keys::{
     token::{JoinToken, VARIABLE},
 };
 use net::connector::Address;
-
-use crate::terminal::Failure;
+use problem::Error;
 
 const SEEDS: &str = "SIDECAR_SEEDS";
 const STATE_DIR: &str = "SIDECAR_STATE_DIR";
@@ -54,18 +53,18 @@ impl GuestSettings {
     }
 
     /// Reads the variables. A guest that runs a program logs only warnings.
-    pub(super) fn read(has_program: bool) -> Result<Self, Failure> {
+    pub(super) fn read(has_program: bool) -> Result<Self, Error> {
         let all = environment();
         let expected = "expected the line that `sidecar invite --guest` prints on a member";
         let text = all.get(VARIABLE).filter(|text| !text.is_empty());
         let text = text.ok_or_else(|| {
-            Failure::usage(format!(
+            Error::usage(format!(
                 "{VARIABLE} is not set, and no agent runs on this host: {expected}"
             ))
         })?;
         let line = keys::token::find(text).and_then(|line| GuestLine::parse(&line));
         let line = line.map_err(|error| {
-            Failure::usage(format!("{VARIABLE} is not usable: {error}; {expected}"))
+            Error::usage(format!("{VARIABLE} is not usable: {error}; {expected}"))
         })?;
 
         let mut variables = all.clone();
@@ -83,7 +82,7 @@ impl GuestSettings {
         let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
         variables.insert(SEEDS.to_owned(), seeds);
         let config = Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, "guest");
-        let config = config.map_err(|errors| Failure::usage(unusable(&errors).to_string()))?;
+        let config = config.map_err(|errors| Error::usage(unusable(&errors).to_string()))?;
         let directory = config
             .state_dir
             .as_ref()

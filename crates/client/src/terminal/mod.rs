@@ -12,5 +12,5 @@ pub(crate) mod text;
 pub(crate) mod viewport;
 pub(crate) mod wrap;
 
-pub use exit::{EXIT_CODES_HELP, Exit, Failure};
+pub use exit::EXIT_CODES_HELP;
 pub use output::Output;

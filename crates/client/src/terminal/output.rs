@@ -11,10 +11,10 @@ use std::{
 
 use clap::builder::StyledStr;
 use documents::InstanceStatus;
+use problem::{Error, Exit};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
-    Exit, Failure,
     table::Table,
     text::{printable, printable_json, printable_message},
     wrap::wrapped,
@@ -132,17 +132,17 @@ impl Output {
     pub fn lines<'a, T: AsRef<str> + ?Sized + 'a>(
         &mut self,
         items: impl IntoIterator<Item = &'a T>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let lines = |item: &T| wrapped(item.as_ref(), self.width) + "\n";
         self.write(&String::from_iter(items.into_iter().map(lines)))
     }
 
-    pub(crate) fn table(&mut self, table: &Table) -> Result<(), Failure> {
+    pub(crate) fn table(&mut self, table: &Table) -> Result<(), Error> {
         self.lines(&table.lines(self.width))
     }
 
     /// Writes a help or an error of the command line parser.
-    pub fn styled(&mut self, text: &StyledStr) -> Result<(), Failure> {
+    pub fn styled(&mut self, text: &StyledStr) -> Result<(), Error> {
         match self.colours {
             true => self.lines(text.ansi().to_string().lines()),
             false => self.lines(text.to_string().lines()),
@@ -150,12 +150,12 @@ impl Output {
     }
 
     /// Writes a JSON document, or one object of a stream, and ends its line.
-    pub fn json(&mut self, document: &str) -> Result<(), Failure> {
+    pub fn json(&mut self, document: &str) -> Result<(), Error> {
         self.write(&format!("{}\n", printable_json(document.trim_end())))
     }
 
     /// Writes text that is printable already, without breaking its lines.
-    pub fn write(&mut self, text: &str) -> Result<(), Failure> {
+    pub fn write(&mut self, text: &str) -> Result<(), Error> {
         let written = match &mut self.sink {
             Sink::Stdout => io::stdout().write_all(text.as_bytes()),
             Sink::Stderr => io::stderr().write_all(text.as_bytes()),
@@ -168,8 +168,8 @@ impl Output {
         let written = written.and_then(|()| io::stdout().flush());
         written.map_err(|error| match error.kind() {
             // The reader has closed the output early, as `head` does. This is no error.
-            io::ErrorKind::BrokenPipe => Failure::new(Exit::Ok, ""),
-            _ => Failure::no(format!("cannot write the output: {error}")),
+            io::ErrorKind::BrokenPipe => Error::msg("").with_exit(Exit::Ok),
+            _ => Error::msg(format!("cannot write the output: {error}")),
         })
     }
 }

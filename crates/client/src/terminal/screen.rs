@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Read as _};
 
+use problem::Error;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
@@ -11,7 +12,6 @@ use tokio::{
 };
 
 use super::{
-    Failure,
     keyboard::{Key, Keyboard},
     output::Output,
     viewport::{Frame, Viewport},
@@ -81,7 +81,7 @@ impl Screen {
     }
 
     /// Shows the frame for the current width, from the row to which the user has scrolled. Its lines must be printable.
-    pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> Frame) -> Result<(), Failure> {
+    pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> Frame) -> Result<(), Error> {
         let mut output = Output::stdout();
         let width = output.width;
         let height = tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_row));

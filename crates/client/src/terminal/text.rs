@@ -1,13 +1,12 @@
 //! Formatting for terminals: sanitised text from the network, ages and durations. Pure.
 
 pub(crate) use api::durations::{age, millis};
-use host::text::invisible::is_format;
 pub(crate) use host::text::to_millis;
+use problem::printable::escaped;
+pub(crate) use problem::printable::message as printable_message;
 
 /// Maximum length of one printed text, in characters: a name may be as long as a record.
 const CHARS_MAX: usize = 400;
-/// The same for a message with cause and remedy, or for a command.
-const MESSAGE_CHARS_MAX: usize = 4000;
 /// Maximum number of names in a sentence.
 const NAMED_MAX: usize = 5;
 
@@ -15,11 +14,6 @@ const NAMED_MAX: usize = 5;
 /// result is on one line and of bounded length.
 pub(crate) fn printable(text: &str) -> String {
     escaped(text, CHARS_MAX)
-}
-
-/// Like [`printable`], but with room for a cause and a remedy.
-pub(crate) fn printable_message(text: &str) -> String {
-    escaped(text, MESSAGE_CHARS_MAX)
 }
 
 /// Like [`printable`], for a whole line of a program's log. It keeps its tabs, and loses the sequences that colour or erase text.
@@ -37,28 +31,6 @@ pub(crate) fn printable_log(line: &str) -> String {
         .map(|column| escaped(column, usize::MAX))
         .collect();
     columns.join("\t")
-}
-
-fn escaped(text: &str, chars_max: usize) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for (index, char) in text.chars().enumerate() {
-        if index == chars_max {
-            escaped.push('…');
-            break;
-        }
-        if is_harmful(char) {
-            escaped.extend(char.escape_default());
-        } else {
-            escaped.push(char);
-        }
-    }
-    escaped
-}
-
-/// Returns whether a character is a control character (C0 or C1), or a format character that hides or reorders
-/// others.
-fn is_harmful(char: char) -> bool {
-    char.is_control() || is_format(char)
 }
 
 /// Escapes the control characters that JSON allows in strings (DEL and C1). They occur only in strings, so the
@@ -156,7 +128,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn printable_text_has_no_control_character(text in "\\PC{0,20}|.{0,20}|[\\x00-\\xff]{0,20}") {
-            proptest::prop_assert!(!printable(&text).chars().any(is_harmful));
+            proptest::prop_assert!(!printable(&text).chars().any(|char| char.is_control() || problem::printable::is_format(char)));
         }
     }
 }

@@ -10,12 +10,10 @@ use std::{
 
 use documents::{Commanded, Instance, Turn, Waited};
 use fleet::files::directory::Event;
+use problem::Error;
 
 use super::{record::Record, snapshots::Snapshot};
-use crate::{
-    Failure,
-    project::{ComposeService, container::LocalContainer},
-};
+use crate::project::{ComposeService, container::LocalContainer};
 
 /// The containers of one project on this host.
 pub trait Engine {
@@ -23,41 +21,41 @@ pub trait Engine {
     type Placeholder;
 
     /// The containers of a service, running or not.
-    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure>;
+    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error>;
     /// The present state of a container.
-    async fn inspect(&self, id: &str) -> Result<LocalContainer, Failure>;
+    async fn inspect(&self, id: &str) -> Result<LocalContainer, Error>;
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
     fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
     /// The end of a container's log; empty if its log driver has none.
     async fn last_lines(&self, id: &str) -> Vec<String>;
     /// Runs `up` for these services alone.
-    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Failure>;
-    async fn start(&self, id: &str) -> Result<(), Failure>;
+    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error>;
+    async fn start(&self, id: &str) -> Result<(), Error>;
     /// Stops a container as Compose does: after the hooks of its service, and with its own grace period.
     async fn stop(
         &self,
         container: &LocalContainer,
         service: Option<&ComposeService>,
-    ) -> Result<(), Failure>;
+    ) -> Result<(), Error>;
     /// Removes a container, and keeps its volumes.
-    async fn remove(&self, id: &str) -> Result<(), Failure>;
-    async fn rename(&self, id: &str, name: &str) -> Result<(), Failure>;
+    async fn remove(&self, id: &str) -> Result<(), Error>;
+    async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;
     async fn has_image_of(&self, container: &LocalContainer) -> bool;
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure>;
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
     /// Creates the container of a snapshot, and returns its ID. `returned` has the old and new IDs of those that were created
     /// before it, since it may join one of them. Its own are added.
     async fn create(
         &self,
         snapshot: &Snapshot,
         returned: &mut BTreeMap<String, String>,
-    ) -> Result<String, Failure>;
-    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure>;
+    ) -> Result<String, Error>;
+    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Error>;
     /// Starts a placeholder in a network, and returns it with its addresses.
-    async fn occupy(&self, network: &str) -> Result<(Self::Placeholder, Vec<IpAddr>), Failure>;
+    async fn occupy(&self, network: &str) -> Result<(Self::Placeholder, Vec<IpAddr>), Error>;
     async fn vacate(&self, placeholder: Self::Placeholder);
-    async fn store(&self, record: &Record) -> Result<(), Failure>;
+    async fn store(&self, record: &Record) -> Result<(), Error>;
     /// Changes the files that `sidecar up` has sent for these services.
-    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Failure>;
+    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error>;
 }
 
 /// What `up` does with the containers that exist.
@@ -72,12 +70,12 @@ pub enum Existing {
 
 /// This host's agent. Services have their names in the cluster.
 pub trait Agent {
-    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure>;
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error>;
     /// The check of a local instance. Unlike its status, a drain does not hide that.
-    async fn check(&self, id: &str) -> Result<Check, Failure>;
+    async fn check(&self, id: &str) -> Result<Check, Error>;
     /// The calls of the last minute, from all hosts.
-    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Failure>;
-    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Failure>;
+    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Error>;
+    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
     /// Drains an instance for the `timeout`. Answers after a `wait` for all hosts, and one of `idle` for open calls.
     async fn drain(
         &self,
@@ -85,16 +83,16 @@ pub trait Agent {
         timeout: Duration,
         wait: Duration,
         idle: Duration,
-    ) -> Result<Commanded, Failure>;
-    async fn undrain(&self, id: &str) -> Result<(), Failure>;
+    ) -> Result<Commanded, Error>;
+    async fn undrain(&self, id: &str) -> Result<(), Error>;
     /// Waits until all hosts route to an instance.
-    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Failure>;
+    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
     /// Keeps calls from the other local instances of a service for some seconds, while any instance can take them.
-    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure>;
-    async fn end_hold(&self, service: &str) -> Result<(), Failure>;
+    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error>;
+    async fn end_hold(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew this host's turn to replace a service.
-    async fn take_turn(&self, service: &str) -> Result<Turn, Failure>;
-    async fn end_turn(&self, service: &str) -> Result<(), Failure>;
+    async fn take_turn(&self, service: &str) -> Result<Turn, Error>;
+    async fn end_turn(&self, service: &str) -> Result<(), Error>;
 }
 
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use discovery::docker::compose::SERVICE;
 use docker::DockerClient;
 use fleet::files::directory::{Directory, Event};
 use net::container_sockets::ContainerProcess;
+use problem::Error;
 
 use super::{
     effects::{Engine, Existing},
@@ -20,8 +21,8 @@ use super::{
     snapshots::{self, Snapshot},
 };
 use crate::{
-    Failure,
-    engine::{self, placeholder::Placeholder, store::Store},
+    engine,
+    engine::{placeholder::Placeholder, store::Store},
     failure::{engine_failure, failure},
     programs::{Compose, process::run_to_end},
     project::{ComposeService, container::LocalContainer},
@@ -67,7 +68,7 @@ impl DockerEngine {
         flags: &[&str],
         services: &[&str],
         existing: Existing,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let mut words = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
         match existing {
             Existing::ReplaceOutdated => {}
@@ -91,12 +92,12 @@ impl DockerEngine {
 impl Engine for DockerEngine {
     type Placeholder = Placeholder;
 
-    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure> {
+    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error> {
         engine::containers_with_label(&self.docker, &self.project, &format!("{SERVICE}={service}"))
             .await
     }
 
-    async fn inspect(&self, id: &str) -> Result<LocalContainer, Failure> {
+    async fn inspect(&self, id: &str) -> Result<LocalContainer, Error> {
         let described = self.docker.describe(id).await;
         let described =
             described.map_err(|error| engine_failure("cannot inspect a container", &error))?;
@@ -117,7 +118,7 @@ impl Engine for DockerEngine {
         log.unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    async fn up(&self, services: &[&str], mut existing: Existing) -> Result<(), Failure> {
+    async fn up(&self, services: &[&str], mut existing: Existing) -> Result<(), Error> {
         if self.hashes_dependencies {
             // The dependencies have had their steps, so a call that starts nothing leaves them alone.
             self.run_up(&["--no-start"], services, existing).await?;
@@ -129,7 +130,7 @@ impl Engine for DockerEngine {
             .await
     }
 
-    async fn start(&self, id: &str) -> Result<(), Failure> {
+    async fn start(&self, id: &str) -> Result<(), Error> {
         self.docker
             .start(id)
             .await
@@ -140,7 +141,7 @@ impl Engine for DockerEngine {
         &self,
         container: &LocalContainer,
         service: Option<&ComposeService>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let service = service.filter(|_| container.is_up() && !container.is_stand_in);
         for hook in service.iter().flat_map(|service| &service.pre_stop) {
             // The hook is that of the new release, and the old container may lack its program.
@@ -152,14 +153,14 @@ impl Engine for DockerEngine {
             .map_err(|error| engine_failure("`docker stop` has failed", &error))
     }
 
-    async fn remove(&self, id: &str) -> Result<(), Failure> {
+    async fn remove(&self, id: &str) -> Result<(), Error> {
         self.docker
             .remove(id)
             .await
             .map_err(|error| engine_failure("`docker rm` has failed", &error))
     }
 
-    async fn rename(&self, id: &str, name: &str) -> Result<(), Failure> {
+    async fn rename(&self, id: &str, name: &str) -> Result<(), Error> {
         let renamed = self.docker.rename(id, name).await;
         renamed.map_err(|error| {
             engine_failure(
@@ -173,7 +174,7 @@ impl Engine for DockerEngine {
         self.docker.image(&container.image_id).await.is_ok()
     }
 
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure> {
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let taken = Snapshot::take(&self.docker, container).await;
         taken.map_err(|error| engine_failure(&format!("cannot save {}", container.name), &error))
     }
@@ -182,7 +183,7 @@ impl Engine for DockerEngine {
         &self,
         snapshot: &Snapshot,
         returned: &mut BTreeMap<String, String>,
-    ) -> Result<String, Failure> {
+    ) -> Result<String, Error> {
         let created = snapshot.create(&self.docker, returned).await;
         let id = created.map_err(|error| {
             engine_failure(
@@ -195,7 +196,7 @@ impl Engine for DockerEngine {
         Ok(id)
     }
 
-    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Error> {
         let removed = self.docker.remove_image(&snapshot.image).await;
         removed.map_err(|error| {
             engine_failure(
@@ -205,7 +206,7 @@ impl Engine for DockerEngine {
         })
     }
 
-    async fn occupy(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Failure> {
+    async fn occupy(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Error> {
         let started = Placeholder::start(network).await;
         let what = || format!("cannot occupy a free address in {network}");
         let placeholder = started.map_err(|cause| failure(&what(), &cause))?;
@@ -217,7 +218,7 @@ impl Engine for DockerEngine {
         placeholder.end().await;
     }
 
-    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Failure> {
+    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error> {
         let Some(root) = &self.sent_to else {
             return Ok(());
         };
@@ -226,7 +227,7 @@ impl Engine for DockerEngine {
         changed.map_err(|error| failure("cannot change the mounted files", &error.to_string()))
     }
 
-    async fn store(&self, record: &Record) -> Result<(), Failure> {
+    async fn store(&self, record: &Record) -> Result<(), Error> {
         let store = Store::open(&self.docker, &self.project).await?;
         // The command has warned that it could not store the choice.
         let Some(mut body) = store.body().cloned() else {

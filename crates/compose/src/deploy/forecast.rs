@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 
 use docker::ContainerState;
 use documents::selection::SHORT_ID_CHARS;
-use problem::Problem;
+use problem::{Error, Problem};
 
 use super::{changes::Changes, engine::DockerEngine, release::Release};
 use crate::{
-    Failure, failure::failure, programs::process::run_for_messages,
-    project::container::LocalContainer,
+    failure::failure, programs::process::run_for_messages, project::container::LocalContainer,
 };
 
 /// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.
@@ -20,7 +19,7 @@ pub(super) async fn changes(
     engine: &DockerEngine,
     release: &Release<'_>,
     has_provided_images: bool,
-) -> Result<Changes, Failure> {
+) -> Result<Changes, Error> {
     let services = Vec::from_iter(release.services().filter(|name| release.replicas(name) > 0));
     let mut compared = Vec::from_iter(release.plan.containers);
     compared.retain(|container| services.contains(&container.service.as_str()));
@@ -90,7 +89,7 @@ async fn image_id(engine: &DockerEngine, release: &Release<'_>, name: &str) -> O
     Some(engine.docker.image(&image).await.ok()?.id)
 }
 
-pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Failure> {
+pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Error> {
     let mut changes = Changes::default();
     let mut events = BTreeMap::<&str, Vec<&str>>::new();
     for line in report.lines() {
@@ -145,12 +144,12 @@ fn has_temporary_name(container: &LocalContainer) -> bool {
     prefix.len() == SHORT_ID_CHARS && prefix.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-fn changed_network(network: &str) -> Failure {
+fn changed_network(network: &str) -> Error {
     let problem = Problem::failed(
         "compose",
         format!("the network {network} has new settings, so nothing was changed"),
     )
     .because("Compose would stop all its containers at once")
     .fix("give the changed network a new name in the Compose file, or accept the outage: run `sidecar compose` with the same files, and then the line that it prints");
-    Failure::of(problem)
+    problem.into()
 }

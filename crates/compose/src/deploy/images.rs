@@ -2,10 +2,11 @@
 
 use std::{env, io, process::Stdio};
 
+use problem::Error;
 use tokio::process::Command;
 
 use super::{engine::DockerEngine, release::Release};
-use crate::{Failure, engine::image, failure::failure};
+use crate::{engine::image, failure::failure};
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
@@ -74,7 +75,7 @@ pub async fn provide(
     engine: &DockerEngine,
     action: &[&str],
     services: &[&str],
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let words = engine.compose_for_user(&[action, services].concat());
     let mut command = Command::new(&words[0]);
     command

@@ -10,11 +10,12 @@ use std::{collections::BTreeMap, path::Path};
 
 use docker::{Description, DockerClient, EngineError, Filter};
 use documents::selection::short_id;
+use problem::Error;
 use serde_json::{Value, json};
 
 use crate::{
-    Failure,
-    engine::{self, project_label},
+    engine,
+    engine::project_label,
     failure::engine_failure,
     project::{container::LocalContainer, storage::Place},
 };
@@ -36,7 +37,7 @@ pub struct Snapshot {
 }
 
 /// The snapshots of a project. They exist only during a replacement, and after a killed one.
-pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Failure> {
+pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Error> {
     let fail = |error| engine_failure("cannot list the images of this host", &error);
     let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(project));
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
@@ -52,7 +53,7 @@ pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Sna
 }
 
 /// Keeps the images of a project's containers where the engine would not.
-pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Failure> {
+pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
     let fail = |error| engine_failure("cannot keep the images of the running containers", &error);
     if !docker.info().await.map_err(fail)?.has_containerd_store() {
         return Ok(());
@@ -69,7 +70,7 @@ pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Fai
 }
 
 /// Ends that for the removed containers of all projects, unless they have a snapshot.
-pub async fn release_images(docker: &DockerClient) -> Result<(), Failure> {
+pub async fn release_images(docker: &DockerClient) -> Result<(), Error> {
     let fail = |error| engine_failure("cannot release the images of removed containers", &error);
     let pattern = format!("{REPOSITORY}/*");
     let names = docker

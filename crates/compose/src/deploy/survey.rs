@@ -1,10 +1,12 @@
 //! The gathering of the [`Changes`]. It changes nothing.
 
+use problem::Error;
+
 use super::{
     changes::Changes, effects::Engine as _, engine::DockerEngine, forecast, memory, neighbours,
     record::Record, release::Release, snapshots,
 };
-use crate::{Failure, engine::store::Store, failure::engine_failure};
+use crate::{engine::store::Store, failure::engine_failure};
 
 /// `recreated` are the services that the user wants replaced in any case. A dry run has provided no images.
 pub async fn changes(
@@ -12,7 +14,7 @@ pub async fn changes(
     release: &Release<'_>,
     recreated: &[String],
     has_provided_images: bool,
-) -> Result<Changes, Failure> {
+) -> Result<Changes, Error> {
     let (docker, containers) = (&engine.docker, release.plan.containers);
     let stored = async {
         let snapshots = snapshots::list(docker, &engine.project).await?;

@@ -6,9 +6,9 @@
 use std::{collections::BTreeSet, fs, io, time::SystemTime};
 
 use docker::{DockerClient, EngineError, within};
+use problem::Error;
 
 use crate::{
-    Failure,
     failure::{cause_of, failure},
     programs::process::{TIMEOUT, run},
 };
@@ -26,7 +26,7 @@ const TAR_BLOCK_BYTES: usize = 512;
 /// Makes the image, unless the engine has it.
 ///
 /// The engine stores a name durably, but not the files. So the image gets its name only when these are on the disk.
-pub async fn provide(docker: &DockerClient) -> Result<(), Failure> {
+pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
     if docker.image(NAME).await.is_ok() {
         return Ok(());
     }

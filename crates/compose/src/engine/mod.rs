@@ -10,10 +10,9 @@ use std::path::Path;
 use discovery::docker::compose::{PROJECT, SERVICE};
 use docker::{Container, Description, DockerClient, Filter};
 use documents::StandInDirectory;
-use problem::Problem;
+use problem::{Error, Problem};
 
 use crate::{
-    Failure,
     failure::engine_failure,
     programs::process::TIMEOUT,
     project::{Project, container::LocalContainer},
@@ -34,13 +33,13 @@ pub(crate) fn project_label(project: &str) -> String {
 }
 
 /// Lists the containers of all projects, with one request.
-pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Failure> {
+pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Error> {
     let listed = docker.list_labelled(OF_UP).await;
     listed.map_err(|error| engine_failure("cannot list the containers of this host", &error))
 }
 
 /// Whether Compose has created a volume for a project.
-pub async fn has_volumes(docker: &DockerClient, project: &str) -> Result<bool, Failure> {
+pub async fn has_volumes(docker: &DockerClient, project: &str) -> Result<bool, Error> {
     match docker
         .volumes(&[Filter::Label(&project_label(project))])
         .await
@@ -56,7 +55,7 @@ pub async fn has_volumes(docker: &DockerClient, project: &str) -> Result<bool, F
 pub async fn containers(
     docker: &DockerClient,
     project: &str,
-) -> Result<Vec<LocalContainer>, Failure> {
+) -> Result<Vec<LocalContainer>, Error> {
     containers_with_label(docker, project, SERVICE).await
 }
 
@@ -65,7 +64,7 @@ pub(crate) async fn containers_with_label(
     docker: &DockerClient,
     project: &str,
     label: &str,
-) -> Result<Vec<LocalContainer>, Failure> {
+) -> Result<Vec<LocalContainer>, Error> {
     let of_project = project_label(project);
     let described = describe_all(
         docker,
@@ -80,7 +79,7 @@ pub(crate) async fn containers_with_label(
 pub(crate) async fn containers_with_mounts(
     docker: &DockerClient,
     paths: &[&str],
-) -> Result<Vec<LocalContainer>, Failure> {
+) -> Result<Vec<LocalContainer>, Error> {
     let mut filters = vec![Filter::Running, NO_ONE_OFF];
     filters.extend(paths.iter().copied().map(Filter::MountAt));
     let described = describe_all(docker, &filters).await?;
@@ -89,7 +88,7 @@ pub(crate) async fn containers_with_mounts(
 }
 
 /// Fails if `docker` leads to another engine than the one with this identity, which the agent watches.
-pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Result<(), Failure> {
+pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Result<(), Error> {
     // The other requests report an engine that is away.
     let own = docker.info().await.unwrap_or_default().identity();
     if own
@@ -102,7 +101,7 @@ pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Resul
     let problem = Problem::failed("compose", "`docker` leads to another engine than the agent watches, so nothing was changed")
         .because(format!("it reaches {}, and the agent {}", own.join(" "), identity.join(" ")))
         .fix("run the command on the engine's host, with an agent that watches it; or unset DOCKER_HOST and DOCKER_CONTEXT, and run `docker context use default`");
-    Err(Failure::of(problem))
+    Err(problem.into())
 }
 
 /// Adds the subnets of the external networks in which a service has a fixed address.
@@ -121,7 +120,7 @@ pub async fn describe_networks(docker: &DockerClient, project: &mut Project) {
 pub async fn host_path(
     docker: &DockerClient,
     directory: &StandInDirectory,
-) -> Result<String, Failure> {
+) -> Result<String, Error> {
     let agent = match &directory.container {
         Some(id) => describe_all(docker, &[Filter::Id(id)]).await?.pop(),
         None => None,
@@ -143,7 +142,7 @@ pub async fn host_path(
             let problem = Problem::failed("agent", "stand-ins cannot reach the agent's container")
                 .because(format!("{} is in no volume", directory.path))
                 .fix("start it with a volume for its state directory: -v sidecar:/var/lib/sidecar");
-            Err(Failure::of(problem))
+            Err(problem.into())
         }
     }
 }
@@ -151,7 +150,7 @@ pub async fn host_path(
 pub(crate) async fn describe_all(
     docker: &DockerClient,
     filters: &[Filter<'_>],
-) -> Result<Vec<Description>, Failure> {
+) -> Result<Vec<Description>, Error> {
     let described = docker.describe_all(filters).await;
     described.map_err(|error| engine_failure("cannot list the containers of this host", &error))
 }

@@ -9,11 +9,11 @@ use discovery::docker::choice::{
     ChoiceBody, ChoiceHead, DataService, LABEL, Peer, StoredChoice, VERSION, VOLUME_PREFIX,
 };
 use docker::{DockerClient, Filter, within};
+use problem::Error;
 use serde::Deserialize as _;
 use serde_json::json;
 
 use crate::{
-    Failure,
     failure::{engine_failure, failure},
     plan::{Plan, choice::Choice},
     programs::process::TIMEOUT,
@@ -29,7 +29,7 @@ pub struct Store {
 }
 
 impl Store {
-    pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Failure> {
+    pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Error> {
         let mut described = docker
             .volumes(&[Filter::Label(LABEL)])
             .await
@@ -49,7 +49,7 @@ impl Store {
     }
 
     /// Returns the stored choice. One of a later version is an error, so that it is never replaced.
-    pub fn choice(&self) -> Result<Option<Choice>, Failure> {
+    pub fn choice(&self) -> Result<Option<Choice>, Error> {
         let Some(StoredChoice { head, body }) = &self.latest else {
             return Ok(None);
         };
@@ -71,7 +71,7 @@ impl Store {
     }
 
     /// Stores the choice of a plan, and keeps what `sidecar deploy` has recorded.
-    pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Failure> {
+    pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Error> {
         let mut body = body(plan, first_file);
         if let Some(earlier) = self.body() {
             body.releases = earlier.releases.clone();
@@ -83,7 +83,7 @@ impl Store {
     }
 
     /// Stores the choice of a project without containers, and drops the record of its deploys.
-    pub async fn reset(&self, choice: &Choice) -> Result<(), Failure> {
+    pub async fn reset(&self, choice: &Choice) -> Result<(), Error> {
         let earlier = self.body().cloned().unwrap_or_default();
         let body = ChoiceBody {
             file: earlier.file,
@@ -97,7 +97,7 @@ impl Store {
     }
 
     /// The new volume exists before the old ones go.
-    pub(crate) async fn replace(&self, project: &str, body: ChoiceBody) -> Result<(), Failure> {
+    pub(crate) async fn replace(&self, project: &str, body: ChoiceBody) -> Result<(), Error> {
         let body = Some(body);
         let number = match &self.latest {
             Some(latest) if latest.body == body => return Ok(()),
@@ -119,7 +119,7 @@ impl Store {
     }
 
     /// Removes the volumes that existed when it was opened.
-    pub async fn clear(&self) -> Result<(), Failure> {
+    pub async fn clear(&self) -> Result<(), Error> {
         for volume in &self.volumes {
             within(TIMEOUT, self.docker.remove_volume(volume))
                 .await

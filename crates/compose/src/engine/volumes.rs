@@ -4,20 +4,22 @@ use std::{collections::BTreeSet, time::SystemTime};
 
 use catalog::Timestamp;
 use docker::{DockerClient, Filter, within};
-use problem::Problem;
+use problem::{Error, Problem};
 use serde_json::json;
 use tokio::time::timeout;
 
 use crate::{
-    Failure,
-    engine::{self, image, project_label},
+    engine,
+    engine::{image, project_label},
     failure::{cause_of, engine_failure},
-    plan::{self, choice::Choice},
+    plan,
+    plan::choice::Choice,
     programs::process::TIMEOUT,
     project::{
         Project,
         container::LocalContainer,
-        contents::{self, archive_has_data, has_only_logs, is_named_for_logs},
+        contents,
+        contents::{archive_has_data, has_only_logs, is_named_for_logs},
         storage::{Contents, Files, Place, Survey, Usage},
     },
 };
@@ -32,7 +34,7 @@ pub async fn find_data(
     chosen: &BTreeSet<String>,
     previous: Option<&Choice>,
     containers: &[LocalContainer],
-) -> Result<Vec<Problem>, Failure> {
+) -> Result<Vec<Problem>, Error> {
     let usages = plan::usages(previous, containers);
     let mut survey = Survey {
         at: Some(SystemTime::now().into()),
@@ -206,7 +208,7 @@ async fn look_into_volumes(
     wanted: Vec<Place>,
     seeks_spares: bool,
     survey: &mut Survey,
-) -> Result<Vec<Problem>, Failure> {
+) -> Result<Vec<Problem>, Error> {
     let mut warnings = Vec::new();
     if wanted.is_empty() {
         return Ok(warnings);
@@ -252,7 +254,7 @@ async fn look_into_volumes(
 async fn volume_names(
     docker: &DockerClient,
     filters: &[Filter<'_>],
-) -> Result<BTreeSet<String>, Failure> {
+) -> Result<BTreeSet<String>, Error> {
     let listed = docker.volumes(filters).await;
     let listed =
         listed.map_err(|error| engine_failure("cannot list the volumes of this host", &error))?;

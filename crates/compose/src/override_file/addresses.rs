@@ -11,9 +11,9 @@ use std::{
 
 use docker::Pool;
 use ipnet::IpNet;
-use problem::Problem;
+use problem::{Error, Problem};
 
-use crate::{Failure, override_file::override_entry::Entry, plan::Plan};
+use crate::{override_file::override_entry::Entry, plan::Plan};
 
 /// The fixed addresses of the stand-ins.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Addresses {
     }
 
     /// Fails if a stand-in has got no address.
-    pub fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self) -> Result<(), Error> {
         let Some(network) = &self.full else {
             return Ok(());
         };
@@ -49,7 +49,7 @@ impl Addresses {
         )
         .because("each service needs up to two, with its stand-in")
         .fix("give it a larger subnet");
-        Err(Failure::of(problem))
+        Err(problem.into())
     }
 
     /// Adds the addresses of a stand-in to its settings.

@@ -1,18 +1,15 @@
 //! The plans that Podman and rootless engines cannot run. Pure.
 
-use problem::Problem;
+use problem::{Error, Problem};
 
-use crate::{
-    Failure,
-    plan::{
-        Plan,
-        objection::{Code, Objection},
-    },
+use crate::plan::{
+    Plan,
+    objection::{Code, Objection},
 };
 
 impl Plan<'_> {
     /// Fails if the engine would reject a container for its links. `up` would find that out halfway.
-    pub fn check_links(&self) -> Result<(), Failure> {
+    pub fn check_links(&self) -> Result<(), Error> {
         let mut local = self.local.iter().filter(|_| self.cluster.engine.is_podman);
         let Some(name) = local.find(|name| !self.links(name).is_empty()) else {
             return Ok(());
@@ -23,7 +20,7 @@ impl Plan<'_> {
         )
         .because("it rejects `external_links`, which lead the calls of a service to stand-ins")
         .fix("use Docker on this host, or plain Compose with ServicePort labels");
-        Err(Failure::of(problem))
+        Err(problem.into())
     }
 
     /// Only a container shows whether the agent can enter the networks of a rootless engine. So the user may overrule this.

@@ -4,20 +4,20 @@ use discovery::{
     docker::project::{DIRECT, INGRESS},
     parse_switch,
 };
-use problem::Problem;
+use problem::{Error, Problem};
 
-use crate::{Failure, plan::Plan};
+use crate::plan::Plan;
 
 impl Plan<'_> {
     /// Fails if such a label has an invalid value, or cannot have its effect.
-    pub fn check_labels(&self) -> Result<(), Failure> {
+    pub fn check_labels(&self) -> Result<(), Error> {
         for name in &self.local {
             for label in [INGRESS, DIRECT] {
                 if let Some(cause) = self.obstacle_to_label(name, label) {
                     let what =
                         format!("the label {label} of {name} cannot work, so nothing was changed");
                     let problem = Problem::failed("compose", what).because(cause);
-                    return Err(Failure::of(problem.fix("change that, or remove the label")));
+                    return Err(Error::from(problem.fix("change that, or remove the label")));
                 }
             }
         }

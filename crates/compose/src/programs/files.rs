@@ -11,9 +11,9 @@ use host::files::{
     draft::{DEFAULT_MODE, Draft},
     user_file,
 };
-use problem::Problem;
+use problem::{Error, Problem};
 
-use crate::{Failure, plan::choice::Choice, programs::variables::Variables};
+use crate::{plan::choice::Choice, programs::variables::Variables};
 
 const OWN_NAME: &str = "compose.override.yaml";
 /// Beginning of the name of an override file that Compose does not read by default.
@@ -50,7 +50,7 @@ pub struct OverrideFile {
 }
 
 impl Files {
-    pub fn find(flagged: &[PathBuf], variables: &Variables) -> Result<Self, Failure> {
+    pub fn find(flagged: &[PathBuf], variables: &Variables) -> Result<Self, Error> {
         let (mut of_user, selection) = match compose_file_variable(variables) {
             _ if !flagged.is_empty() => (flagged.to_vec(), Selection::Flags),
             Some(listed) => (listed.clone(), Selection::Variable(listed)),
@@ -61,7 +61,7 @@ impl Files {
         };
         of_user.retain(|path| !is_own(path));
         let Some(directory) = of_user.first().and_then(|first| first.parent()) else {
-            return Err(Failure::usage(
+            return Err(Error::usage(
                 "no compose.yaml in this directory or above it; name the file with --file",
             ));
         };
@@ -80,7 +80,7 @@ impl Files {
     }
 
     /// Returns the override file of a project: the existing one, or else the first free name.
-    pub fn override_of(&self, project: &str) -> Result<OverrideFile, Failure> {
+    pub fn override_of(&self, project: &str) -> Result<OverrideFile, Error> {
         let names = [
             OWN_NAME.to_owned(),
             format!("{OTHER_NAME}.yaml"),
@@ -106,7 +106,7 @@ impl Files {
                 path: path.clone(),
                 previous: None,
             }),
-            None => Err(Failure::no(format!(
+            None => Err(Error::msg(format!(
                 "{} was not written for project {project}; rename it",
                 paths[2].display()
             ))),
@@ -216,7 +216,7 @@ impl Files {
 
 impl OverrideFile {
     /// Labels in the text may have the values of variables. So it gets the owner and mode of their file.
-    pub fn draft(&self, text: &str, files: &Files) -> Result<Draft, Failure> {
+    pub fn draft(&self, text: &str, files: &Files) -> Result<Draft, Error> {
         let name = format!(".{OTHER_NAME}-{}.yaml", std::process::id());
         let write = || -> io::Result<Draft> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.of_user[0]))?;
@@ -230,18 +230,18 @@ impl OverrideFile {
         write().map_err(|error| cannot("write", &self.path, &error))
     }
 
-    pub fn replace_with(&self, draft: Draft) -> Result<(), Failure> {
+    pub fn replace_with(&self, draft: Draft) -> Result<(), Error> {
         let outcome = draft.put_in_place(&self.path);
         outcome.map_err(|error| cannot("write", &self.path, &error))
     }
 
-    pub fn remove(&self) -> Result<(), Failure> {
+    pub fn remove(&self) -> Result<(), Error> {
         fs::remove_file(&self.path).map_err(|error| cannot("remove", &self.path, &error))
     }
 }
 
-fn cannot(verb: &str, path: &Path, error: &io::Error) -> Failure {
-    Failure::no(format!("cannot {verb} {}: {error}", path.display()))
+fn cannot(verb: &str, path: &Path, error: &io::Error) -> Error {
+    Error::msg(format!("cannot {verb} {}: {error}", path.display()))
 }
 
 fn choice_in(path: &Path) -> Option<Choice> {

@@ -11,10 +11,10 @@ use std::{
 
 use discovery::docker::project::STAND_IN;
 use host::programs::shell_words;
-use problem::Problem;
+use problem::{Error, Problem};
 
 use self::{files::Files, process::run, variables::Variables};
-use crate::{Failure, failure::failure, project::Project};
+use crate::{failure::failure, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
@@ -38,7 +38,7 @@ impl Compose {
     pub async fn find(
         project: Option<&str>,
         env_files: &[PathBuf],
-    ) -> Result<(Self, Variables), Failure> {
+    ) -> Result<(Self, Variables), Error> {
         let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
             let mut compose = Self::new(program, project, env_files);
@@ -67,7 +67,7 @@ impl Compose {
             "compose",
             format!("this command needs Compose {version} or later"),
         );
-        Err(Failure::of(
+        Err(Error::from(
             problem
                 .because(cause)
                 .fix("install Docker's package docker-compose-plugin"),
@@ -90,7 +90,7 @@ impl Compose {
     }
 
     /// Reads the project, with the services of all profiles.
-    pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+    pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Error> {
         let project = self.config(files).await;
         let mut project =
             project.map_err(|cause| failure("Compose cannot read the project", &cause))?;
@@ -154,7 +154,7 @@ impl Compose {
     }
 
     /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
-    pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+    pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Error> {
         let fail = |cause: &str| {
             failure(
                 "Compose rejects the override file, so nothing was changed",
@@ -177,7 +177,7 @@ impl Compose {
     }
 
     /// Returns the hash of each service's settings. Compose gets its own output, since version 2.40 would leave out `env_file`.
-    pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Failure> {
+    pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Error> {
         let mut words = self.with(&["-".into()]);
         words.extend(["--profile=*", "config", "--no-consistency", "--hash=*"].map(str::to_owned));
         let listed = run(&words, validated.document.as_bytes()).await;

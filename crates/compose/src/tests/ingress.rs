@@ -1,7 +1,8 @@
 //! The label `SidecarIngress`.
 
+use problem::Error;
+
 use super::*;
-use crate::Failure;
 
 /// A project whose `web` has the label and two ports, unless `changes` replaces them.
 fn shop(changes: &Value) -> Project {
@@ -76,7 +77,7 @@ fn label_that_cannot_work_is_refused() {
     ] {
         let (project, cluster) = (shop(&changes), cluster(&[]));
         let plan = |chosen| Plan::new(&project, names(chosen), None, &cluster, &[]);
-        let Err(Failure { problem, .. }) = plan("web").check_labels() else {
+        let Err(Error { problem, .. }) = plan("web").check_labels() else {
             panic!("{changes} is accepted");
         };
         assert!(problem.to_string().contains(cause), "{problem}");

@@ -9,19 +9,17 @@ use std::{
     time::Duration,
 };
 
+use problem::{Error, Exit};
 use tokio::time::Instant;
 
 use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, IGNORES_STOP, World, image};
 use super::*;
-use crate::{
-    Failure, FailureKind,
-    deploy::{
-        changes::{Changes, SharedNetwork},
-        effects::Engine as _,
-        neighbours::last_addresses,
-        release::Release,
-        rollout::Rollout,
-    },
+use crate::deploy::{
+    changes::{Changes, SharedNetwork},
+    effects::Engine as _,
+    neighbours::last_addresses,
+    release::Release,
+    rollout::Rollout,
 };
 
 const WATCH: Duration = Duration::from_millis(200);
@@ -29,7 +27,7 @@ const WATCH: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 struct Run {
     /// `None` after a kill.
-    outcome: Option<Result<(), Failure>>,
+    outcome: Option<Result<(), Error>>,
     calls: Vec<&'static str>,
     outages: BTreeSet<String>,
     output: String,
@@ -41,7 +39,7 @@ impl Run {
         matches!(self.outcome, Some(Ok(())))
     }
 
-    fn failure(&self) -> &Failure {
+    fn failure(&self) -> &Error {
         self.outcome.as_ref().unwrap().as_ref().unwrap_err()
     }
 }
@@ -212,7 +210,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
             let (project, is_good) = (with_image(&after, release), release == "new");
             let calls = deploy(&world, &project, None).await.calls;
             let faults = (0..calls.len()).flat_map(|at| {
-                [Fault::Failure, Fault::Interruption, Fault::Kill].map(|fault| (fault, at))
+                [Fault::Error, Fault::Interruption, Fault::Kill].map(|fault| (fault, at))
             });
             let mut repaired = BTreeSet::new();
             for (fault, at) in faults {
@@ -224,7 +222,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                     )
                 };
                 // With a broken release, a failure may be one of the way back.
-                if fault == Fault::Interruption || (fault == Fault::Failure && is_good) {
+                if fault == Fault::Interruption || (fault == Fault::Error && is_good) {
                     assert!(
                         serves(&run.world, &project) && !run.outages.contains("api"),
                         "{}",
@@ -261,7 +259,7 @@ async fn old_containers_return_after_a_crash() {
     for (before, after) in situations() {
         let world = running(&before).await;
         let run = deploy(&world, &with_image(&after, CRASHES), None).await;
-        assert_eq!(run.failure().kind, FailureKind::Unhealthy);
+        assert_eq!(run.failure().exit, Exit::Unhealthy);
         for name in before.as_object().unwrap().keys() {
             assert_eq!(run.world.serving(name), world.serving(name), "{run:?}");
         }
@@ -316,7 +314,7 @@ async fn service_with_a_neighbour_serves_throughout_and_ends_at_its_old_addresse
         for at in 0..deploy(&world, &new, None).await.calls.len() {
             let run = deploy(&world, &new, Some((Fault::Interruption, at))).await;
             assert!(run.outages.is_empty() && has_old_addresses(&run), "{run:?}");
-            for fault in [Fault::Kill, Fault::Failure] {
+            for fault in [Fault::Kill, Fault::Error] {
                 let broken = deploy(&world, &new, Some((fault, at))).await;
                 // A failed placeholder only causes a warning.
                 if broken.has_succeeded() || !repaired.insert(broken.world.summary()) {

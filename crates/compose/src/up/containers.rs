@@ -4,11 +4,9 @@ use docker::DockerClient;
 use fleet::messages::ServiceImage;
 use futures_util::future::join_all;
 use net::container_sockets::ContainerProcess;
-use problem::Problem;
+use problem::{Error, Problem};
 
-use crate::{
-    Failure, engine, failure::engine_failure, plan::Plan, project::container::LocalContainer,
-};
+use crate::{engine, failure::engine_failure, plan::Plan, project::container::LocalContainer};
 
 /// The exit code after `SIGKILL`.
 const KILLED: i64 = 137;
@@ -18,7 +16,7 @@ pub async fn of_services(
     docker: &DockerClient,
     project: &str,
     services: &[String],
-) -> Result<Vec<LocalContainer>, Failure> {
+) -> Result<Vec<LocalContainer>, Error> {
     let mut containers = engine::containers(docker, project).await?;
     containers.retain(|container| !container.is_stand_in && services.contains(&container.service));
     Ok(containers)
@@ -28,7 +26,7 @@ pub async fn of_services(
 pub async fn stop(
     docker: &DockerClient,
     containers: &[LocalContainer],
-) -> Result<Vec<Problem>, Failure> {
+) -> Result<Vec<Problem>, Error> {
     let stop = async |container: &LocalContainer| {
         let (id, name) = (&container.id, &container.name);
         docker
@@ -57,7 +55,7 @@ pub async fn stop(
 }
 
 /// Starts containers, the oldest first: one may join the namespaces of an earlier one.
-pub async fn start(docker: &DockerClient, containers: &[LocalContainer]) -> Result<(), Failure> {
+pub async fn start(docker: &DockerClient, containers: &[LocalContainer]) -> Result<(), Error> {
     let mut containers = Vec::from_iter(containers);
     containers.sort_by_key(|container| &container.created);
     let mut outcome = Ok(());

@@ -13,11 +13,10 @@ use fleet::files::{
     directory::Directory,
     scratch::{FILES, VIEW},
 };
-use problem::Problem;
+use problem::{Error, Problem};
 use serde_json::Value;
 
 use crate::{
-    Failure,
     programs::files::{Files, OverrideFile},
     project::{Project, sections::unescaped},
 };
@@ -29,7 +28,7 @@ pub fn substitute(
     project: &mut Project,
     files: &mut Files,
     target: &mut OverrideFile,
-) -> Result<Vec<Mount>, Failure> {
+) -> Result<Vec<Mount>, Error> {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
     let prefixes = Prefixes {
         view: escaped(&scratch.join(VIEW)),
@@ -41,7 +40,7 @@ pub fn substitute(
     let document = document.to_string();
 
     let mounts = project.mounts_in(directory);
-    let viewed = std::mem::replace(project, Project::parse(&document).map_err(Failure::no)?);
+    let viewed = std::mem::replace(project, Project::parse(&document).map_err(Error::msg)?);
     for (service, viewed) in project
         .services
         .values_mut()
@@ -66,7 +65,7 @@ pub fn substitute(
         .unwrap_or_else(|| directory.root.clone())
         .join(".sidecar-preview.json");
     fs::write(&file, document)
-        .map_err(|error| Failure::no(format!("cannot write {}: {error}", file.display())))?;
+        .map_err(|error| Error::msg(format!("cannot write {}: {error}", file.display())))?;
     target.path = file.with_extension("yaml");
     files.of_user = vec![file];
     Ok(mounts)
@@ -100,7 +99,7 @@ pub fn check_contexts(
     scratch: &Path,
     directory: &Directory,
     project: &Project,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     for (name, service) in &project.services {
         let context = service
             .build
@@ -111,7 +110,7 @@ pub fn check_contexts(
             let problem = Problem::failed("files", format!("the files for the build of {name} are not sent"))
                 .because("its context is outside the directory of sidecar.yaml")
                 .fix("move sidecar.yaml to a directory above both, and name the Compose file under `files`; or add --no-build");
-            return Err(Failure::of(problem));
+            return Err(problem.into());
         }
     }
     Ok(())

@@ -10,11 +10,10 @@ use discovery::{
 };
 use docker::{Description, DockerClient, Filter};
 use fleet::messages::Teardown;
-use problem::Problem;
+use problem::{Error, Problem};
 
 use super::{containers, outline};
 use crate::{
-    Failure,
     engine::{describe_all, project_label, store::Store},
     failure::engine_failure,
     project::{Project, container::LocalContainer, storage::Place},
@@ -44,7 +43,7 @@ impl Removal {
         name: &str,
         project: Project,
         removes_volumes: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let described = describe_all(
             docker,
             &[Filter::Label(&project_label(name)), Filter::Label(ONE_OFF)],
@@ -118,7 +117,7 @@ impl Removal {
         self.containers.push(container);
     }
 
-    async fn add_networks(&mut self, project: &str) -> Result<(), Failure> {
+    async fn add_networks(&mut self, project: &str) -> Result<(), Error> {
         let listed = self.docker.networks().await;
         for network in listed.map_err(|error| engine_failure("cannot list the networks", &error))? {
             let name = &network.name;
@@ -144,7 +143,7 @@ impl Removal {
         &mut self,
         project: &str,
         containers: &[Description],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let mounts: Vec<_> = containers.iter().flat_map(Description::mounts).collect();
         let listed = self.docker.volumes(&[]).await;
         for volume in listed.map_err(|error| engine_failure("cannot list the volumes", &error))? {
@@ -176,7 +175,7 @@ impl Removal {
     }
 
     /// Whether all containers that use a network or volume are removed. Otherwise it adds a warning.
-    async fn is_free(&mut self, title: &str, users: Filter<'_>) -> Result<bool, Failure> {
+    async fn is_free(&mut self, title: &str, users: Filter<'_>) -> Result<bool, Error> {
         let users = describe_all(&self.docker, &[users]).await?;
         let stays = |name: &&str| {
             self.kept.contains(*name) || self.containers.iter().all(|own| own.name != *name)
@@ -192,7 +191,7 @@ impl Removal {
     }
 
     /// Stops and removes the containers of some services, after their `pre_stop` hooks. Returns warnings.
-    pub async fn remove_services(&self, names: &[String]) -> Result<Vec<Problem>, Failure> {
+    pub async fn remove_services(&self, names: &[String]) -> Result<Vec<Problem>, Error> {
         let mut containers = self.containers.clone();
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
         for container in containers.iter().filter(|container| container.is_up()) {
@@ -213,7 +212,7 @@ impl Removal {
     }
 
     /// Removes the stand-ins, which have no callers any more, and then the networks and volumes.
-    pub async fn finish(&self) -> Result<(), Failure> {
+    pub async fn finish(&self) -> Result<(), Error> {
         for stand_in in self
             .containers
             .iter()
@@ -236,10 +235,7 @@ impl Removal {
         Ok(())
     }
 
-    async fn remove(
-        &self,
-        LocalContainer { id, name, .. }: &LocalContainer,
-    ) -> Result<(), Failure> {
+    async fn remove(&self, LocalContainer { id, name, .. }: &LocalContainer) -> Result<(), Error> {
         match self.docker.remove(id).await {
             // The engine is already removing a container of `docker compose run --rm`.
             Err(docker::EngineError::Status { status, .. }) if status.as_u16() == CONFLICT => {

@@ -5,10 +5,10 @@
 use std::{collections::BTreeMap, path::Path};
 
 use jiff::Timestamp;
-use problem::{Problem, shell_word};
+use problem::{Error, Problem, shell_word};
 
 use super::facts::{Host, has, services};
-use crate::messages::{Data, Extent, Fault, Place};
+use crate::messages::{Data, Extent, Place};
 
 /// Services whose data goes from one host to another. They share files or a namespace, so they stop together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct Location<'a> {
 
 /// Questions to the hosts about their files.
 pub trait Storage {
-    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Fault>;
+    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Error>;
     /// Whether both are the same files, as with NFS; `None` if the hosts cannot tell.
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool>;
 }
@@ -106,7 +106,7 @@ pub fn preflight(
     hosts: &[Host],
     project: &str,
     storage: &mut dyn Storage,
-) -> Result<Vec<Problem>, Fault> {
+) -> Result<Vec<Problem>, Error> {
     let mut preflight = Preflight {
         hosts,
         storage,
@@ -163,7 +163,7 @@ struct Preflight<'a> {
 }
 
 impl Preflight<'_> {
-    fn add_transfer(&mut self, planned: &mut Move, source: Location<'_>) -> Result<(), Fault> {
+    fn add_transfer(&mut self, planned: &mut Move, source: Location<'_>) -> Result<(), Error> {
         let (name, old, new) = (
             &source.place.service,
             &self.hosts[planned.from].destination,

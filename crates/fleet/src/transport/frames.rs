@@ -7,9 +7,10 @@ use std::{
 
 use data_encoding::BASE64URL_NOPAD;
 use host::json;
+use problem::Error;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::messages::{Fault, Opening};
+use crate::messages::Opening;
 
 /// The line before a session's first frame. The login shell may print others before it.
 pub const GREETING: &str = "sidecar session ";
@@ -22,7 +23,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame {
     Message(String),
-    Fault(String),
+    Error(String),
     /// A piece of a stream. An empty one ends it.
     Chunk(Vec<u8>),
     Heartbeat,
@@ -33,14 +34,14 @@ impl Frame {
         Self::Message(json::encode_text(message))
     }
 
-    pub fn of_fault(fault: &Fault) -> Self {
-        Self::Fault(json::encode_text(fault))
+    pub fn of_error(fault: &Error) -> Self {
+        Self::Error(json::encode_text(fault))
     }
 
     pub fn write(&self, pipe: &mut dyn Write) -> io::Result<()> {
         let (kind, content) = match self {
             Self::Message(text) => (b'M', text.as_bytes()),
-            Self::Fault(text) => (b'F', text.as_bytes()),
+            Self::Error(text) => (b'F', text.as_bytes()),
             Self::Chunk(bytes) => (b'C', &bytes[..]),
             Self::Heartbeat => (b'H', &[][..]),
         };
@@ -64,29 +65,29 @@ impl Frame {
         let text = |content| String::from_utf8(content).map_err(io::Error::other);
         match kind {
             b'M' => text(content).map(Self::Message),
-            b'F' => text(content).map(Self::Fault),
+            b'F' => text(content).map(Self::Error),
             b'C' => Ok(Self::Chunk(content)),
             b'H' => Ok(Self::Heartbeat),
             _ => Err(unexpected()),
         }
     }
 
-    pub fn message<T: DeserializeOwned>(self) -> Result<T, Fault> {
+    pub fn message<T: DeserializeOwned>(self) -> Result<T, Error> {
         match self {
             Self::Message(text) => json::decode(&text).map_err(|_| unexpected().into()),
             other => Err(other.fault()),
         }
     }
 
-    pub fn chunk(self) -> Result<Vec<u8>, Fault> {
+    pub fn chunk(self) -> Result<Vec<u8>, Error> {
         match self {
             Self::Chunk(bytes) => Ok(bytes),
             other => Err(other.fault()),
         }
     }
 
-    fn fault(self) -> Fault {
-        if let Self::Fault(text) = self
+    fn fault(self) -> Error {
+        if let Self::Error(text) = self
             && let Ok(fault) = json::decode(&text)
         {
             return fault;
@@ -104,9 +105,9 @@ pub fn next_chunk(source: &mut dyn Read) -> io::Result<Vec<u8>> {
 
 /// Passes on pieces, including the empty one at the end.
 pub fn stream(
-    next: &mut dyn FnMut() -> Result<Vec<u8>, Fault>,
-    send: &mut dyn FnMut(&Frame) -> Result<(), Fault>,
-) -> Result<(), Fault> {
+    next: &mut dyn FnMut() -> Result<Vec<u8>, Error>,
+    send: &mut dyn FnMut(&Frame) -> Result<(), Error>,
+) -> Result<(), Error> {
     loop {
         let chunk = next()?;
         let is_last = chunk.is_empty();
@@ -122,7 +123,7 @@ impl Opening {
         BASE64URL_NOPAD.encode(json::encode_text(self).as_bytes())
     }
 
-    pub fn decode(word: &str) -> Result<Self, Fault> {
+    pub fn decode(word: &str) -> Result<Self, Error> {
         let bytes = BASE64URL_NOPAD
             .decode(word.as_bytes())
             .map_err(|_| unexpected())?;

@@ -11,13 +11,13 @@ use std::{
 };
 
 use host::lock;
+use problem::Error;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid},
 };
 
 use super::frames::Frame;
-use crate::messages::Fault;
 
 /// A laptop that falls asleep closes no connection, and must not keep other runs waiting.
 const SILENCE_MAX: Timespec = Timespec {
@@ -72,7 +72,7 @@ impl Inbox {
     }
 
     /// Writes one stream.
-    pub fn receive(&self, sink: &mut dyn Write) -> Result<(), Fault> {
+    pub fn receive(&self, sink: &mut dyn Write) -> Result<(), Error> {
         loop {
             let frame = self
                 .next()

@@ -9,11 +9,11 @@ use std::{
 };
 
 use host::lock;
-use problem::Problem;
+use problem::{Error, Problem};
 use serde::de::DeserializeOwned;
 
 use super::frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL};
-use crate::messages::{Fault, Opening, Request};
+use crate::messages::{Opening, Request};
 
 /// Without these, a dead host takes minutes to notice.
 const TIMEOUTS: [&str; 2] = ["-oConnectTimeout=15", "-oServerAliveInterval=15"];
@@ -55,7 +55,7 @@ pub fn open_all(
     destinations: &[&str],
     opening: &Opening,
     print: Printer,
-) -> Vec<Result<Session, Fault>> {
+) -> Vec<Result<Session, Error>> {
     let start = |destination, flags: &[&str]| {
         Session::start(destination, command(destination, flags, opening), print)
     };
@@ -76,7 +76,7 @@ pub fn open_all(
 }
 
 impl Session {
-    fn start(destination: &str, mut ssh: Command, print: Printer) -> Result<Self, Fault> {
+    fn start(destination: &str, mut ssh: Command, print: Printer) -> Result<Self, Error> {
         ssh.stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
@@ -115,7 +115,7 @@ impl Session {
         })
     }
 
-    fn greeted(mut self) -> Result<Self, Fault> {
+    fn greeted(mut self) -> Result<Self, Error> {
         let mut lines = std::iter::from_fn(|| next_line(&mut self.output)).take(LOGIN_LINES_MAX);
         match lines.find_map(|line| Some(line.strip_prefix(GREETING)?.to_owned())) {
             None => Err(self.failed_login().into()),
@@ -162,25 +162,25 @@ impl Session {
         let _ = write(&self.input, &Frame::of(request));
     }
 
-    pub fn send(&mut self, frame: &Frame) -> Result<(), Fault> {
+    pub fn send(&mut self, frame: &Frame) -> Result<(), Error> {
         // A host that has stopped reading may have given its reason.
         write(&self.input, frame).or_else(|_| self.chunk().map(drop))
     }
 
-    pub fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Fault> {
+    pub fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
         self.frame()?.message().map_err(|fault| self.own(fault))
     }
 
-    pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Fault> {
+    pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
         self.request(request);
         self.answer()
     }
 
-    pub fn chunk(&mut self) -> Result<Vec<u8>, Fault> {
+    pub fn chunk(&mut self) -> Result<Vec<u8>, Error> {
         self.frame()?.chunk().map_err(|fault| self.own(fault))
     }
 
-    fn frame(&mut self) -> Result<Frame, Fault> {
+    fn frame(&mut self) -> Result<Frame, Error> {
         Frame::read(&mut self.output).map_err(|_| {
             let problem = Problem::failed(&self.destination, "the connection has ended");
             problem
@@ -189,7 +189,7 @@ impl Session {
         })
     }
 
-    fn own(&self, mut fault: Fault) -> Fault {
+    fn own(&self, mut fault: Error) -> Error {
         fault.problem.part.clone_from(&self.destination);
         fault
     }

@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use problem::printable::is_format;
+
 /// An invisible character in a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Invisible {
@@ -19,16 +21,6 @@ impl fmt::Display for Invisible {
         let (position, code) = (self.position, u32::from(self.char));
         write!(f, "character {position} is invisible (U+{code:04X})")
     }
-}
-
-/// Whether a character hides or reorders others (Unicode's format characters).
-pub fn is_format(char: char) -> bool {
-    matches!(
-        char,
-        '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
-            | '\u{e0000}'..='\u{e007f}'
-    )
 }
 
 /// Whether a character is a format character, or a blank outside ASCII, such as a non-breaking space.

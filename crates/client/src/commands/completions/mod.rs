@@ -8,10 +8,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Services;
 use clap::{Arg, Args, Command, FromArgMatches as _, ValueEnum, ValueHint};
+use problem::{Error, Exit};
 
 use crate::{
     api_client::{address::Connection, agent::Agent, queries::Filter},
-    terminal::{Exit, Failure, output::Output},
+    terminal::output::Output,
 };
 
 /// Time for the agent to answer. The shell is blocked meanwhile. Tests share a busy machine.
@@ -39,7 +40,7 @@ pub struct Line {
     words: Vec<String>,
 }
 
-pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     output.write(match options.shell {
         Shell::Bash => include_str!("sidecar.bash"),
         Shell::Zsh => include_str!("sidecar.zsh"),
@@ -54,7 +55,7 @@ pub(super) async fn complete(
     line: &Line,
     mut program: Command,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     program.build();
     let Some((word, before)) = line.words.split_last() else {
         return Ok(Exit::Ok);

@@ -10,18 +10,17 @@ pub(super) mod report;
 
 use clap::Args;
 use compose::{
-    FailureKind,
     engine::{image, store::Store},
     override_file::coverage,
     programs::files::Selection,
 };
-use fleet::{files::directory::Event, messages::Fault};
+use fleet::files::directory::Event;
 use host::text::some_of;
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 
 pub(super) use self::options::ProjectOptions;
 use self::preparation::{Facts, Source, warn, warn_if_failed};
-use crate::terminal::{Exit, Failure, Output};
+use crate::terminal::Output;
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -33,21 +32,7 @@ pub struct Options {
     off: bool,
 }
 
-impl From<compose::Failure> for Failure {
-    fn from(failure: compose::Failure) -> Self {
-        let exit = match failure.kind {
-            FailureKind::Usage => Exit::Usage,
-            FailureKind::Unreachable => Exit::Unreachable,
-            FailureKind::Refused => Exit::Refused,
-            FailureKind::Unhealthy => Exit::Unhealthy,
-            FailureKind::Unrouted => Exit::Unrouted,
-            FailureKind::Other => Exit::No,
-        };
-        Self::of(exit, *failure.problem)
-    }
-}
-
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let source = Source::find(&options.project).await?;
     if options.off {
         preparation::require_own_engine(&source.docker, &options.project).await?;
@@ -63,12 +48,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         ..
     } = &facts.source;
     let mut plan = facts.plan(&options.project, false)?;
-    let provide_image = async { Ok(image::provide(docker).await?) };
+    let provide_image = async { image::provide(docker).await };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let decisions = facts.commit(&plan, draft).await?;
     // The labels in the file stand for the new files, and plain Compose would not put them in place.
     if let Some(mut sent) = facts.source.sent.clone() {
-        sent.follow(Event::Start, None).map_err(Fault::from)?;
+        sent.follow(Event::Start, None)?;
     }
     let is_passed = coverage::is_passed(target, files, &plan.previous, plan.containers);
     // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
@@ -95,9 +80,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     output.lines(&report::next_steps(&plan, target, files, compose, is_read))?;
     let mut services = project.services.keys();
     if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
-        return Err(Failure::no(
-            "`up` would apply the choice of another project",
-        ));
+        return Err(Error::msg("`up` would apply the choice of another project"));
     }
     let unplanned = coverage::unplanned_data(&plan, seen);
     if is_read || is_passed || unplanned.is_empty() {
@@ -113,13 +96,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             .fix(format!("add `-f {path}` to each command of Compose"))]);
         return Ok(Exit::Ok);
     }
-    Err(Failure::no(format!(
+    Err(Error::msg(format!(
         "set COMPOSE_FILE first, or name the files with -f, here and to Compose: {risk}"
     )))
 }
 
 /// Needs no agent, which may be uninstalled already.
-async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Failure> {
+async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
     let Source {
         docker,
         compose,

@@ -6,11 +6,9 @@ use clap::Args;
 use compose::{plan::choice::Choice, project::Project};
 use fleet::messages::Order;
 use host::text::suggest::similar;
+use problem::Error;
 
-use crate::{
-    api_client::address::Connection,
-    terminal::{Failure, output::tell},
-};
+use crate::{api_client::address::Connection, terminal::output::tell};
 
 /// A project, and this host's part of it.
 #[derive(Debug, Default, Args)]
@@ -68,7 +66,7 @@ impl ProjectOptions {
         &self,
         project: &Project,
         previous: Option<&Choice>,
-    ) -> Result<BTreeSet<String>, Failure> {
+    ) -> Result<BTreeSet<String>, Error> {
         if let Some(order) = &self.order {
             // The planner reports unknown names, with their lines.
             return Ok(order
@@ -86,7 +84,7 @@ impl ProjectOptions {
                 .collect();
         }
         let previous = previous.ok_or_else(|| {
-            Failure::usage(format!(
+            Error::usage(format!(
                 "name the services to run on this host; {}",
                 expected(project)
             ))
@@ -116,12 +114,12 @@ impl ProjectOptions {
         &self,
         project: &Project,
         previous: Option<&Choice>,
-    ) -> Result<BTreeSet<String>, Failure> {
+    ) -> Result<BTreeSet<String>, Error> {
         let unlabelled = |word: &String| {
             let name = known(project, word)?;
             match project.services[&name].label("ProxyMode") {
                 None | Some("http") => Ok(name),
-                Some(mode) => Err(Failure::usage(format!(
+                Some(mode) => Err(Error::usage(format!(
                     "--http {name}: its label ProxyMode={mode} decides; change or remove that"
                 ))),
             }
@@ -142,7 +140,7 @@ impl ProjectOptions {
 }
 
 /// Returns the service that a word names, with or without its project.
-fn known(project: &Project, word: &str) -> Result<String, Failure> {
+fn known(project: &Project, word: &str) -> Result<String, Error> {
     let name = word
         .strip_prefix(&format!("{}/", project.name))
         .unwrap_or(word);
@@ -150,7 +148,7 @@ fn known(project: &Project, word: &str) -> Result<String, Failure> {
         return Ok(name.to_owned());
     }
     let names = Vec::from_iter(project.services.keys().map(String::as_str));
-    Err(Failure::usage(match similar(name, &names).first() {
+    Err(Error::usage(match similar(name, &names).first() {
         Some(meant) => format!("unknown service {word:?}; did you mean {meant}?"),
         None => format!("unknown service {word:?}; {}", expected(project)),
     }))

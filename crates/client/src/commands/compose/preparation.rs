@@ -28,18 +28,15 @@ use compose::{
 };
 use discovery::SourceName;
 use docker::{DockerClient, EngineKind};
-use fleet::{
-    files::{directory::Directory, manifest::Manifest},
-    messages::Fault,
-};
+use fleet::files::{directory::Directory, manifest::Manifest};
 use host::files::draft::Draft;
-use problem::{Finding, Problem};
+use problem::{Error, Finding, Problem};
 
 use super::options::ProjectOptions;
 use crate::{
     api_client::agent::Agent,
     commands::home,
-    terminal::{Exit, Failure, Output, finding},
+    terminal::{Output, finding},
 };
 
 /// The user's project, and the place of its override file.
@@ -76,9 +73,9 @@ pub(in crate::commands) struct Facts {
 }
 
 impl Source {
-    pub(in crate::commands) async fn find(options: &ProjectOptions) -> Result<Self, Failure> {
+    pub(in crate::commands) async fn find(options: &ProjectOptions) -> Result<Self, Error> {
         // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
-        let here = Directory::around(Path::new(".")).map_err(Fault::from)?;
+        let here = Directory::around(Path::new("."))?;
         let is_meant = |sent: &Manifest| {
             options.file.is_empty()
                 && options
@@ -106,7 +103,7 @@ impl Source {
         let files = Files::find(&or_of_up(&options.file, &of_up.files), &variables)?;
         let mut project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
-        let sent = Directory::around(&files.absolute_directory()).map_err(Fault::from)?;
+        let sent = Directory::around(&files.absolute_directory())?;
         let sent = sent.filter(|sent| sent.record.manifest.project == project.name);
         if let Some(sent) = &sent {
             let directory = files.absolute_directory();
@@ -174,7 +171,7 @@ impl Facts {
     pub(in crate::commands) async fn gather(
         mut source: Source,
         options: &ProjectOptions,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let Source {
             docker,
             compose,
@@ -189,7 +186,7 @@ impl Facts {
             let containers = engine::containers(docker, &project.name).await?;
             Ok((containers, Store::open(docker, &project.name).await?))
         };
-        let engine: Result<_, compose::Failure> = ask_engine.await;
+        let engine: Result<_, Error> = ask_engine.await;
         let previous = match &engine {
             Ok((containers, store)) => store::last_choice(
                 target.previous.clone(),
@@ -249,7 +246,7 @@ impl Facts {
         &self,
         options: &ProjectOptions,
         removes_orphans: bool,
-    ) -> Result<Plan<'_>, Failure> {
+    ) -> Result<Plan<'_>, Error> {
         let (
             mut plan,
             Review {
@@ -284,7 +281,7 @@ impl Facts {
         &self,
         options: &ProjectOptions,
         removes_orphans: bool,
-    ) -> Result<(Plan<'_>, Review), Failure> {
+    ) -> Result<(Plan<'_>, Review), Error> {
         let Source {
             files,
             project,
@@ -348,7 +345,7 @@ impl Facts {
     pub(in crate::commands) async fn draft(
         &self,
         plan: &mut Plan<'_>,
-    ) -> Result<(Draft, Project), Failure> {
+    ) -> Result<(Draft, Project), Error> {
         let kept = override_file::render(plan, &self.directory);
         let checked = self.checked_draft(&kept).await?;
         if !self.containers.is_empty() {
@@ -363,11 +360,11 @@ impl Facts {
         }
         // Both drafts have the same path.
         drop(checked);
-        Ok(self.checked_draft(&text).await?)
+        self.checked_draft(&text).await
     }
 
     /// Writes the text under a temporary name, and has Compose read the project with it.
-    async fn checked_draft(&self, text: &str) -> Result<(Draft, Project), compose::Failure> {
+    async fn checked_draft(&self, text: &str) -> Result<(Draft, Project), Error> {
         let Source {
             compose,
             files,
@@ -384,12 +381,11 @@ impl Facts {
         &self,
         plan: &Plan<'_>,
         draft: Draft,
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Vec<String>, Error> {
         // Before the file: with the service in it, a repetition would no longer move the home.
         let decisions = move_homes(&self.agent, plan).await?;
         if let Some(mut sent) = self.source.sent.clone() {
-            sent.adopt_copies(&plan.choice.services)
-                .map_err(Fault::from)?;
+            sent.adopt_copies(&plan.choice.services)?;
         }
         self.source.target.replace_with(draft)?;
         warn_if_failed(self.store.save(plan, &self.source.files.of_user[0]).await);
@@ -401,7 +397,7 @@ impl Facts {
 pub(super) async fn require_own_engine(
     docker: &DockerClient,
     options: &ProjectOptions,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     if let Ok(agent) = Agent::of(&options.connection)
         && let Ok(EngineIdentity { identity }) = agent.engine().await
     {
@@ -419,8 +415,8 @@ pub(in crate::commands) fn warn(problems: impl IntoIterator<Item = Problem>) {
 }
 
 /// For a step without which the result is still right.
-pub(in crate::commands) fn warn_if_failed(outcome: Result<(), compose::Failure>) {
-    warn(outcome.err().map(|failure| *Failure::from(failure).problem));
+pub(in crate::commands) fn warn_if_failed(outcome: Result<(), Error>) {
+    warn(outcome.err().map(|failure| *failure.problem));
 }
 
 /// Prints the new objections. They end the command, unless the user insists.
@@ -428,7 +424,7 @@ fn weigh_objections(
     plan: &mut Plan<'_>,
     objections: Vec<Objection>,
     options: &ProjectOptions,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
     let new = Vec::from_iter(objections.iter().filter(is_new));
     // Such a check can fail here for the first time, if the cluster has changed since the preflight checks of `sidecar up`.
@@ -454,12 +450,12 @@ fn weigh_objections(
         errors.lines(&[finding::line(&finding, &errors)])?;
     }
     if would_leave_data {
-        return Err(Failure::no(
+        return Err(Error::msg(
             "a service would lose its data, so this step was not run",
         ));
     }
     if !new.is_empty() && !is_forced {
-        return Err(Failure::no("nothing was changed; to insist, add --force"));
+        return Err(Error::msg("nothing was changed; to insist, add --force"));
     }
     for objection in objections {
         plan.choice.overrule(objection.id);
@@ -469,7 +465,7 @@ fn weigh_objections(
 }
 
 /// Makes this host the home of the services that move here. Returns the report.
-async fn move_homes(agent: &Agent, plan: &Plan<'_>) -> Result<Vec<String>, Failure> {
+async fn move_homes(agent: &Agent, plan: &Plan<'_>) -> Result<Vec<String>, Error> {
     let (cluster, mut lines) = (plan.cluster, Vec::new());
     for (name, reason) in plan.new_homes() {
         let service = plan.project.qualified(name);
@@ -484,7 +480,7 @@ async fn move_homes(agent: &Agent, plan: &Plan<'_>) -> Result<Vec<String>, Failu
 async fn ask_agent(
     agent: &Agent,
     is_forced: bool,
-) -> Result<(ClusterFacts, StandInDirectory), Failure> {
+) -> Result<(ClusterFacts, StandInDirectory), Error> {
     let overview = agent.overview().await?;
     let Some(directory) = overview.proxy.stand_ins else {
         let problem = match overview.guest {
@@ -497,7 +493,7 @@ async fn ask_agent(
                 .because("it has no state directory, or is older than this command")
                 .fix("restart it with this version and a writable SIDECAR_STATE_DIR"),
         };
-        return Err(Failure::of(Exit::No, problem));
+        return Err(problem.into());
     };
     let all = agent.instances().await?;
     // The agent sees the end of a job only in Docker.

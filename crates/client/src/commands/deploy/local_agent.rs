@@ -4,18 +4,16 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{Commanded, Instance, Turn, Waited};
 use catalog::Status;
-use compose::{
-    Failure, FailureKind,
-    deploy::effects::{self, Calls, Check},
+use compose::deploy::{
+    effects,
+    effects::{Calls, Check},
 };
+use problem::Error;
 
-use crate::{
-    api_client::{
-        agent::Agent,
-        orders::{DrainAction, DrainTimes},
-        queries::{Filter, Goal},
-    },
-    terminal::{self, Exit},
+use crate::api_client::{
+    agent::Agent,
+    orders::{DrainAction, DrainTimes},
+    queries::{Filter, Goal},
 };
 
 pub(super) struct LocalAgent<'a> {
@@ -23,23 +21,8 @@ pub(super) struct LocalAgent<'a> {
     pub(super) hostname: &'a str,
 }
 
-impl From<terminal::Failure> for Failure {
-    fn from(failure: terminal::Failure) -> Self {
-        let kind = match failure.exit {
-            Exit::Usage => FailureKind::Usage,
-            Exit::Unreachable => FailureKind::Unreachable,
-            Exit::Refused => FailureKind::Refused,
-            _ => FailureKind::Other,
-        };
-        Self {
-            kind,
-            problem: failure.problem,
-        }
-    }
-}
-
 impl effects::Agent for LocalAgent<'_> {
-    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure> {
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
         let filter = Filter {
             service: Some(service),
             ..Filter::default()
@@ -47,7 +30,7 @@ impl effects::Agent for LocalAgent<'_> {
         Ok(self.api.instances_with(filter).await?.read()?.instances)
     }
 
-    async fn check(&self, id: &str) -> Result<Check, Failure> {
+    async fn check(&self, id: &str) -> Result<Check, Error> {
         Ok(match self.api.instance(self.hostname, id).await?.check {
             Some(check) if check.status == Status::Alive => Check::Passes,
             Some(check) => check
@@ -57,7 +40,7 @@ impl effects::Agent for LocalAgent<'_> {
         })
     }
 
-    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Failure> {
+    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Error> {
         let services = self.api.recent_traffic(service).await?.services;
         let instances = services.into_iter().flat_map(|service| service.instances);
         let calls = instances.map(|instance| Calls {
@@ -70,7 +53,7 @@ impl effects::Agent for LocalAgent<'_> {
         Ok(calls.collect())
     }
 
-    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Failure> {
+    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error> {
         let detail = self.api.instance(self.hostname, id).await?;
         Ok(detail.called_ports.into_iter().collect())
     }
@@ -81,43 +64,42 @@ impl effects::Agent for LocalAgent<'_> {
         timeout: Duration,
         wait: Duration,
         idle: Duration,
-    ) -> Result<Commanded, Failure> {
+    ) -> Result<Commanded, Error> {
         let times = DrainTimes {
             timeout: Some(timeout),
             wait: Some(wait),
             idle: Some(idle),
         };
-        Ok(self
-            .api
+        self.api
             .set_drain(id, DrainAction::Drain, times)
             .await?
-            .read()?)
+            .read()
     }
 
-    async fn undrain(&self, id: &str) -> Result<(), Failure> {
+    async fn undrain(&self, id: &str) -> Result<(), Error> {
         self.api
             .set_drain(id, DrainAction::Undrain, DrainTimes::default())
             .await?;
         Ok(())
     }
 
-    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Failure> {
-        Ok(self.api.wait(id, Goal::default(), timeout).await?.read()?)
+    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
+        self.api.wait(id, Goal::default(), timeout).await?.read()
     }
 
-    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure> {
-        Ok(self.api.hold(service, except).await?)
+    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
+        self.api.hold(service, except).await
     }
 
-    async fn end_hold(&self, service: &str) -> Result<(), Failure> {
-        Ok(self.api.end_hold(service).await?)
+    async fn end_hold(&self, service: &str) -> Result<(), Error> {
+        self.api.end_hold(service).await
     }
 
-    async fn take_turn(&self, service: &str) -> Result<Turn, Failure> {
-        Ok(self.api.take_turn(service).await?)
+    async fn take_turn(&self, service: &str) -> Result<Turn, Error> {
+        self.api.take_turn(service).await
     }
 
-    async fn end_turn(&self, service: &str) -> Result<(), Failure> {
+    async fn end_turn(&self, service: &str) -> Result<(), Error> {
         self.api.end_turn(service).await?;
         Ok(())
     }

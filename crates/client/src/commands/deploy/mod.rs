@@ -11,6 +11,8 @@ mod progress;
 mod report;
 mod signals;
 
+use problem::{Error, Exit};
+
 pub(super) use self::{
     part::{PartOptions, run_part},
     phases::Options,
@@ -19,9 +21,9 @@ use self::{
     progress::Printer,
     signals::{Interruption, interruptible},
 };
-use crate::terminal::{Exit, Failure, Output};
+use crate::terminal::Output;
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let (progress, interruption) = (Printer::new(output), Interruption::default());
     let deploy = Box::pin(phases::deploy(options, &progress, &interruption));
     interruptible(deploy, &progress, &interruption).await

@@ -13,11 +13,11 @@ use compose::{
     up::{containers, outline, preview},
 };
 use fleet::{
-    messages::{Fault, Order, Request, Survey},
+    messages::{Order, Request, Survey},
     name,
     transport::frames::Frame,
 };
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 
 use super::{
     phases::{self, Options},
@@ -30,7 +30,7 @@ use crate::{
         preparation::{Facts, Source},
         report as choice_report,
     },
-    terminal::{Exit, Failure, Output},
+    terminal::Output,
 };
 
 /// Command line options.
@@ -40,10 +40,8 @@ pub struct PartOptions {
     scratch: Option<PathBuf>,
 }
 
-pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Failure> {
-    let order: Order = Frame::read(&mut io::stdin())
-        .map_err(Fault::from)?
-        .message()?;
+pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Error> {
+    let order: Order = Frame::read(&mut io::stdin())?.message()?;
     let mut output = Output::stderr();
     let (progress, interruption) = (Printer::new(&mut output), Interruption::default());
     let task = async {
@@ -58,21 +56,18 @@ pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Fa
     };
     let answer = match interruptible(Box::pin(task), &progress, &interruption).await {
         Ok(Exit::Ok) => Frame::of(&()),
-        Ok(exit) => Frame::of_fault(
-            &Failure::new(
-                exit,
-                "not every host has confirmed that it routes to the new containers",
-            )
-            .into(),
+        Ok(exit) => Frame::of_error(
+            &Error::msg("not every host has confirmed that it routes to the new containers")
+                .with_exit(exit),
         ),
-        Err(failure) => Frame::of_fault(&failure.into()),
+        Err(failure) => Frame::of_error(&failure),
     };
     // The session may have ended.
     let _ = answer.write(&mut io::stdout());
     Ok(Exit::Ok)
 }
 
-fn options_of(order: Order) -> Result<Options, Failure> {
+fn options_of(order: Order) -> Result<Options, Error> {
     let parser = Options::augment_args(clap::Command::new("deploy")).no_binary_name(true);
     let parsed = parser
         .try_get_matches_from(order.flags.clone())
@@ -83,20 +78,20 @@ fn options_of(order: Order) -> Result<Options, Failure> {
 }
 
 /// The laptop has validated the flags, so this one comes from a later version.
-fn unsupported_flag(error: clap::Error) -> Failure {
-    Failure::usage(match error.get(ContextKind::InvalidArg) {
+fn unsupported_flag(error: clap::Error) -> Error {
+    Error::usage(match error.get(ContextKind::InvalidArg) {
         Some(flag) => format!("the host's version of sidecar does not support {flag}; upgrade it"),
         None => error.to_string(),
     })
 }
 
 /// Answers with a survey. If the session goes on, it provides the images, and answers with the work.
-async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Result<Exit, Failure> {
+async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Result<Exit, Error> {
     let mut source = Source::find(&options.project).await?;
     let directory = source
         .sent
         .clone()
-        .ok_or_else(|| Failure::no("the Compose file is outside the directory of sidecar.yaml"))?;
+        .ok_or_else(|| Error::msg("the Compose file is outside the directory of sidecar.yaml"))?;
     if !options.release.no_build {
         preview::check_contexts(scratch, &directory, &source.project)?;
     }
@@ -128,9 +123,7 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
         found_files,
         ..survey
     }))?;
-    Frame::read(&mut io::stdin())
-        .map_err(Fault::from)?
-        .message::<Request>()?;
+    Frame::read(&mut io::stdin())?.message::<Request>()?;
 
     let release = Release {
         plan: &plan,
@@ -177,7 +170,7 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
 fn survey<'a>(
     facts: &'a Facts,
     Options { project, release }: &Options,
-) -> Result<(Plan<'a>, Survey), Failure> {
+) -> Result<(Plan<'a>, Survey), Error> {
     let (mut plan, mut review) = facts.review(project, release.remove_orphans)?;
     // The planner sees to the key.
     review.objections.retain(|objection| {
@@ -203,6 +196,6 @@ fn survey<'a>(
     Ok((plan, survey))
 }
 
-fn answer(frame: &Frame) -> Result<(), Fault> {
+fn answer(frame: &Frame) -> Result<(), Error> {
     Ok(frame.write(&mut io::stdout())?)
 }

@@ -19,7 +19,7 @@ use compose::{
     engine::{self, image},
 };
 use host::text::some_of;
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 use tokio::time::sleep;
 
 use super::{
@@ -29,17 +29,14 @@ use super::{
     report,
     signals::Interruption,
 };
-use crate::{
-    commands::{
-        commit,
-        compose::{
-            ProjectOptions,
-            preparation::{Facts, Source, warn, warn_if_failed},
-            report as choice_report,
-        },
-        release_options::ReleaseOptions,
+use crate::commands::{
+    commit,
+    compose::{
+        ProjectOptions,
+        preparation::{Facts, Source, warn, warn_if_failed},
+        report as choice_report,
     },
-    terminal::{Exit, Failure},
+    release_options::ReleaseOptions,
 };
 
 /// Command line options.
@@ -64,7 +61,7 @@ pub(super) async fn deploy(
     options: &Options,
     progress: &Printer<'_>,
     interruption: &Interruption,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let (source, _lock) = lock_project(options, progress).await?;
     let facts = Facts::gather(source, &options.project).await?;
     let (source, part) = (&facts.source, options.project.order.as_ref());
@@ -143,7 +140,7 @@ pub(super) async fn survey(
     engine: &DockerEngine,
     release: &Release<'_>,
     options: &Options,
-) -> Result<Changes, Failure> {
+) -> Result<Changes, Error> {
     let (recreated, has_provided_images) = (&options.release.recreate, !options.release.dry_run);
     let mut changes = survey::changes(engine, release, recreated, has_provided_images).await?;
     changes.removes_orphans = options.release.remove_orphans;
@@ -180,9 +177,9 @@ async fn roll_out(
     steps: &[Step<'_>],
     facts: &Facts,
     progress: &Printer<'_>,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let (release, docker) = (&rollout.release, &facts.source.docker);
-    let outcome = rollout.run(steps).await.map_err(Failure::from);
+    let outcome = rollout.run(steps).await;
     if !steps.is_empty() {
         // The user's own build may come before the next run.
         warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
@@ -221,15 +218,15 @@ async fn roll_out(
 }
 
 /// Refuses to remove the last instance of a service unasked, and to recreate one of another host.
-fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Failure> {
+fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Error> {
     let abandoned = release.abandoned();
     if !abandoned.is_empty() && !options.release.remove_orphans {
-        return Err(Failure::of(Exit::No, report::abandonment(&abandoned)));
+        return Err(Error::new(Exit::No, report::abandonment(&abandoned)));
     }
     let (local, mut named) = (&release.plan.local, options.release.recreate.iter());
     if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
         let local = some_of(local, choice_report::NAMED_MAX);
-        return Err(Failure::usage(format!(
+        return Err(Error::usage(format!(
             "--recreate {name:?}: expected a service of this host: {local}"
         )));
     }
@@ -240,7 +237,7 @@ fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Failur
 async fn lock_project(
     options: &Options,
     progress: &Printer<'_>,
-) -> Result<(Source, Option<UnixDatagram>), Failure> {
+) -> Result<(Source, Option<UnixDatagram>), Error> {
     let source = Source::find(&options.project).await?;
     let name = lock::name("deploy", &source.project.name);
     if options.release.dry_run {
@@ -270,14 +267,14 @@ async fn lock_project(
 }
 
 /// A guest has no instances, so it needs nothing of the agent.
-pub(super) fn require_locks(facts: &Facts) -> Result<(), Failure> {
+pub(super) fn require_locks(facts: &Facts) -> Result<(), Error> {
     if facts.cluster.has_locks || facts.cluster.is_guest {
         return Ok(());
     }
     let problem = Problem::failed("agent", "the agent cannot follow a deploy")
         .because("it is older than this command, or does not watch Docker")
         .fix("restart it with this version, and with `docker` in SIDECAR_DISCOVERY");
-    Err(Failure::of(Exit::No, problem))
+    Err(problem.into())
 }
 
 pub(super) async fn provide_images(
@@ -286,7 +283,7 @@ pub(super) async fn provide_images(
     facts: &Facts,
     options: &Options,
     progress: &Printer<'_>,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     if options.release.dry_run {
         return Ok(());
     }
@@ -298,7 +295,7 @@ pub(super) async fn provide_images(
             images::provide(engine, action, services).await?;
             progress.end(ONLY_TASK, Ending::Done);
         }
-        Ok::<_, Failure>(())
+        Ok::<_, Error>(())
     };
     provide(&["build"], &images::built(release, policy)).await?;
     provide(

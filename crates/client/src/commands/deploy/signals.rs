@@ -4,10 +4,10 @@ use std::cell::Cell;
 
 use compose::deploy::effects::Progress as _;
 use futures_util::future::LocalBoxFuture;
+use problem::{Error, Exit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::progress::Printer;
-use crate::terminal::{Exit, Failure};
 
 /// What decides the effect of Ctrl-C or SIGTERM.
 #[derive(Debug, Default)]
@@ -19,12 +19,12 @@ pub(super) struct Interruption {
 }
 
 pub(super) async fn interruptible(
-    mut deploy: LocalBoxFuture<'_, Result<Exit, Failure>>,
+    mut deploy: LocalBoxFuture<'_, Result<Exit, Error>>,
     progress: &Printer<'_>,
     interruption: &Interruption,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let listen = |kind| {
-        signal(kind).map_err(|error| Failure::no(format!("cannot listen for signals: {error}")))
+        signal(kind).map_err(|error| Error::msg(format!("cannot listen for signals: {error}")))
     };
     let (mut interrupt, mut terminate) = (
         listen(SignalKind::interrupt())?,
@@ -41,10 +41,10 @@ pub(super) async fn interruptible(
             never = progress.refresh() => match never {},
         }
         if !interruption.has_begun_steps.get() {
-            break Err(Failure::no("interrupted; no container was changed"));
+            break Err(Error::msg("interrupted; no container was changed"));
         }
         if interruption.is_requested.get() {
-            break Err(Failure::no(
+            break Err(Error::msg(
                 "interrupted in the middle of a step; repeat the command to repair that",
             ));
         }

@@ -11,13 +11,12 @@ use discovery::SourceName;
 use host::text::counted;
 use keys::trust::to_seconds;
 use net::port_trouble::AgentPort;
-use problem::{Finding, Problem, Severity};
+use problem::{Exit, Finding, Problem, Severity};
 
 use super::{join_line::NEW_LINE, taken_ports};
 use crate::{
     api_client::{address::Place, agent::Agent, settings::Settings},
     commands::status,
-    terminal::Exit,
 };
 
 /// Maximum number of ports with a warning about refused clients.

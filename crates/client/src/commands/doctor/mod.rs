@@ -24,7 +24,7 @@ use ::host::text::counted;
 use clap::Args;
 use config::{AgentFlags, Config, ConfigError, environment};
 use net::api_beacon;
-use problem::{Finding, Mark, Problem};
+use problem::{Error, Exit, Finding, Mark, Problem};
 
 use super::open_api;
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
     },
     packaged::Packaged,
     terminal::{
-        Exit, Failure, finding,
+        finding,
         output::{Colour, Output},
     },
 };
@@ -54,7 +54,7 @@ pub(super) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let config = flags.resolve();
     // An invalid API address may be the very problem to diagnose; the other checks are still useful then.
     let place = match (
@@ -99,7 +99,7 @@ async fn look(
     place: Option<Place>,
     own: Result<Config, Vec<ConfigError>>,
     flags: Option<&AgentFlags>,
-) -> Result<Vec<Finding>, Failure> {
+) -> Result<Vec<Finding>, Error> {
     let agent = place.map(Agent::at).transpose()?;
     let (mut reported, running) = match &agent {
         Some(agent) => agent::look(agent).await,

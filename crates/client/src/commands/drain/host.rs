@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use api::schema::{HostCommanded, HostInstance, InstanceStatus, Overview};
 use host::text::{counted, to_millis, values::print_duration};
+use problem::{Error, Exit};
 
 use super::{Options, confirmations, elsewhere, is_complete};
 use crate::{
     api_client::{agent::Agent, orders::DrainAction},
     terminal::{
-        Exit, Failure,
         output::{Colour, Output},
         text::{printable, printable_message},
     },
@@ -24,7 +24,7 @@ pub(super) async fn run(
     timeout: Option<Duration>,
     is_forced: bool,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let Overview { hostname, .. } = agent.overview().await?;
     if let Some(meant) = options
@@ -47,7 +47,7 @@ pub(super) async fn run(
     let response = match agent.set_host_drain(action, timeout, wait, is_forced).await {
         // Single drains would look the same, but cover no later instance, and end with a restart of the container.
         Err(failure) if failure.is_not_found() => {
-            return Err(Failure::no(format!(
+            return Err(Error::msg(format!(
                 "the agent of {hostname} has an older version, which cannot {action} a host; upgrade it, or run `sidecar \
                  {action} ID --wait` for each instance of `sidecar services --host {hostname}`"
             )));
@@ -154,7 +154,7 @@ mod tests {
 
     const OVERVIEW: &str = r#"{"hostname":"web-01","ready":true}"#;
 
-    async fn drained(script: Script, host: &str, output: &mut Output) -> Result<Exit, Failure> {
+    async fn drained(script: Script, host: &str, output: &mut Output) -> Result<Exit, Error> {
         let (agent, _heads_rx) = scripted::agent(script.v2("overview", OVERVIEW)).await;
         let options = Options {
             host: Some(host.to_owned()),

@@ -5,27 +5,27 @@ mod host;
 
 use std::time::Duration;
 
-use ::host::{
-    text::values::{parse_duration, print_duration},
-    text::{some_of, to_millis},
+use ::host::text::{
+    some_of, to_millis,
+    values::{parse_duration, print_duration},
 };
 use api::schema::{Applied, Commanded, Instance, InstanceStatus};
 use clap::Args;
 use documents::selection::{PREFIX_CHARS_MIN, by_id, by_name};
-use problem::shell_word;
+use problem::{Error, Exit, shell_word};
 
 use crate::{
     api_client::{
         address::Connection,
         agent::Agent,
         orders::{
-            DrainAction::{self, Drain, Undrain},
+            DrainAction,
+            DrainAction::{Drain, Undrain},
             DrainTimes,
         },
         subject::{ONLY_LOCAL_NAMES, Subject},
     },
     terminal::{
-        Exit, Failure,
         output::{Colour, Output, tell},
         text::printable,
     },
@@ -79,7 +79,7 @@ pub(super) fn duration_up_to(longest: Duration, text: &str) -> Result<Duration, 
     allowed.ok_or_else(|| format!("expected at most {}", print_duration(longest)))
 }
 
-pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result<Exit, Error> {
     let DrainOptions {
         timeout,
         force,
@@ -91,7 +91,7 @@ pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result
     }
 }
 
-pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     match &options.subject {
         Some(subject) => options.run(subject, Undrain, None, output).await,
         None => host::run(options, Undrain, None, false, output).await,
@@ -105,7 +105,7 @@ impl Options {
         action: DrainAction,
         timeout: Option<Duration>,
         output: &mut Output,
-    ) -> Result<Exit, Failure> {
+    ) -> Result<Exit, Error> {
         let agent = Agent::of(&self.connection)?;
         let overview = agent.overview().await?;
         let subject = Subject::of(&agent, word).await;
@@ -217,11 +217,11 @@ fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<Stri
 }
 
 /// Returns an error with the command for the right host, since only the instance's own host accepts commands for it.
-async fn elsewhere(agent: &Agent, host: &str, what: &str, command: &str) -> Failure {
+async fn elsewhere(agent: &Agent, host: &str, what: &str, command: &str) -> Error {
     let place = address_of(agent, host).await.map(|ip| agent.place.on(&ip));
     let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
     let from_here = from_here.unwrap_or_default();
-    Failure::no(format!("{what}; run {from_here}`{command}` there"))
+    Error::msg(format!("{what}; run {from_here}`{command}` there"))
 }
 
 /// Returns the IP address of a host, as the agent knows it.
@@ -232,14 +232,14 @@ async fn address_of(agent: &Agent, host: &str) -> Option<String> {
 }
 
 /// Adds the container of this name to the failure of a selection.
-fn with_container(failure: Failure, word: &str, subject: &Subject<'_>) -> Failure {
+fn with_container(failure: Error, word: &str, subject: &Subject<'_>) -> Error {
     match (failure.exit, subject.namesake()) {
         (_, None) => failure,
-        (Exit::Usage, Some(container)) => Failure::usage(format!(
+        (Exit::Usage, Some(container)) => Error::usage(format!(
             "{failure}; the container of that name is {}",
             container.id
         )),
-        (_, Some(container)) => Failure::no(format!(
+        (_, Some(container)) => Error::msg(format!(
             "container {word} ({}) is not announced; see `sidecar explain {}`",
             container.id,
             shell_word(word)
@@ -248,7 +248,7 @@ fn with_container(failure: Failure, word: &str, subject: &Subject<'_>) -> Failur
 }
 
 /// Selects the only instance that an ID, a service name or the start of an ID matches; those of `host` come first.
-fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Failure> {
+fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Error> {
     let mut matching = by_name(word, all);
     matching.retain(|instance| !instance.is_gone());
     if matching.is_empty() || all.iter().any(|instance| instance.id == word) {
@@ -264,7 +264,7 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
             if word.chars().count() < PREFIX_CHARS_MIN {
                 text.push_str("; the beginning of an ID needs at least 4 characters");
             }
-            Err(Failure::no(text))
+            Err(Error::msg(text))
         }
         [one] => Ok(one),
         several => {
@@ -272,7 +272,7 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
             let list = list.map(|one| format!("{} ({} on {})", one.id, one.name, one.hostname));
             let (count, list) = (several.len(), some_of(list, 8));
             let text = format!("{word:?} matches {count} instances; specify one by its ID: {list}");
-            Err(Failure::usage(text))
+            Err(Error::usage(text))
         }
     }
 }
@@ -317,7 +317,7 @@ mod tests {
         subject: &str,
         wait: Option<Duration>,
         output: &mut Output,
-    ) -> Result<Exit, Failure> {
+    ) -> Result<Exit, Error> {
         let options = DrainOptions {
             timeout: Some(Duration::from_secs(600)),
             force: false,
@@ -397,7 +397,7 @@ mod tests {
             "cccc1111 of cart runs on web-02, not on web-01; run `sidecar drain cccc1111 --timeout 10m0s --wait=30s --addr \
              10.0.0.2:{port} --token-file FILE`, or `sidecar drain cccc1111 --timeout 10m0s --wait=30s` there"
         );
-        assert_eq!(failure, Err(Failure::no(expected)));
+        assert_eq!(failure, Err(Error::msg(expected)));
     }
 
     #[test]

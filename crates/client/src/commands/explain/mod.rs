@@ -9,13 +9,13 @@ use api::{
 use clap::Args;
 use config::{AgentFlags, environment};
 use net::resolver::Resolver;
-use problem::{Finding, Problem, shell_word};
+use problem::{Error, Exit, Finding, Problem, shell_word};
 
 use super::{projects, traffic};
 use crate::{
     api_client::{address::Connection, agent::Agent, settings::Settings, subject::Subject},
     terminal::{
-        Exit, Failure, finding,
+        finding,
         output::{Colour, Output},
         text::{printable, printable_message},
     },
@@ -50,7 +50,7 @@ pub(super) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let subject = Subject::of(&agent, &options.subject).await;
     let explanation = fetch(&agent, subject.announced_selector(), flags).await?;
@@ -137,7 +137,7 @@ fn may_drop_containers() -> bool {
 }
 
 /// Returns the agent's explanation. If it has none, as an older agent, this process makes it from its documents.
-async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Failure> {
+async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Error> {
     match agent.explanation(subject).await {
         Err(failure) if failure.exit == Exit::No => {}
         explanation => return explanation,

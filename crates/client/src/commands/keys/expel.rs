@@ -3,12 +3,12 @@
 use api::schema::{Expelled, Host, HostProblem};
 use clap::Args;
 use host::text::{counted, some_of};
-use problem::shell_word;
+use problem::{Error, Exit, shell_word};
 
 use super::key_agent::KeyAgent;
 use crate::{
     api_client::address::Connection,
-    terminal::{Exit, Failure, output::Output, text::short_fingerprints},
+    terminal::{output::Output, text::short_fingerprints},
 };
 
 /// Maximum number of hosts that a line names.
@@ -27,16 +27,13 @@ pub struct Options {
     json: bool,
 }
 
-pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let command = format!("expel {}", shell_word(&options.host));
     let running = KeyAgent::with_join_line(&options.connection, &command).await?;
     let proof = running.proof(&[])?;
     let document = running.agent.expel(&options.host, proof).await;
     let document = document.map_err(|failure| match failure.exit {
-        Exit::Unreachable => Failure::new(
-            Exit::Unreachable,
-            format!("the expulsion may be half done, so repeat the command here or on another member: {failure}"),
-        ),
+        Exit::Unreachable => Error::msg(format!("the expulsion may be half done, so repeat the command here or on another member: {failure}")).with_exit(Exit::Unreachable),
         _ => failure,
     })?;
     let expelled = document.read()?;

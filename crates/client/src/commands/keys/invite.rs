@@ -22,17 +22,14 @@ use keys::{
     token::{Invited, JoinToken, Secret, VARIABLE},
 };
 use net::host_key::fingerprint_of;
-use problem::shell_word;
+use problem::{Error, Exit, shell_word};
 use zeroize::Zeroizing;
 
 use super::{join::give_line, key_agent::KeyAgent};
 use crate::{
     api_client::address::Connection,
     commands::drain::duration_up_to,
-    terminal::{
-        Exit, Failure,
-        output::{Output, tell},
-    },
+    terminal::output::{Output, tell},
 };
 
 /// Time for which a line is valid by default: that of a host, and that of a guest.
@@ -96,17 +93,17 @@ fn member_address(text: &str) -> Result<String, &'static str> {
     address.ok_or("expected HOST, HOST:PORT, IP or [IPv6]:PORT")
 }
 
-fn no_randomness(error: io::Error) -> Failure {
-    Failure::no(format!("no random numbers: {error}"))
+fn no_randomness(error: io::Error) -> Error {
+    Error::msg(format!("no random numbers: {error}"))
 }
 
 pub(crate) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     if options.only.len() > ONLY_MAX {
-        return Err(Failure::usage(format!(
+        return Err(Error::usage(format!(
             "--only has {} names, expected at most {ONLY_MAX}",
             options.only.len()
         )));
@@ -132,7 +129,7 @@ async fn with_key(
     running: KeyAgent,
     options: &Options,
     flags: &AgentFlags,
-) -> Result<KeyAgent, Failure> {
+) -> Result<KeyAgent, Error> {
     let via = options.via.first().filter(|_| !options.guest);
     let address = via.and_then(|address| address.parse().ok());
     let (had_key, is_alone) = (running.has_key(), running.hosts.len() == 1);
@@ -174,7 +171,7 @@ async fn invite_guest(
     options: &Options,
     running: &KeyAgent,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let seeds = [options.via.clone(), running.seeds()].concat();
     let line = GuestLine::new(running.config.cluster_name.clone(), seeds).map_err(no_randomness)?;
     let (fingerprint, only) = (line.fingerprint(), Scope(options.only.clone()));
@@ -215,7 +212,7 @@ async fn invite_host(
     options: &Options,
     running: &KeyAgent,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let (secret, ttl) = (
         Secret::new().map_err(no_randomness)?,
         options.ttl.unwrap_or(TTL),
@@ -227,7 +224,7 @@ async fn invite_host(
     };
     let order = json::encode(&order);
     let invitation = running.agent.invite_hosts(running.proof(&order)?).await?;
-    let inviter = invitation.by_fingerprint.parse().map_err(Failure::no)?;
+    let inviter = invitation.by_fingerprint.parse().map_err(Error::msg)?;
     let token = JoinToken {
         key: Invited { secret, inviter }.as_key(),
         is_invitation: true,

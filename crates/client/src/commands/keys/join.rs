@@ -14,7 +14,7 @@ use keys::{
     store::command_proof,
     token::{self, JoinToken, TokenError},
 };
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 use zeroize::Zeroizing;
 
 use super::{
@@ -25,7 +25,6 @@ use super::{
 use crate::{
     api_client::{address::Connection, agent::Agent, retry::Retry},
     terminal::{
-        Exit, Failure,
         output::{Output, tell},
         table::Table,
     },
@@ -55,7 +54,7 @@ pub(crate) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let text = if options.line.is_empty() || options.line == ["-"] {
         read_input()?
     } else {
@@ -96,7 +95,7 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-fn read_input() -> Result<Zeroizing<String>, Failure> {
+fn read_input() -> Result<Zeroizing<String>, Error> {
     let mut text = Zeroizing::new(String::new());
     let read = if io::stdin().is_terminal() {
         tell("paste the line of `sidecar invite`:");
@@ -107,9 +106,7 @@ fn read_input() -> Result<Zeroizing<String>, Failure> {
             .read_to_string(&mut text)
             .map(drop)
     };
-    read.map_err(|error| {
-        Failure::no(format!("cannot read the line from standard input: {error}"))
-    })?;
+    read.map_err(|error| Error::msg(format!("cannot read the line from standard input: {error}")))?;
     Ok(text)
 }
 
@@ -128,11 +125,11 @@ fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
 }
 
 /// Returns the line in a text, which may be all that `sidecar invite` has printed.
-fn line_in(text: &str) -> Result<JoinToken, Failure> {
+fn line_in(text: &str) -> Result<JoinToken, Error> {
     let token = token::find(text).and_then(|line| JoinToken::parse(&line));
     token.map_err(|error| {
         let problem = Problem::failed("join", "this is no join line for a host").because(error);
-        Failure::of(
+        Error::new(
             Exit::No,
             problem.fix("copy the whole line that `sidecar invite` prints on a member"),
         )
@@ -145,11 +142,11 @@ pub(super) async fn give_line(
     connection: &Connection,
     flags: &AgentFlags,
     order: &JoinOrder,
-) -> Result<(KeyAgent, Joined), Failure> {
+) -> Result<(KeyAgent, Joined), Error> {
     if !running.has_key()
         && (running.settings.0.misnamed_key || service_with_key(flags, true).await?.is_some())
     {
-        return Err(Failure::no(
+        return Err(Error::msg(
             "the agent's settings have a key that it does not use, and that would take precedence; `sudo sidecar doctor` \
              shows the correction",
         ));
@@ -161,7 +158,7 @@ pub(super) async fn give_line(
     let order = Zeroizing::new(json::encode(order));
     let joined = match running.agent.join(running.proof(&order)?).await {
         Err(failure) if failure.is_not_found() => {
-            return Err(Failure::no(format!(
+            return Err(Error::msg(format!(
                 "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this program",
                 before.agent_version
             )));
@@ -174,7 +171,7 @@ pub(super) async fn give_line(
         })
         .await
         .map_err(|_| {
-            Failure::no(
+            Error::msg(
                 "the line is stored, but the agent has not started anew with it; see its log",
             )
         })?;
@@ -186,7 +183,7 @@ pub(super) async fn give_line(
 }
 
 /// Waits until the agent is ready, with peers if it should have some. A member may still wait for a part of its own host.
-async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Failure> {
+async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Error> {
     let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
     match poll(agent, |overview| {
         is_member(overview) && overview.status.ready
@@ -205,7 +202,7 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Fa
         .fix("the agent keeps the line and goes on trying; for the cause, such as a firewall, a small MTU, or a \
               SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts")
         .run("sidecar doctor");
-    Err(Failure::of(Exit::No, problem))
+    Err(problem.into())
 }
 
 /// Waits for an overview that `is_reached`. The error is the last one that was not.

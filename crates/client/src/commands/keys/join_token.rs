@@ -23,16 +23,13 @@ use keys::{
     store::{join_line_file::LINE_FILE, state_files},
     token::{JoinToken, VARIABLE},
 };
-use problem::shell_word;
+use problem::{Error, Exit, shell_word};
 
 use super::key_agent::{KeyAgent, OTHER_DIRECTORY, seeds, state_directory, trouble};
 use crate::{
     api_client::address::{Connection, reachable},
     packaged::{Packaged, Role},
-    terminal::{
-        Exit, Failure,
-        output::{Output, tell},
-    },
+    terminal::output::{Output, tell},
 };
 
 /// Command line options.
@@ -61,14 +58,14 @@ pub(crate) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, Error> {
     let running = KeyAgent::find(&options.connection, &options.command()).await?;
     if let Some(change) = options.change() {
         let text =
             "no agent runs on this host: start it first, as it changes the keys of all hosts";
         let running = running
             .as_ref()
-            .ok_or_else(|| Failure::new(Exit::Unreachable, text))?;
+            .ok_or_else(|| Error::msg(text).with_exit(Exit::Unreachable))?;
         let is_complete = options.request(change, running).await?;
         if !is_complete {
             return Ok(Exit::No);
@@ -107,10 +104,7 @@ pub(crate) async fn run(
 
 /// Returns the token of this host's cluster. A key of the running agent comes first, then one that is written in the settings
 /// of the service.
-async fn current_token(
-    running: Option<KeyAgent>,
-    flags: &AgentFlags,
-) -> Result<JoinToken, Failure> {
+async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<JoinToken, Error> {
     let written = if running.as_ref().is_some_and(KeyAgent::has_key) {
         None
     } else {
@@ -127,7 +121,7 @@ async fn current_token(
         Ok(config) => token_without_agent(&config).await,
         Err(errors) => {
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-            Err(Failure::no(errors.join("; ")))
+            Err(Error::msg(errors.join("; ")))
         }
     }
 }
@@ -139,7 +133,7 @@ async fn current_token(
 pub(super) async fn service_with_key(
     flags: &AgentFlags,
     is_running: bool,
-) -> Result<Option<Config>, Failure> {
+) -> Result<Option<Config>, Error> {
     let Some(packaged) = Packaged::find(flags, is_running).await else {
         return Ok(None);
     };
@@ -160,7 +154,7 @@ pub(super) async fn service_with_key(
         .ok()
         .filter(|_| settings.key_in_force().is_some());
     if config.is_none() {
-        return Err(Failure::no(format!(
+        return Err(Error::msg(format!(
             "{place} has a key that the service cannot use, and a new key would begin a second cluster; `sidecar doctor` \
              shows the correction. To begin a new cluster, delete that line"
         )));
@@ -204,7 +198,7 @@ impl Options {
     }
 
     /// Asks the agent for a change. Returns whether it is complete, and lists the hosts that do not follow it.
-    async fn request(&self, change: &str, running: &KeyAgent) -> Result<bool, Failure> {
+    async fn request(&self, change: &str, running: &KeyAgent) -> Result<bool, Error> {
         let (agent, proof) = (&running.agent, running.proof(&[])?);
         let report = agent.change_keys(change, &self.without, proof).await?;
         for HostProblem { name, problem } in &report.hosts {
@@ -237,7 +231,7 @@ impl Options {
 
 impl KeyAgent {
     /// Returns the token of the agent's cluster. `own` is the configuration of this process.
-    async fn token(&self, own: Option<Config>) -> Result<JoinToken, Failure> {
+    async fn token(&self, own: Option<Config>) -> Result<JoinToken, Error> {
         // The agent hides its secrets, but this process may have the same variables.
         let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
         let (of_agent, path) = match &self.config.gossip_security.keys {
@@ -303,7 +297,7 @@ impl KeyAgent {
     }
 
     /// Returns the keys with which an agent that gossips in plain text is to be restarted.
-    fn first_keys(&self) -> Result<KeyDocument, Failure> {
+    fn first_keys(&self) -> Result<KeyDocument, Error> {
         let directory = state_directory(&self.config)?;
         if self.shares(directory) == Some(false) || self.settings.is_of_another_network() {
             return Err(self.refusal(OTHER_DIRECTORY));
@@ -332,14 +326,14 @@ impl KeyAgent {
 }
 
 /// Returns the token of a host whose agent does not run, with a new key if there is none yet.
-async fn token_without_agent(config: &Config) -> Result<JoinToken, Failure> {
+async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
     let keys = &config.gossip_security.keys;
     let keys = match configured(keys, config.state_dir.as_deref()).await? {
         Some(keys) => keys,
         None => stored_or_new(state_directory(config)?, false)?,
     };
     let address = advertise_address(config).map_err(|error| {
-        Failure::no(format!(
+        Error::msg(format!(
             "{error:#}; set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
         ))
     })?;
@@ -372,21 +366,21 @@ fn token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinToken {
 async fn configured(
     keys: &GossipKeys,
     directory: Option<&Path>,
-) -> Result<Option<KeyDocument>, Failure> {
+) -> Result<Option<KeyDocument>, Error> {
     if let GossipKeys::Token(token) = keys {
         let keys = KeyDocument::resumed(stored(directory)?.as_ref(), token);
         if token.is_invitation && *keys.primary() == token.key {
             let text = "this host has no key yet, since its invitation has not admitted it: run the command on a member";
-            return Err(Failure::no(text));
+            return Err(Error::msg(text));
         }
         return Ok(Some(keys));
     }
     let keyring = key_file::load(keys).await;
-    let keyring = keyring.map_err(|error| Failure::no(error.to_string()))?;
+    let keyring = keyring.map_err(|error| Error::msg(error.to_string()))?;
     Ok(keyring.map(|keyring| KeyDocument::new(keyring.primary().clone(), false)))
 }
 
-fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Failure> {
+fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
     let Some(directory) = directory else {
         return Ok(None);
     };
@@ -394,14 +388,14 @@ fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Failure> {
 }
 
 /// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
-fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Failure> {
+fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored(Some(directory))?.map(|stored| stored.document);
     // Private keys beside hosts in plain text are left from an earlier time: an agent that started with them would lose
     // contact, and other hosts may have newer ones.
     if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == Protection::Open) {
         return Ok(keys);
     }
-    let key = new_key().map_err(|error| Failure::no(error.to_string()))?;
+    let key = new_key().map_err(|error| Error::msg(error.to_string()))?;
     let keys = KeyDocument::new(key, is_open);
     state_files::begin(directory, keys.clone()).map_err(|error| trouble(directory, &error))?;
     Ok(keys)

@@ -10,12 +10,10 @@ use keys::{
     token::{SEED_PORT, VARIABLE},
 };
 use net::api_beacon;
+use problem::{Error, Exit};
 
 use super::agent_process::AgentProcess;
-use crate::{
-    api_client::{address::Connection, agent::Agent, retry::Retry, settings::Settings},
-    terminal::{Exit, Failure},
-};
+use crate::api_client::{address::Connection, agent::Agent, retry::Retry, settings::Settings};
 
 /// Maximum number of hosts in a line: one that answers is enough.
 const SEEDS_MAX: usize = 3;
@@ -48,16 +46,13 @@ impl KeyAgent {
     pub(super) async fn find(
         connection: &Connection,
         command: &str,
-    ) -> Result<Option<Self>, Failure> {
+    ) -> Result<Option<Self>, Error> {
         let running = Self::find_any(connection, command).await?;
         running.map(Self::admitted).transpose()
     }
 
     /// Returns the agent, which may be starting or restarting. Its cluster may keep it out.
-    pub(super) async fn await_start(
-        connection: &Connection,
-        command: &str,
-    ) -> Result<Self, Failure> {
+    pub(super) async fn await_start(connection: &Connection, command: &str) -> Result<Self, Error> {
         let find = async || {
             Self::find_any(connection, command)
                 .await?
@@ -68,20 +63,20 @@ impl KeyAgent {
             .await
     }
 
-    fn admitted(self) -> Result<Self, Failure> {
+    fn admitted(self) -> Result<Self, Error> {
         match &self.exclusion {
-            Some(reason) => Err(Failure::no(reason)),
+            Some(reason) => Err(Error::msg(reason)),
             None => Ok(self),
         }
     }
 
-    async fn find_any(connection: &Connection, command: &str) -> Result<Option<Self>, Failure> {
+    async fn find_any(connection: &Connection, command: &str) -> Result<Option<Self>, Error> {
         let agent = Agent::of(connection)?;
         if !agent.place.is_this_host() {
             let name = command.split(' ').next().unwrap_or_default();
             let text =
                 format!("{name} uses the state directory of this host: run it on the host itself");
-            return Err(Failure::usage(text));
+            return Err(Error::usage(text));
         }
         let port = agent.place.address.port;
         let failure = match Self::of(agent, command).await {
@@ -95,25 +90,25 @@ impl KeyAgent {
         }
         let remedy = in_container(None, command);
         let text = format!("an agent runs on this host, but {failure}; {remedy}");
-        Err(Failure::new(Exit::Unreachable, text))
+        Err(Error::msg(text).with_exit(Exit::Unreachable))
     }
 
     /// Returns the agent, which has to run with a join line.
     pub(super) async fn with_join_line(
         connection: &Connection,
         command: &str,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let running = Self::find_any(connection, command).await?;
         running.ok_or_else(no_agent)?.require_join_line()
     }
 
     /// Checks that the agent has a join line, and that its cluster does not keep it out.
-    pub(super) fn require_join_line(self) -> Result<Self, Failure> {
+    pub(super) fn require_join_line(self) -> Result<Self, Error> {
         let running = self.admitted()?;
         if running.has_secret(VARIABLE) {
             return Ok(running);
         }
-        Err(Failure::no(match running.has_key() {
+        Err(Error::msg(match running.has_key() {
             true => {
                 "this agent has no join line, but keys that you manage: give all hosts the line of `sidecar join-token` in \
                      their place first"
@@ -124,11 +119,11 @@ impl KeyAgent {
         }))
     }
 
-    async fn of(agent: Agent, command: &str) -> Result<Self, Failure> {
+    async fn of(agent: Agent, command: &str) -> Result<Self, Error> {
         let settings = Settings(agent.settings().await?);
         let unknown = "the running agent has settings that this version does not know";
         let config = settings.config(&environment());
-        let config = config.map_err(|_| Failure::no(unknown))?;
+        let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this document.
         let exclusion = agent.exclusion().await.unwrap_or_default();
         let mut hosts = agent.hosts().await?.hosts;
@@ -173,13 +168,13 @@ impl KeyAgent {
     }
 
     /// Returns the failure of a command that does not have the agent's files and variables.
-    pub(super) fn refusal(&self, reason: &str) -> Failure {
+    pub(super) fn refusal(&self, reason: &str) -> Error {
         let remedy = in_container(self.process, &self.command);
-        Failure::no(format!("{reason}; {remedy}"))
+        Error::msg(format!("{reason}; {remedy}"))
     }
 
     /// Returns the proof for one order to the agent, with this `content`.
-    pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Failure> {
+    pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Error> {
         let directory = state_directory(&self.config)?;
         if self.shares(directory) == Some(false) {
             return Err(self.refusal(OTHER_DIRECTORY));
@@ -207,10 +202,10 @@ impl KeyAgent {
     }
 }
 
-fn no_agent() -> Failure {
+fn no_agent() -> Error {
     let text =
         "no agent runs on this host: start it, for example with `sudo systemctl start sidecar`";
-    Failure::new(Exit::Unreachable, text)
+    Error::msg(text).with_exit(Exit::Unreachable)
 }
 
 fn in_container(process: Option<AgentProcess>, command: &str) -> String {
@@ -233,12 +228,12 @@ pub(super) fn seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
         .collect()
 }
 
-pub(super) fn state_directory(config: &Config) -> Result<&Path, Failure> {
+pub(super) fn state_directory(config: &Config) -> Result<&Path, Error> {
     let text = "SIDECAR_STATE_DIR is empty: this host cannot store the key of the cluster";
-    config.state_dir.as_deref().ok_or_else(|| Failure::no(text))
+    config.state_dir.as_deref().ok_or_else(|| Error::msg(text))
 }
 
-pub(super) fn trouble(directory: &Path, error: &io::Error) -> Failure {
+pub(super) fn trouble(directory: &Path, error: &io::Error) -> Error {
     let remedy = match error.kind() {
         io::ErrorKind::PermissionDenied => "; run the command as root",
         io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::StorageFull => {
@@ -247,5 +242,5 @@ pub(super) fn trouble(directory: &Path, error: &io::Error) -> Failure {
         _ => "",
     };
     let file = directory.join(KEYS_FILE);
-    Failure::no(format!("cannot use {}: {error}{remedy}", file.display()))
+    Error::msg(format!("cannot use {}: {error}{remedy}", file.display()))
 }

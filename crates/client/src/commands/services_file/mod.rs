@@ -20,16 +20,14 @@ use std::{
 use block::{Others, block};
 use clap::Args;
 use entries::{Entries, entries};
+use problem::{Error, Exit};
 use replace::{Replaced, replace};
 use tokio::time::timeout;
 
 use super::until_interrupted;
 use crate::{
     api_client::{address::Connection, agent::Agent, events::Subscription},
-    terminal::{
-        Exit, Failure,
-        output::{Notices, Output, tell},
-    },
+    terminal::output::{Notices, Output, tell},
 };
 
 /// Maximum length of the file. A file with all registered ports has a quarter of it.
@@ -58,7 +56,7 @@ pub struct Options {
     connection: Connection,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let Some(path) = &options.file else {
         let entries = ask(&agent).await?;
@@ -78,13 +76,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     until_interrupted(watch(&agent, &mut file)).await
 }
 
-async fn ask(agent: &Agent) -> Result<Entries, Failure> {
+async fn ask(agent: &Agent) -> Result<Entries, Error> {
     let overview = agent.overview().await?;
     let routes = agent.routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
         // An empty result would look as if there were no services.
         let awaited = overview.status.awaited.join(", ");
-        return Err(Failure::no(format!(
+        return Err(Error::msg(format!(
             "the agent at {} does not know the cluster yet; it waits for: {awaited}",
             agent.place
         )));
@@ -94,7 +92,7 @@ async fn ask(agent: &Agent) -> Result<Entries, Failure> {
 }
 
 /// Runs until the file cannot be written, or the agent rejects the request for good.
-async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Failure> {
+async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Error> {
     let mut changes = None;
     let mut trouble = Notices::default();
     loop {
@@ -138,12 +136,12 @@ struct ServicesFile<'a> {
 }
 
 impl ServicesFile<'_> {
-    fn update(&mut self, entries: &Entries) -> Result<(), Failure> {
+    fn update(&mut self, entries: &Entries) -> Result<(), Error> {
         let path = self.path.display().to_string();
-        let failed = |error: io::Error| Failure::no(format!("cannot write {path}: {error}"));
+        let failed = |error: io::Error| Error::msg(format!("cannot write {path}: {error}"));
         for _ in 0..ATTEMPTS {
-            let old = read(self.path).map_err(|error| Failure::no(format!("{path}: {error}")))?;
-            let others = Others::of(&old).map_err(|bad| Failure::no(format!("{path}: {bad}")))?;
+            let old = read(self.path).map_err(|error| Error::msg(format!("{path}: {error}")))?;
+            let others = Others::of(&old).map_err(|bad| Error::msg(format!("{path}: {bad}")))?;
             let (mut ports, mut left_out) = (entries.ports.clone(), entries.left_out.clone());
             for protocol in ["tcp", "udp"] {
                 for name in others.names(protocol) {
@@ -163,7 +161,7 @@ impl ServicesFile<'_> {
                 return Ok(());
             }
         }
-        Err(Failure::no(format!(
+        Err(Error::msg(format!(
             "cannot update {path}: other programs keep changing it"
         )))
     }

@@ -5,15 +5,14 @@ use std::time::Duration;
 use catalog::Status;
 use compose::{project::container::LocalContainer, up::containers};
 use docker::DockerClient;
-use fleet::messages::Fault;
 use history::Incident;
+use problem::Error;
 
 use super::{
     data::{self, Received},
     description::agent,
     parts::Parts,
 };
-use crate::terminal::Failure;
 
 /// All that the agents keep. The containers are new, so each of their events belongs to this move.
 const HISTORY: Duration = Duration::from_secs(24 * 3600);
@@ -26,14 +25,12 @@ pub(super) async fn abort(
     project: &str,
     hostname: &str,
     names: &[String],
-) -> Result<bool, Fault> {
+) -> Result<bool, Error> {
     let received: Vec<_> = received
         .iter()
         .filter(|received| names.contains(&received.place.service))
         .collect();
-    let mut new = containers::of_services(docker, project, names)
-        .await
-        .map_err(Failure::from)?;
+    let mut new = containers::of_services(docker, project, names).await?;
     let may_have_writes = async || {
         // A running server may hold acknowledged writes in memory.
         let has_exited = !new.iter().any(LocalContainer::is_up);
@@ -58,15 +55,11 @@ pub(super) async fn abort(
     if may_have_writes().await {
         return Ok(false);
     }
-    containers::stop(docker, &new)
-        .await
-        .map_err(Failure::from)?;
+    containers::stop(docker, &new).await?;
     // The first client may have arrived just before the stop.
     if may_have_writes().await {
         new.retain(|container| container.is_running);
-        containers::start(docker, &new)
-            .await
-            .map_err(Failure::from)?;
+        containers::start(docker, &new).await?;
         return Ok(false);
     }
     for received in received {
@@ -80,7 +73,7 @@ async fn may_have_served(
     hostname: &str,
     service: &str,
     container: &LocalContainer,
-) -> Result<bool, Failure> {
+) -> Result<bool, Error> {
     let agent = agent()?;
     let history = agent.history(HISTORY, Some(service)).await?.read()?;
     let was_healthy = container.has_real_check() && history.events.iter().any(|entry| {

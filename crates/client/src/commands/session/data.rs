@@ -9,13 +9,12 @@ use std::{
 use fleet::{
     data,
     files::tree::{at, below},
-    messages::{Extent, Fault, Place},
+    messages::{Extent, Place},
     transport::inbox::Inbox,
 };
-use problem::shell_word;
+use problem::{Error, shell_word};
 
 use super::{parts::Parts, programs::docker};
-use crate::terminal::Failure;
 
 /// A volume or directory that this session has filled.
 pub(super) struct Received {
@@ -83,16 +82,19 @@ fn backup_command(place: &Place, path: &Path, last_write: i64) -> String {
     }
 }
 
-pub(super) fn send(place: &Place, inbox: &Inbox) -> Result<String, Fault> {
+pub(super) fn send(place: &Place, inbox: &Inbox) -> Result<String, Error> {
     data::send(&path_of(place)?, inbox)
 }
 
-pub(super) fn receive(parts: &mut Parts, place: Place, inbox: &Inbox) -> Result<Received, Fault> {
+pub(super) fn receive(parts: &mut Parts, place: Place, inbox: &Inbox) -> Result<Received, Error> {
     // First, since the project's files may include a link that changes where the mount leads.
     parts.install()?;
     // Builds and other releases have taken time since the check.
     if measure(parts, &place)?.has_data {
-        return Err(Failure::no(format!("{} has got data since the check", place.source)).into());
+        return Err(Error::msg(format!(
+            "{} has got data since the check",
+            place.source
+        )));
     }
     record_copy(parts, &place)?;
     if place.is_volume() {

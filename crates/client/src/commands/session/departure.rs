@@ -8,12 +8,11 @@ use api::schema::WaitOutcome;
 use catalog::HomeReason;
 use compose::{project::container::LocalContainer, up::containers};
 use docker::DockerClient;
+use problem::{Error, Exit};
 
 use super::{description::agent, parts::Parts};
 use crate::{
-    api_client::queries::Goal,
-    commands::compose::preparation::warn,
-    terminal::{Exit, Failure, output::tell},
+    api_client::queries::Goal, commands::compose::preparation::warn, terminal::output::tell,
 };
 
 /// Time for a container to become healthy after a rollback.
@@ -47,7 +46,7 @@ impl Departures {
         parts: &Parts,
         project: &str,
         names: &[String],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let mut running = containers::of_services(docker, project, names).await?;
         running.retain(|container| container.is_running);
         for service in parts
@@ -69,7 +68,7 @@ impl Departures {
         Ok(())
     }
 
-    pub(super) async fn move_home(&mut self, host: &str) -> Result<(), Failure> {
+    pub(super) async fn move_home(&mut self, host: &str) -> Result<(), Error> {
         let (agent, mut is_confirmed) = (agent()?, true);
         for service in self
             .0
@@ -85,12 +84,10 @@ impl Departures {
             is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
         }
         if !is_confirmed {
-            return Err(Failure::new(
-                Exit::Unconfirmed,
-                format!(
-                    "{host} has the data, but has not confirmed that it is the home; repeat the command"
-                ),
-            ));
+            return Err(Error::msg(format!(
+                "{host} has the data, but has not confirmed that it is the home; repeat the command"
+            ))
+            .with_exit(Exit::Unconfirmed));
         }
         Ok(())
     }
@@ -102,7 +99,7 @@ impl Departures {
         project: &str,
         hostname: &str,
         names: &[String],
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Vec<String>, Error> {
         let (agent, mut old) = (agent()?, Vec::new());
         for service in self
             .0
@@ -129,7 +126,7 @@ impl Departures {
                 waited.outcome,
                 WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
             ) {
-                return Err(Failure::no(format!(
+                return Err(Error::msg(format!(
                     "{name} was restarted, but is not healthy yet"
                 )));
             }
@@ -138,7 +135,7 @@ impl Departures {
     }
 
     /// At the end of a session, starts the services whose home has not moved.
-    pub(super) async fn resume(self, docker: &DockerClient) -> Result<(), Failure> {
+    pub(super) async fn resume(self, docker: &DockerClient) -> Result<(), Error> {
         let mut staying = Vec::new();
         for service in self.0 {
             let has_moved = match service.home {

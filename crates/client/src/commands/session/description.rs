@@ -15,14 +15,13 @@ use discovery::docker::{
 use docker::DockerClient;
 use fleet::{
     files::{manifest::Manifest, parent::Parent},
-    messages::{Container, Description, Fault, Opening, Revision},
+    messages::{Container, Description, Opening, Revision},
 };
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 
 use crate::{
     api_client::{address::Connection, agent::Agent, retry::Retry},
     commands::commit,
-    terminal::{Exit, Failure},
 };
 
 /// Below the user's home: the place of the projects that do not run anywhere else on the host.
@@ -34,15 +33,15 @@ const START: Retry = Retry {
     interval: Duration::from_millis(100),
 };
 
-pub(super) fn agent() -> Result<Agent, Failure> {
+pub(super) fn agent() -> Result<Agent, Error> {
     Agent::of(&Connection::default())
 }
 
 pub(super) async fn describe(
     opening: &Opening,
     docker: &DockerClient,
-) -> Result<Description, Fault> {
-    let mut listed = engine::list_all(docker).await.map_err(Failure::from)?;
+) -> Result<Description, Error> {
+    let mut listed = engine::list_all(docker).await?;
 
     let programs = listed
         .iter()
@@ -60,10 +59,8 @@ pub(super) async fn describe(
         return Ok(host);
     }
     listed.retain(|container| container.label(PROJECT) == Some(&opening.project));
-    let store = Store::open(docker, &opening.project)
-        .await
-        .map_err(Failure::from)?;
-    let choice = store.choice().map_err(Failure::from)?;
+    let store = Store::open(docker, &opening.project).await?;
+    let choice = store.choice()?;
     let running = host
         .containers
         .iter()
@@ -73,9 +70,7 @@ pub(super) async fn describe(
         None => running.map(|container| container.service.clone()).collect(),
     };
     if choice.is_none() && listed.is_empty() {
-        host.was_taken_down = engine::has_volumes(docker, &opening.project)
-            .await
-            .map_err(Failure::from)?;
+        host.was_taken_down = engine::has_volumes(docker, &opening.project).await?;
     }
     let newest = listed.iter().max_by_key(|container| container.created);
     let of_choice = choice
@@ -138,7 +133,7 @@ fn binding(port: &docker::PublishedPort) -> Option<String> {
 }
 
 /// `present` is the directory of the first Compose file. It may be that of another machine, as with `DOCKER_HOST`.
-fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Fault> {
+fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Error> {
     let Some(present) = present
         .map(Path::new)
         .filter(|present| present.try_exists().unwrap_or(true))
@@ -165,12 +160,12 @@ pub(super) async fn check_root(
     host: &Description,
     manifest: &Manifest,
     docker: &DockerClient,
-) -> Result<(), Fault> {
+) -> Result<(), Error> {
     let root = Path::new(&host.directory);
     if opening.base.is_empty() || root == default_directory(opening) {
         return Ok(());
     }
-    let mut containers = engine::list_all(docker).await.map_err(Failure::from)?;
+    let mut containers = engine::list_all(docker).await?;
     containers.retain(|container| container.label(PROJECT) == Some(&opening.project));
     let mounts = containers.iter().flat_map(docker::Container::mounts);
     let parent = Parent {
@@ -187,7 +182,7 @@ pub(super) async fn check_root(
 async fn mark_outdated_copies(
     containers: &mut [Container],
     listed: &[docker::Container],
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let agent = agent()?;
     let (own, homes) = (
         agent.overview().await?.hostname,
@@ -210,7 +205,7 @@ async fn mark_outdated_copies(
     Ok(())
 }
 
-async fn add_cluster(host: &mut Description) -> Result<(), Failure> {
+async fn add_cluster(host: &mut Description) -> Result<(), Error> {
     let agent = agent()?;
     let ready = async || match agent.overview().await {
         Ok(overview) if overview.status.ready => Ok(overview),
@@ -222,7 +217,7 @@ async fn add_cluster(host: &mut Description) -> Result<(), Failure> {
         .await
         .or_else(|answer| *answer)?;
     if overview.guest.is_some() {
-        return Err(Failure::no(
+        return Err(Error::msg(
             "it is a guest, whose services no other host can call",
         ));
     }

@@ -6,9 +6,9 @@ use compose::{deploy::snapshots, engine::store::Store, up::removal::Removal};
 use docker::DockerClient;
 use fleet::{
     files::tree::OWN_DIRECTORY,
-    messages::{Description, Fault, Opening, Teardown},
+    messages::{Description, Opening, Teardown},
 };
-use problem::Problem;
+use problem::{Error, Problem};
 
 use super::description::{agent, default_directory};
 use crate::{
@@ -17,7 +17,6 @@ use crate::{
         ProjectOptions,
         preparation::{Source, warn, warn_if_failed},
     },
-    terminal::Failure,
 };
 
 /// The agent refuses to forget a home until it has noticed that the service is gone.
@@ -39,7 +38,7 @@ impl Down {
         opening: &Opening,
         host: &Description,
         removes_volumes: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let mut source = deployed_source(opening, host).await;
         let project = source
             .as_mut()
@@ -101,7 +100,7 @@ impl Down {
         &self.removal.teardown
     }
 
-    pub(super) async fn remove_services(&self, names: &[String]) -> Result<(), Failure> {
+    pub(super) async fn remove_services(&self, names: &[String]) -> Result<(), Error> {
         warn(self.removal.remove_services(names).await?);
         Ok(())
     }
@@ -110,7 +109,7 @@ impl Down {
         &self,
         docker: &DockerClient,
         opening: &Opening,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         self.removal.finish().await?;
         warn_if_failed(snapshots::release_images(docker).await);
         if self.removes_volumes {
@@ -129,11 +128,7 @@ impl Down {
     }
 
     /// Keeps only what a later `up` needs to find the project's directory and its bind mounts.
-    async fn reset_placement(
-        &self,
-        docker: &DockerClient,
-        opening: &Opening,
-    ) -> Result<(), Failure> {
+    async fn reset_placement(&self, docker: &DockerClient, opening: &Opening) -> Result<(), Error> {
         let store = Store::open(docker, &opening.project).await?;
         let in_file = self
             .source
@@ -145,7 +140,7 @@ impl Down {
         let volumes = docker
             .volumes(&[])
             .await
-            .map_err(|error| Failure::no(format!("cannot list the volumes: {error}")))?;
+            .map_err(|error| Error::msg(format!("cannot list the volumes: {error}")))?;
         let choice = choice.after_teardown(&volumes);
         // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
         if let Some(Source { target, files, .. }) = &self.source
@@ -164,13 +159,13 @@ impl Down {
 }
 
 /// Reads the project as it was last deployed. The laptop may have another version by now.
-async fn deployed_source(opening: &Opening, host: &Description) -> Result<Source, Failure> {
+async fn deployed_source(opening: &Opening, host: &Description) -> Result<Source, Error> {
     let root = Path::new(&host.directory);
     let base = if root.join(OWN_DIRECTORY).exists() {
         ""
     } else {
         &opening.base
     };
-    env::set_current_dir(root.join(base)).map_err(Fault::from)?;
+    env::set_current_dir(root.join(base))?;
     Source::find(&ProjectOptions::named(&opening.project)).await
 }

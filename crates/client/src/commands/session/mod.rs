@@ -23,17 +23,16 @@ use clap::Args;
 use docker::DockerClient;
 use fleet::{
     data::Probe,
-    messages::{Description, Fault, Opening, Request},
+    messages::{Description, Opening, Request},
     transport::{
         frames::{Frame, GREETING, PROTOCOL},
         inbox::Inbox,
     },
 };
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 
 use self::{data::Received, departure::Departures, down::Down, parts::Parts};
 use super::deploy::lock;
-use crate::terminal::{Exit, Failure};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -55,19 +54,19 @@ struct Session {
     lock: Option<UnixDatagram>,
 }
 
-pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options) -> Result<Exit, Error> {
     let mut opening = Opening::decode(&options.opening)?;
     let docker = compose::engine::docker();
     let opened = privileges::describe_with_access(&mut opening, &docker).await;
     if !opening.docker.is_empty() {
         opened?;
-        return Err(Failure::no(format!(
+        return Err(Error::msg(format!(
             "cannot run docker: {}",
             Command::new("docker").args(&opening.docker).exec()
         )));
     }
-    writeln!(io::stdout(), "\n{GREETING}{PROTOCOL}").map_err(Fault::from)?;
-    reply(&opened.as_ref().map_or_else(Frame::of_fault, Frame::of));
+    writeln!(io::stdout(), "\n{GREETING}{PROTOCOL}")?;
+    reply(&opened.as_ref().map_or_else(Frame::of_error, Frame::of));
     let Ok(description) = opened else {
         return Ok(Exit::No);
     };
@@ -89,7 +88,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Failure> {
             Ok(request) => session.answer(request).await,
             Err(unknown) => Err(unknown),
         };
-        reply(&answer.unwrap_or_else(|fault| Frame::of_fault(&fault)));
+        reply(&answer.unwrap_or_else(|fault| Frame::of_error(&fault)));
     }
     session.departures.resume(&session.docker).await?;
     Ok(Exit::Ok)
@@ -101,7 +100,7 @@ fn reply(frame: &Frame) {
 }
 
 impl Session {
-    async fn answer(&mut self, request: Request) -> Result<Frame, Fault> {
+    async fn answer(&mut self, request: Request) -> Result<Frame, Error> {
         let (inbox, project) = (&self.inbox, &self.opening.project);
         let (docker, hostname) = (&self.docker, &self.description.name);
         let done = |()| Frame::of(&());

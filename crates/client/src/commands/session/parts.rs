@@ -17,10 +17,10 @@ use fleet::{
         scratch::Scratch,
         upload::Upload,
     },
-    messages::{Description, Fault, Opening, Order, Request, Service, Stage, Survey, Work},
+    messages::{Description, Opening, Order, Request, Service, Stage, Survey, Work},
     transport::{frames::Frame, inbox::Inbox},
 };
-use problem::Problem;
+use problem::{Error, Problem};
 
 use super::description::{PROJECTS, agent};
 use crate::commands::commit;
@@ -42,7 +42,7 @@ impl Parts {
         host: &Description,
         manifest: Manifest,
         inbox: &Inbox,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, Error> {
         // Hosts may share their home directories.
         let name = format!(
             ".sidecar-up-{}-{:x}",
@@ -80,7 +80,7 @@ impl Parts {
         order: &Order,
         host: &Description,
         inbox: &Inbox,
-    ) -> Result<Survey, Fault> {
+    ) -> Result<Survey, Error> {
         let child = self
             .check
             .insert(start(&self.view, Some(&self.upload.scratch.path))?);
@@ -139,7 +139,7 @@ impl Parts {
         Ok(survey)
     }
 
-    pub(super) fn prepare(&mut self, inbox: &Inbox) -> Result<Work, Fault> {
+    pub(super) fn prepare(&mut self, inbox: &Inbox) -> Result<Work, Error> {
         if self.services.iter().any(|service| service.is_built) {
             self.upload.complete()?;
         }
@@ -157,7 +157,7 @@ impl Parts {
     }
 
     /// Lets a message name the files as the user knows them.
-    fn without_scratch(&self, mut fault: Fault) -> Fault {
+    fn without_scratch(&self, mut fault: Error) -> Error {
         let view = self
             .upload
             .scratch
@@ -188,7 +188,7 @@ impl Parts {
         Directory::open(&self.upload.directory.root)
     }
 
-    pub(super) fn release(&mut self, order: &Order, inbox: &Inbox) -> Result<(), Fault> {
+    pub(super) fn release(&mut self, order: &Order, inbox: &Inbox) -> Result<(), Error> {
         let directory = self.install()?;
         self.is_override_outdated = false;
         let mut child = start(&directory.root, None)?;
@@ -203,7 +203,7 @@ impl Parts {
         project: &str,
         order: &Order,
         inbox: &Inbox,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Error> {
         // The override file has to fit the new files.
         if self.upload.is_due() || self.is_override_outdated {
             self.release(

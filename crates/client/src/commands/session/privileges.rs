@@ -5,9 +5,9 @@ use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Comm
 use docker::DockerClient;
 use fleet::{
     files::tree::OWN_DIRECTORY,
-    messages::{Description, Fault, Opening},
+    messages::{Description, Opening},
 };
-use problem::Problem;
+use problem::{Error, Problem};
 use rustix::{
     fs::{Access, access},
     io::Errno,
@@ -22,7 +22,7 @@ const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 pub(super) async fn describe_with_access(
     opening: &mut Opening,
     docker: &DockerClient,
-) -> Result<Description, Fault> {
+) -> Result<Description, Error> {
     if opening.home.is_empty() {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
         opening.home = home
@@ -56,7 +56,7 @@ fn is_denied(path: &Path) -> bool {
     outcomes.find(|outcome| *outcome != Err(Errno::NOENT)) == Some(Err(Errno::ACCESS))
 }
 
-pub(super) fn require_sudo(purpose: &str) -> Result<(), Fault> {
+pub(super) fn require_sudo(purpose: &str) -> Result<(), Error> {
     output(as_root()?.arg("--version"), "")
         .map(drop)
         .map_err(|error| {

@@ -6,10 +6,11 @@ use std::{
 };
 
 use compose::programs::Compose;
-use fleet::{messages::Fault, transport::inbox::Inbox};
+use fleet::transport::inbox::Inbox;
 use host::programs::program_output::complaint;
+use problem::Error;
 
-use crate::terminal::{Failure, output::tell};
+use crate::terminal::output::tell;
 
 /// Returns the output and the messages of a program that has succeeded.
 pub(super) fn output(command: &mut Command, input: &str) -> io::Result<(String, String)> {
@@ -50,14 +51,12 @@ pub(super) async fn logs(
     flags: &[String],
     services: &[String],
     inbox: &Inbox,
-) -> Result<(), Fault> {
+) -> Result<(), Error> {
     if services.is_empty() {
         return Ok(());
     }
     std::env::set_current_dir("/")?;
-    let (compose, _) = Compose::find(Some(project), &[])
-        .await
-        .map_err(Failure::from)?;
+    let (compose, _) = Compose::find(Some(project), &[]).await?;
     let words = compose.with(&[]);
     let mut command = Command::new(&words[0]);
     command
@@ -70,7 +69,9 @@ pub(super) async fn logs(
     inbox.supervise(&child);
     let status = inbox.wait(child)?;
     if !status.success() {
-        return Err(Failure::no(format!("`docker compose logs` has ended with {status}")).into());
+        return Err(Error::msg(format!(
+            "`docker compose logs` has ended with {status}"
+        )));
     }
     Ok(())
 }

@@ -11,13 +11,13 @@ use std::collections::HashMap;
 
 use api::schema::{ClusterProblems, Hosts, Instances, Services, encode};
 use clap::Args;
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 
 use self::report::{Documents, Report};
 use super::{services::failed_checks, traffic::Failing};
 use crate::{
     api_client::{address::Connection, agent::Agent, staleness},
-    terminal::{Exit, Failure, output::Output},
+    terminal::output::Output,
 };
 
 /// Command line options.
@@ -30,7 +30,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
     let mut documents = Box::pin(read(&agent)).await?;
     documents.checks = failed_checks(
@@ -56,7 +56,7 @@ pub(super) async fn referral(agent: &Agent) -> Option<Problem> {
 }
 
 /// Reads all but the evidence of checks.
-async fn read(agent: &Agent) -> Result<Documents, Failure> {
+async fn read(agent: &Agent) -> Result<Documents, Error> {
     // These wait for silent hosts, during which the catalog may change.
     let (local, cluster, failing) = tokio::join!(
         agent.probed(),

@@ -5,13 +5,13 @@ pub(super) mod coverage;
 use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{ServiceSummary, ServiceTraffic, TrafficSummary};
+use problem::{Error, Exit};
 use tokio::time::timeout;
 
 use self::coverage::is_complete;
 use crate::{
     api_client::agent::Agent,
     terminal::{
-        Exit, Failure,
         output::tell,
         text::{figure, some_of},
     },
@@ -69,7 +69,7 @@ impl Failing {
         }
     }
 
-    fn of_answer(answer: Result<TrafficSummary, Failure>) -> Self {
+    fn of_answer(answer: Result<TrafficSummary, Error>) -> Self {
         match answer {
             Ok(summary) => Self::of(summary),
             // The agent is an older one, which does not count calls.

@@ -4,28 +4,22 @@ use std::thread;
 
 use fleet::{
     files::{content, git, manifest::Manifest},
-    messages::{Fault, Order, Request, Revision},
+    messages::{Order, Request, Revision},
     name,
-    plan::{
-        Host, Wishes,
-        membership::{self, Joining},
-        moves::{self, Move},
-        placement,
-    },
+    plan::{Host, Wishes, membership, membership::Joining, moves, moves::Move, placement},
     project::{checkout::Checkout, references::NameSource},
     transport::{
         frames::{next_chunk, stream},
         ssh::Session,
     },
 };
-use problem::{Problem, Severity};
+use problem::{Error, Problem, Severity};
 
 use super::{
     hosts::{Hosts, UNCHANGED},
     moves::RemoteStorage,
     options::Options,
 };
-use crate::terminal::Failure;
 
 pub(super) struct Checked {
     pub(super) joining: Joining,
@@ -38,7 +32,7 @@ pub(super) fn all(
     checkout: &Checkout,
     options: &Options,
     order: &Order,
-) -> Result<Checked, Failure> {
+) -> Result<Checked, Error> {
     let (settings, project, wishes) = (
         &checkout.settings,
         &checkout.references.name,
@@ -61,10 +55,8 @@ pub(super) fn all(
             .extend(placement::namesake(&hosts.facts, project, settings));
     }
 
-    let manifest = checkout.manifest().map_err(Fault::from)?;
-    hosts
-        .problems
-        .extend(checkout.omissions(&manifest).map_err(Fault::from)?);
+    let manifest = checkout.manifest()?;
+    hosts.problems.extend(checkout.omissions(&manifest)?);
     send_to_all(hosts, checkout, &manifest);
     placement::choose(&mut hosts.facts, settings, &wishes);
     survey(hosts, &wishes, order, Revision::default());
@@ -114,7 +106,7 @@ pub(super) fn after_join(
     project: &str,
     wishes: &Wishes,
     order: &Order,
-) -> Result<Vec<Move>, Failure> {
+) -> Result<Vec<Move>, Error> {
     survey(hosts, wishes, order, Revision::V0_7);
     check_data(hosts, project, wishes, "no container was changed")
 }
@@ -139,7 +131,7 @@ fn check_data(
     project: &str,
     wishes: &Wishes,
     state: &str,
-) -> Result<Vec<Move>, Failure> {
+) -> Result<Vec<Move>, Error> {
     let mut storage = RemoteStorage::new(&mut hosts.sessions, &hosts.facts);
     moves::recognise_shared_storage(&mut hosts.facts, &mut storage);
     let mut objections = Vec::from_iter(placement::lost_directory(&hosts.facts));
@@ -199,7 +191,7 @@ fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {
     hosts.drop_failed(outcomes);
 }
 
-fn send(session: &mut Session, checkout: &Checkout, manifest: &Manifest) -> Result<(), Fault> {
+fn send(session: &mut Session, checkout: &Checkout, manifest: &Manifest) -> Result<(), Error> {
     for path in session.ask::<Vec<String>>(&Request::Offer(manifest.clone()))? {
         // A host gets no other file of this machine.
         manifest.entry(&path).ok_or_else(|| {

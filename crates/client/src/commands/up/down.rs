@@ -8,13 +8,13 @@ use std::{
 
 use clap::Args;
 use fleet::{
-    messages::{Fault, Opening, Request, Teardown},
+    messages::{Opening, Request, Teardown},
     name,
     plan::{Host, schedule},
     project::checkout::Checkout,
 };
 use host::text::counted;
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 
 use super::{
     hosts::{self, Hosts, UNCHANGED},
@@ -22,7 +22,7 @@ use super::{
     release::together,
     report,
 };
-use crate::terminal::{Exit, Failure, Output, table::Table};
+use crate::terminal::{Output, table::Table};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -47,7 +47,7 @@ struct Step {
     actions: Vec<(usize, String)>,
 }
 
-pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let project = &checkout.references.name;
     let opening = Opening {
@@ -93,7 +93,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
 }
 
 /// Asks each host what it would remove, and prints the problems.
-fn plan(hosts: &mut Hosts, checkout: &Checkout, removes_volumes: bool) -> Result<(), Failure> {
+fn plan(hosts: &mut Hosts, checkout: &Checkout, removes_volumes: bool) -> Result<(), Error> {
     let project = &checkout.references.name;
     let outdated = hosts
         .facts
@@ -194,7 +194,7 @@ fn confirm_volumes(
     project: &str,
     options: &Options,
     output: &mut Output,
-) -> Result<usize, Failure> {
+) -> Result<usize, Error> {
     let (mut table, mut count) = (Table::new(["HOST", "VOLUME"]), 0);
     for host in hosts {
         for volume in &host.teardown.volumes {
@@ -210,7 +210,7 @@ fn confirm_volumes(
         return Ok(count);
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::no(format!(
+        return Err(Error::msg(format!(
             "{UNCHANGED}; to delete these volumes without a terminal, add --yes"
         )));
     }
@@ -219,9 +219,9 @@ fn confirm_volumes(
         counted(count, "volume")
     ))?;
     let mut answer = String::new();
-    io::stdin().read_line(&mut answer).map_err(Fault::from)?;
+    io::stdin().read_line(&mut answer)?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(count),
-        _ => Err(Failure::no(UNCHANGED)),
+        _ => Err(Error::msg(UNCHANGED)),
     }
 }

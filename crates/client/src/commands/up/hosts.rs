@@ -1,16 +1,18 @@
 //! The sessions on all hosts, with their answers and the problems so far.
 
 use fleet::{
-    messages::{Fault, Opening, Request},
+    messages::{Opening, Request},
     plan::{Host, membership},
     project::{checkout::Checkout, settings::unknown},
-    transport::ssh::{self, Printer, Session},
+    transport::{
+        ssh,
+        ssh::{Printer, Session},
+    },
 };
-use problem::{Problem, Severity};
+use problem::{Error, Problem, Severity};
 use serde::de::DeserializeOwned;
 
 use super::{options::Target, report};
-use crate::terminal::Failure;
 
 pub(super) const UNCHANGED: &str = "nothing was changed";
 
@@ -34,7 +36,7 @@ pub(super) fn opening(checkout: &Checkout) -> Opening {
 }
 
 /// Returns the destination that a word names, with or without its user.
-pub(super) fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Failure> {
+pub(super) fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
     let all: Vec<_> = checkout
         .settings
         .hosts
@@ -46,7 +48,7 @@ pub(super) fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, F
         .find(|destination| **destination == word || destination.rsplit('@').next() == Some(word));
     found
         .copied()
-        .ok_or_else(|| Failure::usage(unknown("host", word, &all)))
+        .ok_or_else(|| Error::usage(unknown("host", word, &all)))
 }
 
 impl Hosts {
@@ -55,7 +57,7 @@ impl Hosts {
         target: &Target,
         opening: &Opening,
         print: Printer,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let mut hosts = Self::default();
         hosts.problems.clone_from(&checkout.settings.faults);
         if checkout.settings.hosts.is_empty() || opening.project.is_empty() {
@@ -67,7 +69,7 @@ impl Hosts {
             listed.retain(|(destination, _)| destination != skipped);
         }
         if listed.is_empty() {
-            return Err(Failure::usage("--skip leaves no host"));
+            return Err(Error::usage("--skip leaves no host"));
         }
         let destinations: Vec<_> = listed
             .iter()
@@ -136,7 +138,7 @@ impl Hosts {
     }
 
     /// Acquires the project's lock on each host. All runs go by the order of the names, so none waits for another in a circle.
-    pub(super) fn lock(&mut self) -> Result<(), Failure> {
+    pub(super) fn lock(&mut self) -> Result<(), Error> {
         let twins = membership::twins(&self.facts);
         if !twins.is_empty() {
             // One machine would wait for itself.
@@ -153,7 +155,7 @@ impl Hosts {
         Ok(())
     }
 
-    pub(super) fn drop_failed(&mut self, outcomes: Vec<Result<(), Fault>>) {
+    pub(super) fn drop_failed(&mut self, outcomes: Vec<Result<(), Error>>) {
         let mut position = 0;
         for outcome in outcomes {
             if let Err(fault) = outcome {
@@ -191,7 +193,7 @@ impl Hosts {
     }
 
     /// Prints the problems, and fails with this text unless all are warnings.
-    pub(super) fn conclude(&mut self, text: &str) -> Result<(), Failure> {
+    pub(super) fn conclude(&mut self, text: &str) -> Result<(), Error> {
         let mut problems = std::mem::take(&mut self.problems);
         problems.retain(|problem| {
             problem.severity == Severity::Failed || !self.printed.contains(problem)
@@ -202,7 +204,7 @@ impl Hosts {
             .iter()
             .any(|problem| problem.severity == Severity::Failed)
         {
-            return Err(Failure::no(text));
+            return Err(Error::msg(text));
         }
         Ok(())
     }

@@ -13,14 +13,14 @@ use fleet::{
     project::{checkout::Checkout, settings::unknown},
     transport::ssh,
 };
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 
 use super::{
     hosts::{self, Hosts},
     options::Target,
     report,
 };
-use crate::terminal::{Exit, Failure, Output, text::printable_log};
+use crate::terminal::{Output, text::printable_log};
 
 const INCOMPLETE: &str = "the output may be incomplete";
 
@@ -77,7 +77,7 @@ fn open(
     checkout: &Checkout,
     target: &Target,
     services: &[String],
-) -> Result<(Hosts, Result<(), Failure>), Failure> {
+) -> Result<(Hosts, Result<(), Error>), Error> {
     let mut hosts = Hosts::open(checkout, target, &hosts::opening(checkout), print_log)?;
     hosts
         .problems
@@ -93,7 +93,7 @@ fn open(
             .map(String::as_str),
     );
     if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
-        return Err(Failure::usage(unknown(
+        return Err(Error::usage(unknown(
             "service",
             name,
             &known.into_iter().collect::<Vec<_>>(),
@@ -102,7 +102,7 @@ fn open(
     Ok((hosts, completeness))
 }
 
-pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Result<Exit, Failure> {
+pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let (hosts, completeness) = open(&checkout, &options.target, &options.services)?;
     output.table(&report::containers(
@@ -113,7 +113,7 @@ pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Resul
     completeness.map(|()| Exit::Ok)
 }
 
-pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Failure> {
+pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
     let PsOptions { services, target } = &options.selection;
     let checkout = target.checkout()?;
     let (mut hosts, completeness) = open(&checkout, target, services)?;
@@ -147,7 +147,7 @@ fn print_log(host: &str, line: &str) {
 }
 
 /// Becomes `ssh`, so that input, output and exit code are those of the command.
-pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Failure> {
+pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let (service, command) = options.words.split_at(1);
     let only = options
@@ -177,7 +177,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Failure> 
         (Some(host), Err(_)) => format!("{host}, or that host did not answer"),
     };
     let (host, container) = all.find(is_meant).ok_or_else(|| {
-        Failure::no(format!(
+        Error::msg(format!(
             "{} does not serve on {searched}; see `sidecar ps`",
             service[0],
         ))
@@ -202,5 +202,5 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Failure> 
         &opening,
     )
     .exec();
-    Err(Failure::no(format!("cannot run ssh: {error}")))
+    Err(Error::msg(format!("cannot run ssh: {error}")))
 }

@@ -18,16 +18,17 @@ use fleet::{
     messages::Request,
     plan::{moves::image_warnings, schedule},
 };
+use problem::{Error, Exit};
 
 use self::hosts::Hosts;
 pub(super) use self::options::Options;
-use crate::terminal::{Exit, Failure, Output};
+use crate::terminal::Output;
 
-pub(super) fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+pub(super) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let began = Instant::now();
     if let Some(template) = options.target.template() {
         output.write(&template)?;
-        return Err(Failure::no(
+        return Err(Error::msg(
             "there is no sidecar.yaml; save these lines as that file, with your hosts",
         ));
     }

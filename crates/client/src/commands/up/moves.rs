@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use fleet::{
-    messages::{Extent, Fault, Order, Request, Revision},
+    messages::{Extent, Order, Request, Revision},
     plan::{
         Host,
         moves::{Location, Move, Storage, Transfer, size},
@@ -11,7 +11,7 @@ use fleet::{
     },
     transport::{frames::stream, ssh::Session},
 };
-use problem::Problem;
+use problem::{Error, Problem};
 
 use super::{
     hosts::Hosts,
@@ -38,7 +38,7 @@ impl<'a> RemoteStorage<'a> {
 }
 
 impl Storage for RemoteStorage<'_> {
-    fn measure(&mut self, Location { host, place }: Location<'_>) -> Result<Extent, Fault> {
+    fn measure(&mut self, Location { host, place }: Location<'_>) -> Result<Extent, Error> {
         self.sessions[host].ask(&Request::Measure(place.clone()))
     }
 
@@ -57,7 +57,7 @@ impl Storage for RemoteStorage<'_> {
 }
 
 /// Stops the services, copies their data, and moves their homes.
-pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Fault> {
+pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
     let [from, to] = hosts
         .sessions
         .get_disjoint_mut([planned.from, planned.to])
@@ -99,7 +99,7 @@ fn copy(
         target,
         bytes: total,
     }: &Transfer,
-) -> Result<(), Fault> {
+) -> Result<(), Error> {
     from.request(&Request::Send(source.clone()));
     to.request(&Request::Receive(target.clone()));
     let (name, old_host) = (&source.source, from.destination.clone());
@@ -204,7 +204,7 @@ fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     }
     let (services, began) = (&planned.services, Instant::now());
     let failed =
-        |Fault { problem, .. }| format!("could not be rolled back ({}: {problem})", problem.part);
+        |Error { problem, .. }| format!("could not be rolled back ({}: {problem})", problem.part);
     if !hosts.sessions[planned.to]
         .ask::<bool>(&Request::AbortMove(services.clone()))
         .map_err(failed)?

@@ -4,15 +4,13 @@ use std::{env, path::PathBuf};
 
 use clap::Args;
 use fleet::{
-    messages::{Fault, Order},
+    messages::Order,
     plan::Wishes,
     project::{checkout::Checkout, references::References, settings::Settings},
 };
+use problem::Error;
 
-use crate::{
-    commands::{commit, release_options::ReleaseOptions},
-    terminal::Failure,
-};
+use crate::commands::{commit, release_options::ReleaseOptions};
 
 const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
 
@@ -73,8 +71,8 @@ impl Target {
         None
     }
 
-    pub(super) fn checkout(&self) -> Result<Checkout, Fault> {
-        let file = self.file().ok_or_else(|| Failure::no("there is no sidecar.yaml; run `sidecar up` beside the Compose file, which prints one"))?;
+    pub(super) fn checkout(&self) -> Result<Checkout, Error> {
+        let file = self.file().ok_or_else(|| Error::msg("there is no sidecar.yaml; run `sidecar up` beside the Compose file, which prints one"))?;
         Ok(Checkout::open(&file)?)
     }
 

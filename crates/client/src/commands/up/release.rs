@@ -1,14 +1,14 @@
 //! The changes: joins, and the steps of a deploy.
 
 use fleet::{
-    messages::{Fault, Order, Request},
+    messages::{Order, Request},
     plan::{Wishes, membership::Joining, rollback::FailedRun, schedule::Step},
 };
+use problem::Error;
 
 use super::{hosts::Hosts, moves, report::print_problems};
-use crate::terminal::Failure;
 
-pub(super) fn join(hosts: &mut Hosts, joining: &Joining) -> Result<(), Failure> {
+pub(super) fn join(hosts: &mut Hosts, joining: &Joining) -> Result<(), Error> {
     let Some(inviter) = joining.inviter else {
         return Ok(());
     };
@@ -34,7 +34,7 @@ pub(super) fn run(
     steps: &[Step],
     common: &Order,
     wishes: &Wishes,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let complete = |order: &Order| Order {
         flags: common.flags.clone(),
         commit: common.commit.clone(),
@@ -76,7 +76,7 @@ pub(super) fn run(
 }
 
 /// Waits for all hosts. The first failure is returned, and the others are shown.
-pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Result<(), Failure> {
+pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Result<(), Error> {
     for (host, request) in requests {
         hosts.sessions[*host].request(request);
     }
@@ -88,7 +88,7 @@ pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Resu
     first.map_or(Ok(()), |fault| Err(with_host(fault)))
 }
 
-fn with_host(mut fault: Fault) -> Failure {
+fn with_host(mut fault: Error) -> Error {
     fault.problem.what = format!("{}: {}", fault.problem.part, fault.problem.what);
-    fault.into()
+    fault
 }

@@ -11,10 +11,10 @@ use std::{
 
 use futures_util::future::join_all;
 use host::text::some_of;
+use problem::Error;
 
 use super::task::Task;
 use crate::{
-    Failure,
     deploy::{
         effects::{Agent, Engine},
         release::NAMED_MAX,
@@ -30,8 +30,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn keeping_addresses(
         &self,
         services: &[&str],
-        task: Pin<Box<dyn Future<Output = Result<(), Failure>> + '_>>,
-    ) -> Result<(), Failure> {
+        task: Pin<Box<dyn Future<Output = Result<(), Error>> + '_>>,
+    ) -> Result<(), Error> {
         let mut placeholders = Vec::new();
         for (network, known) in self.known_addresses(services) {
             self.begin(&self.release.subject(services), "keep its address");
@@ -120,7 +120,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         network: &str,
         known: &BTreeSet<IpAddr>,
         placeholders: &mut Vec<E::Placeholder>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let is_below = |address: &IpAddr| {
             let mut above = known.range(address..);
             !known.contains(address) && above.any(|above| above.is_ipv4() == address.is_ipv4())

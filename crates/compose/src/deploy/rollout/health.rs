@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use docker::{ContainerState, HealthState};
 use host::text::values::print_duration;
-use problem::Problem;
+use problem::{Error, Exit, Problem};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -12,7 +12,6 @@ use super::{
     task::{LOOK_INTERVAL, Task},
 };
 use crate::{
-    Failure, FailureKind,
     deploy::{
         effects::{Agent, Check, Ending, Engine},
         ports,
@@ -50,7 +49,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         &self,
         containers: &[LocalContainer],
         patience: Patience,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let subject = services_of(containers);
         self.begin(&subject, "wait until healthy");
         let deadline = self.deadline();
@@ -96,7 +95,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         containers: &[LocalContainer],
         patience: Patience,
         mut deadline: Instant,
-    ) -> Result<Vec<LocalContainer>, Failure> {
+    ) -> Result<Vec<LocalContainer>, Error> {
         let mut known = containers.to_vec();
         let healthy = async || {
             let present = self.refresh(&known).await?;
@@ -128,7 +127,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         containers: &[LocalContainer],
         patience: Patience,
         time: Duration,
-    ) -> Result<Option<(LocalContainer, Fault)>, Failure> {
+    ) -> Result<Option<(LocalContainer, Fault)>, Error> {
         let until = Instant::now() + time;
         let verdict = async || {
             let present = self.refresh(containers).await?;
@@ -253,8 +252,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn guarded<T>(
         &self,
         containers: &[LocalContainer],
-        task: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        task: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         let mut task = Box::pin(task);
         // The looks alternate with the task, since a cancelled one would cost its connection to the engine.
         let finished = async || match timeout(LOOK_INTERVAL, &mut task).await {
@@ -264,10 +263,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.wait_until(Duration::ZERO, finished).await
     }
 
-    pub(super) async fn require_running(
-        &self,
-        containers: &[LocalContainer],
-    ) -> Result<(), Failure> {
+    pub(super) async fn require_running(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let present = self.refresh(containers).await?;
         for (earlier, container) in containers.iter().zip(&present) {
             if let Some(reason) = end_of(earlier, container) {
@@ -278,7 +274,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Waits for `condition: service_healthy`, as `up` would without `--no-deps`.
-    pub(super) async fn await_dependencies(&self, services: &[&str]) -> Result<(), Failure> {
+    pub(super) async fn await_dependencies(&self, services: &[&str]) -> Result<(), Error> {
         let of_all = services
             .iter()
             .flat_map(|name| self.release.service(name).healthy_dependencies());
@@ -307,13 +303,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .because(absence_of(&service))
                 .fix("deploy its host first, or ask")
                 .run(format!("sidecar explain {service}"));
-            return Err(Failure::of(problem).with_kind(FailureKind::Unhealthy));
+            return Err(Error::new(Exit::Unhealthy, problem));
         }
         Ok(())
     }
 
     /// Returns whether it has become healthy in time.
-    async fn await_dependency(&self, id: &str, deadline: Instant) -> Result<bool, Failure> {
+    async fn await_dependency(&self, id: &str, deadline: Instant) -> Result<bool, Error> {
         let verdict = async || {
             let container = self.engine.inspect(id).await?;
             if container.health.is_good() {
@@ -331,7 +327,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.wait_until(LOOK_INTERVAL, verdict).await
     }
 
-    async fn give_up(&self, container: &LocalContainer, fault: Fault) -> Failure {
+    async fn give_up(&self, container: &LocalContainer, fault: Fault) -> Error {
         let limit = print_duration(self.rollout.timeout.unwrap_or(TIMEOUT));
         let late = |reason| format!("it is not healthy after {limit}: {reason}");
         let (reason, remedy) = match fault {
@@ -348,7 +344,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Shows the end of a failed container's log, and returns the failure.
-    pub(super) async fn blame(&self, container: &LocalContainer, reason: &str) -> Failure {
+    pub(super) async fn blame(&self, container: &LocalContainer, reason: &str) -> Error {
         let mut log = self.engine.last_lines(&container.id).await;
         // This output ends in the log of a pipeline, which more people read than that of a host.
         for secret in self
@@ -366,7 +362,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.rollout.progress.show_log(&container.name, &log);
         let problem =
             Problem::failed("deploy", format!("{} has failed", container.name)).because(reason);
-        Failure::of(problem).with_kind(FailureKind::Unhealthy)
+        Error::new(Exit::Unhealthy, problem)
     }
 }
 

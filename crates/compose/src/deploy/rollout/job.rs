@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use docker::ContainerState;
 use fleet::files::directory::Event;
+use problem::Error;
 use tokio::time::Instant;
 
 use super::task::{LOOK_INTERVAL, Task};
 use crate::{
-    Failure,
     deploy::effects::{Agent, Engine, Existing},
     project::container::LocalContainer,
 };
@@ -17,7 +17,7 @@ use crate::{
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    pub(super) async fn run_job(&self, job: &str) -> Result<(), Failure> {
+    pub(super) async fn run_job(&self, job: &str) -> Result<(), Error> {
         self.await_dependencies(&[job]).await?;
         let earlier = self.containers(&[job]).await?;
         if earlier.iter().any(LocalContainer::is_up) {
@@ -44,7 +44,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Err(failure)
     }
 
-    async fn start_job(&self, job: &str) -> Result<(), Failure> {
+    async fn start_job(&self, job: &str) -> Result<(), Error> {
         let Some(lock) = self.release.lock_of(job) else {
             self.begin(job, "start");
             return self.up(&[job], Existing::ReplaceOutdated).await;
@@ -63,14 +63,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.engine.stop(&container, None).await?;
             if container.status == ContainerState::Exited && container.exit_code != 0 {
                 let reason = self.engine.last_lines(&container.id).await.pop();
-                return Err(Failure::no(reason.unwrap_or_else(|| failure.to_string())));
+                return Err(Error::msg(reason.unwrap_or_else(|| failure.to_string())));
             }
         }
         Err(failure)
     }
 
     /// Shows the last line of a service's log, until the user interrupts the command.
-    async fn follow_log(&self, service: &str) -> Result<(), Failure> {
+    async fn follow_log(&self, service: &str) -> Result<(), Error> {
         let show = async || {
             // Compose may be replacing the container.
             let containers = self.engine.containers(service).await.unwrap_or_default();
@@ -89,7 +89,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// A job may take any time, and goes on if the command is interrupted. Only its restarts have a limit.
-    async fn await_end(&self, job: &str) -> Result<Vec<LocalContainer>, Failure> {
+    async fn await_end(&self, job: &str) -> Result<Vec<LocalContainer>, Error> {
         let deadline = self.deadline();
         let is_awaited = |container: &LocalContainer| {
             container.is_up() || (container.is_running && Instant::now() < deadline)

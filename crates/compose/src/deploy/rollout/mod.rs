@@ -22,6 +22,7 @@ use std::{
 
 use fleet::files::directory::Event;
 use futures_util::future::join_all;
+use problem::{Error, Exit};
 
 use self::{health::Patience, task::Task};
 use super::{
@@ -29,7 +30,7 @@ use super::{
     effects::{Agent, Ending, Engine, Existing, Progress},
     release::{Release, Replacement, Step},
 };
-use crate::{Failure, FailureKind, project::container::LocalContainer};
+use crate::project::container::LocalContainer;
 
 /// One run of the command, from its first change on.
 pub struct Rollout<'a, E, A> {
@@ -55,7 +56,7 @@ impl<E, A> fmt::Debug for Rollout<'_, E, A> {
 }
 
 impl<E: Engine, A: Agent> Rollout<'_, E, A> {
-    pub async fn run(&self, steps: &[Step<'_>]) -> Result<(), Failure> {
+    pub async fn run(&self, steps: &[Step<'_>]) -> Result<(), Error> {
         let task = Task::new(self, 0);
         task.record_ports_of_current();
         task.record_addresses(self.release.plan.containers);
@@ -71,7 +72,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
     }
 
     /// Each replacement succeeds or is taken back by itself. The first failure is returned, and the others are shown.
-    async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Failure> {
+    async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Error> {
         let replace = async |(number, replacement)| {
             let task = Task::new(self, number);
             let outcome = task.replace(replacement).await;
@@ -93,7 +94,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    async fn execute_all(&self, steps: &[Step<'_>]) -> Result<(), Failure> {
+    async fn execute_all(&self, steps: &[Step<'_>]) -> Result<(), Error> {
         for step in steps {
             self.heed_interruption()?;
             self.record_beginning(step).await?;
@@ -110,7 +111,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    async fn start(&self, services: &[&str]) -> Result<(), Failure> {
+    async fn start(&self, services: &[&str]) -> Result<(), Error> {
         self.await_dependencies(services).await?;
         let start = async {
             self.begin(&self.release.subject(services), "start");
@@ -125,13 +126,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// A container that cannot start has the exit code of one that fails later.
-    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Failure> {
+    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error> {
         self.engine.change_files(services, Event::Start)?;
         let started = self.engine.up(services, existing).await;
-        started.map_err(|failure| failure.with_kind(FailureKind::Unhealthy))
+        started.map_err(|failure| failure.with_exit(Exit::Unhealthy))
     }
 
-    async fn check(&self, services: &[&str]) -> Result<(), Failure> {
+    async fn check(&self, services: &[&str]) -> Result<(), Error> {
         let containers = self.containers(services).await?;
         self.prove(&containers, Patience::Restarts).await?;
         let mut running = self.refresh(&containers).await?;
@@ -143,7 +144,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Removes all containers of a service but the best ones.
-    async fn reduce(&self, service: &str, kept: usize) -> Result<(), Failure> {
+    async fn reduce(&self, service: &str, kept: usize) -> Result<(), Error> {
         let mut containers = self.engine.containers(service).await?;
         containers.sort_by_key(|container| {
             let is_good = container.is_up() && !self.is_outdated(container);

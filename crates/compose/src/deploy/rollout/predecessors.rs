@@ -3,13 +3,14 @@
 use std::cell::RefMut;
 
 use fleet::{files::directory::Event, messages::Stage};
+use problem::Error;
 
 use super::task::Task;
 use crate::{
-    Failure,
     deploy::{
         effects::{Agent, Ending, Engine},
-        ports::{self, PortUse, Ports, Required},
+        ports,
+        ports::{PortUse, Ports, Required},
         record::Record,
         release::{Step, Way},
     },
@@ -63,7 +64,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    pub(super) async fn record_beginning(&self, step: &Step<'_>) -> Result<(), Failure> {
+    pub(super) async fn record_beginning(&self, step: &Step<'_>) -> Result<(), Error> {
         match step {
             Step::Start(services) => {
                 for name in services.iter().filter(|name| self.release.is_local(name)) {
@@ -100,7 +101,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Makes the old containers of a service its predecessors. Those of an unfinished run stay, unless others work in their place.
-    async fn record_predecessors(&self, name: &str) -> Result<(), Failure> {
+    async fn record_predecessors(&self, name: &str) -> Result<(), Error> {
         let mut old = self.engine.containers(name).await?;
         old.retain(|container| container.is_up() && self.is_outdated(container));
         let is_unfinished = self.record().unfinished.contains_key(name);
@@ -244,7 +245,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Stores the record, and then discards the snapshots that it no longer names.
-    pub(super) async fn store_record(&self) -> Result<(), Failure> {
+    pub(super) async fn store_record(&self) -> Result<(), Error> {
         let record = self.record().clone();
         self.engine.store(&record).await?;
         let snapshots = std::mem::take(&mut self.rollout.changes.borrow_mut().snapshots);

@@ -1,10 +1,10 @@
 //! The ways to replace the containers of a service.
 
 use docker::ContainerState;
+use problem::Error;
 
 use super::{health::Patience, task::Task, way_back::Save};
 use crate::{
-    Failure,
     deploy::{
         effects::{Agent, Ending, Engine, Existing},
         release::{Replacement, Way},
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Failure> {
+    pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
         self.end(Ending::Done);
@@ -34,7 +34,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         outcome
     }
 
-    async fn attempt(&self, replacement: &Replacement<'_>) -> Result<(), Failure> {
+    async fn attempt(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let (services, name) = (&replacement.services, replacement.services[0]);
         let outcome = match replacement.way {
             Way::StartFirst | Way::ViaTemporary => self.start_first(name).await,
@@ -53,7 +53,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Returns the containers of the release.
-    async fn start_first(&self, name: &str) -> Result<Vec<LocalContainer>, Failure> {
+    async fn start_first(&self, name: &str) -> Result<Vec<LocalContainer>, Error> {
         let service = self.release.service(name);
         loop {
             let containers = self.engine.containers(name).await?;
@@ -84,7 +84,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Returns the containers of the release.
-    async fn stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Failure> {
+    async fn stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
         let before = self.containers(services).await?;
         self.heed_interruption()?;
         let existing = if before.iter().any(|container| self.is_outdated(container)) {
@@ -110,7 +110,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         services: &[&str],
         existing: Existing,
         before: &[LocalContainer],
-    ) -> Result<Vec<LocalContainer>, Failure> {
+    ) -> Result<Vec<LocalContainer>, Error> {
         self.begin(&self.release.subject(services), "start the new release");
         let proof = async {
             let started = self.up(services, existing).await;
@@ -142,7 +142,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Starts the permanent containers, which get the addresses of the old ones. If they fail, the temporary ones stay.
-    async fn reclaim_addresses(&self, name: &str) -> Result<(), Failure> {
+    async fn reclaim_addresses(&self, name: &str) -> Result<(), Error> {
         self.begin_finishing();
         let containers = self.engine.containers(name).await?;
         let (serving, stopped): (Vec<_>, Vec<_>) =
@@ -171,7 +171,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         name: &str,
         serving: &[LocalContainer],
         count: usize,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         self.begin(name, "start again at the old address");
         let start = async {
             self.engine
@@ -215,7 +215,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         &self,
         name: &str,
         before: &[LocalContainer],
-    ) -> Result<Vec<LocalContainer>, Failure> {
+    ) -> Result<Vec<LocalContainer>, Error> {
         let mut containers = self.engine.containers(name).await?;
         containers.retain(|container| before.iter().all(|earlier| earlier.id != container.id));
         Ok(containers)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use documents::{Instance, TurnOutcome, WaitOutcome};
 use futures_util::future::join_all;
 use host::text::{counted, some_of, values::print_duration};
-use problem::{Code, Problem};
+use problem::{Code, Error, Exit, Problem};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
@@ -13,7 +13,6 @@ use tokio::{
 
 use super::task::{LOOK_INTERVAL, Task};
 use crate::{
-    Failure, FailureKind,
     deploy::{
         effects::{Agent, Engine},
         release::{NAMED_MAX, names_of, services_of},
@@ -36,7 +35,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Takes containers out of the routes of all hosts, and lets their open calls end.
-    pub(super) async fn drain(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+    pub(super) async fn drain(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut containers = containers.to_vec();
         containers.retain(|container| container.is_up() && container.has_labels);
         if containers.is_empty() || self.release.plan.cluster.is_guest {
@@ -56,7 +55,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         &self,
         container: &LocalContainer,
         all: &[LocalContainer],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let grace_period = self.release.grace_period(&container.service);
         let is_drained =
             |instance: &Instance| all.iter().any(|container| container.id == instance.id);
@@ -99,7 +98,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    pub(super) async fn undrain(&self, container: &LocalContainer) -> Result<(), Failure> {
+    pub(super) async fn undrain(&self, container: &LocalContainer) -> Result<(), Error> {
         if !container.has_labels || self.release.plan.cluster.is_guest {
             return Ok(());
         }
@@ -107,7 +106,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// The same, unless an operator has drained it before this run.
-    pub(super) async fn end_own_drain(&self, container: &LocalContainer) -> Result<(), Failure> {
+    pub(super) async fn end_own_drain(&self, container: &LocalContainer) -> Result<(), Error> {
         let was_drained = self
             .release
             .instance(container)
@@ -130,8 +129,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         &self,
         services: &[&str],
         earlier: &[LocalContainer],
-        task: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        task: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         let earlier: Vec<_> = earlier
             .iter()
             .map(|container| container.id.as_str())
@@ -153,7 +152,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(outcome)
     }
 
-    pub(super) async fn end_holds(&self, services: &[&str]) -> Result<(), Failure> {
+    pub(super) async fn end_holds(&self, services: &[&str]) -> Result<(), Error> {
         for service in self.announced(services) {
             unless_unknown(self.insist(|| self.agent.end_hold(&service)).await)?;
         }
@@ -174,7 +173,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Waits until all hosts route to these healthy containers.
-    pub(super) async fn await_routes(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+    pub(super) async fn await_routes(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut containers = containers.to_vec();
         containers.retain(|container| {
             self.is_instance(container)
@@ -192,7 +191,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         join_all(waits).await.into_iter().collect()
     }
 
-    async fn await_route(&self, container: &LocalContainer) -> Result<(), Failure> {
+    async fn await_route(&self, container: &LocalContainer) -> Result<(), Error> {
         let name = &container.name;
         let instances = self.instances(&container.service).await.unwrap_or_default();
         let own = instances
@@ -213,7 +212,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 ),
             )
             .fix("run `sidecar doctor` there, or stop that agent");
-            return Err(Failure::of(problem).with_kind(FailureKind::Unrouted));
+            return Err(Error::new(Exit::Unrouted, problem));
         }
         // Members that cannot confirm, such as Go Sidecars, are no reason to stop.
         if matches!(
@@ -238,9 +237,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Without an old container that still serves, a missing confirmation is no reason to stop.
-    pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Failure>) -> Result<(), Failure> {
+    pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Error>) -> Result<(), Error> {
         match routed {
-            Err(failure) if failure.kind == FailureKind::Unrouted => {
+            Err(failure) if failure.exit == Exit::Unrouted => {
                 self.tolerate(Err(failure));
                 self.rollout.is_unconfirmed.set(true);
                 Ok(())
@@ -253,8 +252,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn in_turn(
         &self,
         service: &str,
-        task: impl Future<Output = Result<(), Failure>>,
-    ) -> Result<(), Failure> {
+        task: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
         if self.release.plan.cluster.is_guest {
             return task.await;
         }
@@ -268,7 +267,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// The wait for another host has no limit, as for a job.
-    async fn await_turn(&self, name: &str) -> Result<(), Failure> {
+    async fn await_turn(&self, name: &str) -> Result<(), Error> {
         let mut deadline = Instant::now() + RESTART_TIMEOUT;
         let granted = async || {
             let turn = self.insist(|| self.agent.take_turn(name)).await?;
@@ -277,7 +276,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 TurnOutcome::Granted => return Ok(Some(())),
                 TurnOutcome::Held => deadline = Instant::now() + RESTART_TIMEOUT,
                 _ if Instant::now() < deadline => {}
-                _ => return Err(Failure::no(reason)),
+                _ => return Err(Error::msg(reason)),
             }
             self.detail(&reason);
             Ok(None)
@@ -304,12 +303,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         instance.is_alive() && (is_here || !(has_data || instance.lacks_tunnel()))
     }
 
-    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure> {
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
         self.agent.instances(&self.release.qualified(service)).await
     }
 
     /// Repeats a request while the agent is away.
-    async fn insist<T>(&self, request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+    async fn insist<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
         let deadline = Instant::now() + RESTART_TIMEOUT;
         let answer = async || match request().await {
             Err(failure) if is_away(&failure) && Instant::now() < deadline => {
@@ -324,7 +323,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
 /// Runs a task, and renews a hold or a turn meanwhile. A renewal is never cut short, so none arrives after the end.
 async fn renewing<T>(
-    renew: impl AsyncFn() -> Result<(), Failure>,
+    renew: impl AsyncFn() -> Result<(), Error>,
     task: impl Future<Output = T>,
 ) -> T {
     let ended = Notify::new();
@@ -342,17 +341,17 @@ async fn renewing<T>(
     tokio::join!(work, renewals).0
 }
 
-fn is_away(failure: &Failure) -> bool {
-    failure.kind == FailureKind::Unreachable || failure.problem.code == Some(Code::Unavailable)
+fn is_away(failure: &Error) -> bool {
+    failure.exit == Exit::Unreachable || failure.problem.code == Some(Code::Unavailable)
 }
 
 /// Whether the agent does not know the request or its subject.
-pub(super) fn is_not_found(failure: &Failure) -> bool {
+pub(super) fn is_not_found(failure: &Error) -> bool {
     failure.problem.code == Some(Code::NotFound)
 }
 
 /// There is nothing to end where the agent knows nothing.
-fn unless_unknown(outcome: Result<(), Failure>) -> Result<(), Failure> {
+fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(failure) if is_not_found(&failure) => Ok(()),
         outcome => outcome,

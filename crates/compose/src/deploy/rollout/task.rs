@@ -2,11 +2,11 @@
 
 use std::{cell::Cell, time::Duration};
 
+use problem::Error;
 use tokio::time::sleep;
 
 use super::Rollout;
 use crate::{
-    Failure,
     deploy::{
         effects::{Agent, Ending, Engine},
         release::Release,
@@ -64,7 +64,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     /// Shows the failure of an action without which the task can go on.
-    pub(super) fn tolerate(&self, outcome: Result<(), Failure>) {
+    pub(super) fn tolerate(&self, outcome: Result<(), Error>) {
         if let Err(failure) = outcome {
             self.end(Ending::Failed);
             self.warn(&failure.to_string());
@@ -75,8 +75,8 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     pub(super) async fn wait_until<T>(
         &self,
         interval: Duration,
-        mut look: impl AsyncFnMut() -> Result<Option<T>, Failure>,
-    ) -> Result<T, Failure> {
+        mut look: impl AsyncFnMut() -> Result<Option<T>, Error>,
+    ) -> Result<T, Error> {
         loop {
             if let Some(found) = look().await? {
                 return Ok(found);
@@ -86,9 +86,9 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         }
     }
 
-    pub(super) fn heed_interruption(&self) -> Result<(), Failure> {
+    pub(super) fn heed_interruption(&self) -> Result<(), Error> {
         if self.rollout.is_interrupted.get() && self.phase.get() == Phase::Deploying {
-            return Err(Failure::no("interrupted"));
+            return Err(Error::msg("interrupted"));
         }
         Ok(())
     }
@@ -107,10 +107,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     /// The containers of these services, in their order.
-    pub(super) async fn containers(
-        &self,
-        services: &[&str],
-    ) -> Result<Vec<LocalContainer>, Failure> {
+    pub(super) async fn containers(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
         let mut containers = Vec::new();
         for service in services {
             containers.extend(self.engine.containers(service).await?);
@@ -122,7 +119,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     pub(super) async fn refresh(
         &self,
         containers: &[LocalContainer],
-    ) -> Result<Vec<LocalContainer>, Failure> {
+    ) -> Result<Vec<LocalContainer>, Error> {
         let mut present = Vec::new();
         for container in containers {
             present.push(self.engine.inspect(&container.id).await?);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use problem::Error;
 use tokio::time::Instant;
 
 use super::task::Task;
 use crate::{
-    Failure,
     deploy::{
         effects::{Agent, Calls, Ending, Engine},
         release::services_of,
@@ -22,7 +22,7 @@ const ERROR_SHARE_MARGIN: f64 = 0.25;
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Lasts for half of the watch, unless nothing can call the containers.
-    pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+    pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut callable = containers.to_vec();
         callable.retain(|container| !container.is_stand_in && !self.listens_nowhere(container));
         let time = self.watch_time(&callable) / 2;
@@ -54,7 +54,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Returns the number of calls that the containers have had.
-    async fn judge_calls(&self, containers: &[LocalContainer]) -> Result<u64, Failure> {
+    async fn judge_calls(&self, containers: &[LocalContainer]) -> Result<u64, Error> {
         let mut sum = 0;
         for of_service in containers.chunk_by(|one, other| one.service == other.service) {
             let service = self.release.qualified(&of_service[0].service);

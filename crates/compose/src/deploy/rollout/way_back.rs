@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use fleet::files::directory::Event;
 use futures_util::future::join_all;
+use problem::{Error, Exit};
 
 use super::{health::Patience, task::Task};
 use crate::{
-    Failure, FailureKind,
     deploy::{
         effects::{Agent, Ending, Engine},
         release::{Replacement, Way, names_of, services_of},
@@ -60,7 +60,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         containers: &[LocalContainer],
         successors: &[LocalContainer],
         save: Save,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let mut saved = containers.to_vec();
         saved.retain(|container| save == Save::Yes && self.is_predecessor(container));
         for container in &saved {
@@ -85,7 +85,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.require_running(successors).await
     }
 
-    async fn stop(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+    async fn stop(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut running = containers.to_vec();
         running.retain(|container| container.is_running);
         // A service is listed before those that join it.
@@ -109,7 +109,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure> {
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
         self.begin(&container.service, &format!("save {name}"));
         let snapshot = self.engine.save(container).await.map_err(|mut failure| {
@@ -123,7 +123,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(snapshot)
     }
 
-    pub(super) async fn remove(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+    pub(super) async fn remove(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         for container in containers {
             self.engine.remove(&container.id).await?;
         }
@@ -131,13 +131,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Retires containers for good.
-    pub(super) async fn discard(&self, containers: &[LocalContainer]) -> Result<(), Failure> {
+    pub(super) async fn discard(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         Box::pin(self.retire(containers, &[], Save::No)).await?;
         self.remove(containers).await
     }
 
     /// Frees the port, the data or the name of a service that the project no longer has.
-    pub(super) async fn retire_orphan(&self, name: &str) -> Result<(), Failure> {
+    pub(super) async fn retire_orphan(&self, name: &str) -> Result<(), Error> {
         let containers = self.engine.containers(name).await?;
         if !containers
             .iter()
@@ -151,21 +151,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Undoes a replacement, and adds the outcome to its failure.
-    pub(super) async fn take_back(
-        &self,
-        replacement: &Replacement<'_>,
-        failure: Failure,
-    ) -> Failure {
+    pub(super) async fn take_back(&self, replacement: &Replacement<'_>, failure: Error) -> Error {
         self.begin_undoing();
         let undone = self.undo(replacement).await;
         self.with_outcome(failure, undone)
     }
 
     /// Returns a sentence on the release that the service has now.
-    async fn undo(
-        &self,
-        Replacement { services, way }: &Replacement<'_>,
-    ) -> Result<String, Failure> {
+    async fn undo(&self, Replacement { services, way }: &Replacement<'_>) -> Result<String, Error> {
         let name = services[0];
         let mut others = self.containers(services).await?;
         let old = self.predecessors(services, &others);
@@ -207,7 +200,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Gives the retired orphans their places back, and adds the outcome to the failure of a run.
-    pub(super) async fn restore_orphans(&self, mut failure: Failure) -> Failure {
+    pub(super) async fn restore_orphans(&self, mut failure: Error) -> Error {
         self.begin_undoing();
         let unfinished: Vec<_> = self.record().unfinished.keys().cloned().collect();
         for orphan in unfinished
@@ -222,7 +215,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Returns `None` if the orphan is gone, or has a successor that has passed.
-    async fn restore_orphan(&self, name: &str) -> Result<Option<String>, Failure> {
+    async fn restore_orphan(&self, name: &str) -> Result<Option<String>, Error> {
         let old = self.predecessors(&[name], &self.engine.containers(name).await?);
         let services: Vec<_> = self.release.services().collect();
         let mut successors = self.containers(&services).await?;
@@ -266,7 +259,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Lets predecessors serve again, whether they are drained, stopped or removed.
-    async fn restore(&self, old: &[Predecessor]) -> Result<(), Failure> {
+    async fn restore(&self, old: &[Predecessor]) -> Result<(), Error> {
         let (drained, stopped): (Vec<_>, Vec<_>) = old.iter().cloned().partition(Predecessor::runs);
         for predecessor in &drained {
             self.end_own_drain(&predecessor.container).await?;
@@ -280,7 +273,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .await
         {
             Ok(_) => {}
-            Err(failure) if failure.kind == FailureKind::Unhealthy => {
+            Err(failure) if failure.exit == Exit::Unhealthy => {
                 self.warn(&format!("{failure}; it starts anew from its image"));
                 started = self.bring_back_without_files(stopped, &started).await?;
                 self.await_health(&started, Patience::Restarts, self.deadline())
@@ -296,7 +289,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Starts predecessors, and returns their containers.
-    async fn bring_back(&self, stopped: &[Predecessor]) -> Result<Vec<LocalContainer>, Failure> {
+    async fn bring_back(&self, stopped: &[Predecessor]) -> Result<Vec<LocalContainer>, Error> {
         let (mut returned, mut started) = (BTreeMap::new(), Vec::new());
         for Predecessor {
             container,
@@ -329,7 +322,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         &self,
         mut stopped: Vec<Predecessor>,
         failed: &[LocalContainer],
-    ) -> Result<Vec<LocalContainer>, Failure> {
+    ) -> Result<Vec<LocalContainer>, Error> {
         for predecessor in &mut stopped {
             let snapshot = match predecessor.snapshot.take() {
                 Some(snapshot) => snapshot,
@@ -341,7 +334,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.bring_back(&stopped).await
     }
 
-    fn with_outcome(&self, mut failure: Failure, undone: Result<String, Failure>) -> Failure {
+    fn with_outcome(&self, mut failure: Error, undone: Result<String, Error>) -> Error {
         self.end(if undone.is_ok() {
             Ending::Done
         } else {

@@ -13,11 +13,11 @@ use std::{
 use catalog::Timestamp;
 use docker::ContainerState;
 use documents::{Commanded, Instance, Turn, TurnOutcome, WaitOutcome, Waited};
+use problem::Error;
 use serde_json::json;
 use tokio::{sync::Notify, task::yield_now, time::Instant};
 
 use crate::{
-    Failure,
     deploy::{
         effects::{Agent, Calls, Check, Ending, Engine, Existing, Progress},
         record::Record,
@@ -37,7 +37,7 @@ const HOLD_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    Failure,
+    Error,
     Interruption,
     Kill,
 }
@@ -130,12 +130,12 @@ impl World {
         )
     }
 
-    fn get(&mut self, id: &str) -> Result<&mut LocalContainer, Failure> {
+    fn get(&mut self, id: &str) -> Result<&mut LocalContainer, Error> {
         let found = self
             .containers
             .iter_mut()
             .find(|container| container.id == id);
-        found.ok_or_else(|| Failure::no("no such container"))
+        found.ok_or_else(|| Error::msg("no such container"))
     }
 
     fn lowest_free_address(&self) -> IpAddr {
@@ -148,13 +148,13 @@ impl World {
         all.find(is_free).unwrap()
     }
 
-    fn create(&mut self, settings: LocalContainer) -> Result<String, Failure> {
+    fn create(&mut self, settings: LocalContainer) -> Result<String, Error> {
         if self
             .containers
             .iter()
             .any(|other| other.name == settings.name)
         {
-            return Err(Failure::no("the name is in use"));
+            return Err(Error::msg("the name is in use"));
         }
         self.created += 1;
         let id = self.created.to_string();
@@ -168,14 +168,14 @@ impl World {
         Ok(id)
     }
 
-    fn start(&mut self, id: &str) -> Result<(), Failure> {
+    fn start(&mut self, id: &str) -> Result<(), Error> {
         let own = self.get(id)?.clone();
         if own.is_up() {
             return Ok(());
         }
         let has_port = |other: &LocalContainer| other.is_up() && other.host_ports == own.host_ports;
         if !own.host_ports.is_empty() && self.containers.iter().any(has_port) {
-            return Err(Failure::no("the port is in use"));
+            return Err(Error::msg("the port is in use"));
         }
         let runs = image(&own) != CRASHES && self.with_pid_file.insert(own.id);
         let address = self.lowest_free_address();
@@ -192,7 +192,7 @@ impl World {
         Ok(())
     }
 
-    fn stop(&mut self, id: &str) -> Result<(), Failure> {
+    fn stop(&mut self, id: &str) -> Result<(), Error> {
         if image(self.get(id)?) != IGNORES_STOP {
             self.with_pid_file.remove(id);
         }
@@ -225,7 +225,7 @@ impl<'a> Fake<'a> {
             .is_some_and(|service| service.image != container.image)
     }
 
-    async fn call(&self, name: &'static str) -> Result<RefMut<'_, World>, Failure> {
+    async fn call(&self, name: &'static str) -> Result<RefMut<'_, World>, Error> {
         // Tasks that run together take turns.
         yield_now().await;
         for service in self.project.services.keys() {
@@ -237,7 +237,7 @@ impl<'a> Fake<'a> {
         let number = self.calls.borrow().len();
         self.calls.borrow_mut().push(name);
         match self.fault {
-            Some((Fault::Failure, at)) if number == at => return Err(Failure::no(name)),
+            Some((Fault::Error, at)) if number == at => return Err(Error::msg(name)),
             Some((Fault::Interruption, at)) if number == at => self.is_interrupted.set(true),
             Some((Fault::Kill, at)) if number >= at => {
                 self.killed.notify_one();
@@ -277,11 +277,11 @@ impl<'a> Fake<'a> {
 impl Engine for Fake<'_> {
     type Placeholder = IpAddr;
 
-    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Failure> {
+    async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error> {
         Ok(self.call("containers").await?.of(service))
     }
 
-    async fn inspect(&self, id: &str) -> Result<LocalContainer, Failure> {
+    async fn inspect(&self, id: &str) -> Result<LocalContainer, Error> {
         self.call("inspect").await?.get(id).cloned()
     }
 
@@ -300,7 +300,7 @@ impl Engine for Fake<'_> {
         Vec::new()
     }
 
-    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Failure> {
+    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error> {
         for name in services {
             let goes = |container: &LocalContainer| {
                 existing == Existing::ReplaceAll
@@ -331,7 +331,7 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
-    async fn start(&self, id: &str) -> Result<(), Failure> {
+    async fn start(&self, id: &str) -> Result<(), Error> {
         self.call("start").await?.start(id)
     }
 
@@ -339,7 +339,7 @@ impl Engine for Fake<'_> {
         &self,
         container: &LocalContainer,
         _: Option<&ComposeService>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let mut world = self.call("stop").await?;
         if !world.drained.contains(&container.id) {
             self.outages.borrow_mut().insert(container.service.clone());
@@ -347,7 +347,7 @@ impl Engine for Fake<'_> {
         world.stop(&container.id)
     }
 
-    async fn remove(&self, id: &str) -> Result<(), Failure> {
+    async fn remove(&self, id: &str) -> Result<(), Error> {
         self.call("remove")
             .await?
             .containers
@@ -355,7 +355,7 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
-    async fn rename(&self, id: &str, name: &str) -> Result<(), Failure> {
+    async fn rename(&self, id: &str, name: &str) -> Result<(), Error> {
         let mut world = self.call("rename").await?;
         assert!(
             world.containers.iter().all(|other| other.name != name),
@@ -373,9 +373,9 @@ impl Engine for Fake<'_> {
         container.image_id != "lost"
     }
 
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Failure> {
+    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         if !self.has_image_of(container).await {
-            return Err(Failure::no("the image is lost"));
+            return Err(Error::msg("the image is lost"));
         }
         let mut world = self.call("save").await?;
         let snapshot = Snapshot {
@@ -394,7 +394,7 @@ impl Engine for Fake<'_> {
         &self,
         snapshot: &Snapshot,
         _: &mut BTreeMap<String, String>,
-    ) -> Result<String, Failure> {
+    ) -> Result<String, Error> {
         let mut world = self.call("create").await?;
         assert!(
             world
@@ -410,7 +410,7 @@ impl Engine for Fake<'_> {
         Ok(id)
     }
 
-    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Error> {
         self.call("discard")
             .await?
             .snapshots
@@ -418,7 +418,7 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
-    async fn occupy(&self, _: &str) -> Result<(IpAddr, Vec<IpAddr>), Failure> {
+    async fn occupy(&self, _: &str) -> Result<(IpAddr, Vec<IpAddr>), Error> {
         let mut world = self.call("occupy").await?;
         let address = world.lowest_free_address();
         world.placeholders.insert(address);
@@ -429,24 +429,24 @@ impl Engine for Fake<'_> {
         self.world.borrow_mut().placeholders.remove(&address);
     }
 
-    fn change_files(&self, _: &[&str], _: fleet::files::directory::Event) -> Result<(), Failure> {
+    fn change_files(&self, _: &[&str], _: fleet::files::directory::Event) -> Result<(), Error> {
         Ok(())
     }
 
-    async fn store(&self, record: &Record) -> Result<(), Failure> {
+    async fn store(&self, record: &Record) -> Result<(), Error> {
         self.call("store").await?.record = record.clone();
         Ok(())
     }
 }
 
 impl Agent for Fake<'_> {
-    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Failure> {
+    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
         let mut instances = self.call("instances").await?.instances();
         instances.retain(|instance| instance.name == service);
         Ok(instances)
     }
 
-    async fn check(&self, id: &str) -> Result<Check, Failure> {
+    async fn check(&self, id: &str) -> Result<Check, Error> {
         let listeners = self.listeners(self.call("check").await?.get(id)?);
         Ok(if listeners.unwrap_or_default().is_empty() {
             Check::Fails("refused".into())
@@ -456,7 +456,7 @@ impl Agent for Fake<'_> {
     }
 
     /// No fault here: a release that errs passes without these figures.
-    async fn calls(&self, _: &str) -> Result<Vec<Calls>, Failure> {
+    async fn calls(&self, _: &str) -> Result<Vec<Calls>, Error> {
         let world = self.world.borrow();
         let erring = world
             .containers
@@ -473,7 +473,7 @@ impl Agent for Fake<'_> {
             .collect())
     }
 
-    async fn called_ports(&self, _: &str) -> Result<BTreeSet<u16>, Failure> {
+    async fn called_ports(&self, _: &str) -> Result<BTreeSet<u16>, Error> {
         self.call("called_ports").await.map(|_| BTreeSet::new())
     }
 
@@ -483,7 +483,7 @@ impl Agent for Fake<'_> {
         _: Duration,
         _: Duration,
         _: Duration,
-    ) -> Result<Commanded, Failure> {
+    ) -> Result<Commanded, Error> {
         self.call("drain").await?.drained.insert(id.to_owned());
         Ok(serde_json::from_value(
             json!({ "id": id, "name": "", "hostname": "here", "status": "Draining" }),
@@ -491,12 +491,12 @@ impl Agent for Fake<'_> {
         .unwrap())
     }
 
-    async fn undrain(&self, id: &str) -> Result<(), Failure> {
+    async fn undrain(&self, id: &str) -> Result<(), Error> {
         self.call("undrain").await?.drained.remove(id);
         Ok(())
     }
 
-    async fn wait(&self, id: &str, _: Duration) -> Result<Waited, Failure> {
+    async fn wait(&self, id: &str, _: Duration) -> Result<Waited, Error> {
         let passes = matches!(self.check(id).await?, Check::Passes);
         Ok(Waited {
             outcome: if passes {
@@ -511,7 +511,7 @@ impl Agent for Fake<'_> {
         })
     }
 
-    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Failure> {
+    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
         let exempt = except.iter().map(ToString::to_string).collect();
         self.call("hold")
             .await?
@@ -520,19 +520,19 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn end_hold(&self, service: &str) -> Result<(), Failure> {
+    async fn end_hold(&self, service: &str) -> Result<(), Error> {
         self.call("end_hold").await?.holds.remove(service);
         Ok(())
     }
 
-    async fn take_turn(&self, _: &str) -> Result<Turn, Failure> {
+    async fn take_turn(&self, _: &str) -> Result<Turn, Error> {
         self.call("take_turn").await.map(|_| Turn {
             outcome: TurnOutcome::Granted,
             reason: None,
         })
     }
 
-    async fn end_turn(&self, _: &str) -> Result<(), Failure> {
+    async fn end_turn(&self, _: &str) -> Result<(), Error> {
         self.call("end_turn").await.map(drop)
     }
 }

@@ -1,8 +1,11 @@
+use problem::Error;
+
 use super::*;
 use crate::{
-    messages::{Container, Extent, Fault, Revision, ServiceImage},
+    messages::{Container, Extent, Revision, ServiceImage},
     plan::{
-        moves::{self, Location, Move, Storage},
+        moves,
+        moves::{Location, Move, Storage},
         rollback::FailedRun,
     },
 };
@@ -31,7 +34,7 @@ fn separate_disks(used_bytes: u64) -> Disks {
 }
 
 impl Storage for Disks {
-    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Fault> {
+    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Error> {
         Ok(if location.host == 0 {
             extent(3_000_000)
         } else {

@@ -1,0 +1,109 @@
+//! The error of a command: one line for users, and an exit code for scripts.
+
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Code, Problem, printable};
+
+/// Exit codes of the operator's commands. They are part of the interface; `docs/reference/commands.md` and
+/// `--help` show them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u8", into = "u8")]
+#[repr(u8)]
+pub enum Exit {
+    /// Success; the answer is yes.
+    Ok = 0,
+    /// The answer is no: the subject does not exist or is not routed, or this host has a problem.
+    No = 1,
+    /// The command line, or a variable that belongs to it, is invalid.
+    Usage = 2,
+    /// No agent responds at the address.
+    Unreachable = 3,
+    /// The agent rejects the request: the token is missing or wrong, or the host name is not one of its own.
+    Refused = 4,
+    /// The command was accepted, but not every host has confirmed that it is applied.
+    Unconfirmed = 5,
+    /// An instance that was waited for is not healthy, has not gone, or still has connections.
+    Unhealthy = 6,
+    /// The instances are as expected, but not every host has confirmed that it routes accordingly.
+    Unrouted = 7,
+}
+
+impl From<Exit> for u8 {
+    fn from(exit: Exit) -> Self {
+        exit as Self
+    }
+}
+
+/// Reads the code of an error from another host. An unknown code is a plain failure.
+impl From<u8> for Exit {
+    fn from(code: u8) -> Self {
+        match code {
+            2 => Self::Usage,
+            3 => Self::Unreachable,
+            4 => Self::Refused,
+            5 => Self::Unconfirmed,
+            6 => Self::Unhealthy,
+            7 => Self::Unrouted,
+            _ => Self::No,
+        }
+    }
+}
+
+/// The reason why a command failed. The SSH sessions of `sidecar up` send it as JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Error {
+    /// [`Exit::Ok`] only if the reader of the output has closed it.
+    pub exit: Exit,
+    /// May contain control characters from the network, which `Display` escapes.
+    pub problem: Box<Problem>,
+}
+
+impl Error {
+    pub fn new(exit: Exit, problem: Problem) -> Self {
+        let problem = Box::new(problem);
+        Self { exit, problem }
+    }
+
+    /// Creates an error whose text is not divided into cause and remedy.
+    pub fn msg(text: impl Into<String>) -> Self {
+        // Only `doctor` shows the part of such an error, and gets it from the agent's API.
+        Problem::failed("agent", text).into()
+    }
+
+    /// Creates an error about the command line.
+    pub fn usage(text: impl Into<String>) -> Self {
+        Self::msg(text).with_exit(Exit::Usage)
+    }
+
+    #[must_use]
+    pub fn with_exit(self, exit: Exit) -> Self {
+        Self { exit, ..self }
+    }
+
+    /// Whether the agent does not know the requested path or its subject.
+    pub fn is_not_found(&self) -> bool {
+        self.problem.code == Some(Code::NotFound)
+    }
+}
+
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Self {
+        Self::new(Exit::No, problem)
+    }
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        Problem::failed("files", error.to_string()).into()
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&printable::message(&self.problem.to_string()))
+    }
+}
+
+impl std::error::Error for Error {}
