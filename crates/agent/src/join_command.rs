@@ -22,7 +22,7 @@ use cluster::{
 };
 use config::{AgentFlags, Config, Purpose, advertise::advertise_address, seeds_of};
 use host::{
-    files::state_file::StateDirectory, process::signals::Stop, task::blocking, text::some_of,
+    files::state_file::StateDirectory, process::signals::Stop, task::blocking, text::at_most,
 };
 use keys::{
     commands::JoinOrder,
@@ -210,7 +210,7 @@ impl JoinCommands {
             others.extend(seeds.map(|seed| seed.to_string()));
         }
         if !others.is_empty() {
-            let others = some_of(others, NAMED_MAX);
+            let others = at_most(others, NAMED_MAX);
             return Err(Problem::failed(PART, "this agent has no join line")
                 .because(format!(
                     "it is in a cluster with {others} in plain text, which a key would cut off"
@@ -339,7 +339,7 @@ impl JoinCommands {
         }
         let what = format!(
             "this host is in a cluster with {}",
-            some_of(peers, NAMED_MAX)
+            at_most(peers, NAMED_MAX)
         );
         let problem = Problem::failed(PART, what).because("the line names no live member of it");
         Err(problem.fix("to leave it, repeat the command with --force; to add the other host to it, run `sidecar invite` here"))

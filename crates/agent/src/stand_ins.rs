@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use catalog::{LocalHost, LocalProjects};
-use host::text::some_of;
+use host::text::at_most;
 use problem::{Problem, Reporter};
 use proxy::plane::Planes;
 use routes::ExclusionReason;
@@ -29,7 +29,7 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
             let lasting = faults.intersection(&before);
             let services = lasting.filter_map(|(fault, name)| (*fault == kind).then_some(name));
             let services = Vec::from_iter(services);
-            (!services.is_empty()).then(|| kind.problem(&some_of(&services, SERVICES_MAX)))
+            (!services.is_empty()).then(|| kind.problem(&at_most(&services, SERVICES_MAX)))
         }));
         before = faults;
         if !is_idle {

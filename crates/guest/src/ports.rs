@@ -14,8 +14,6 @@ use routes::{PortKey, Route, Routes};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of ports that a message names.
-const NAMED_MAX: usize = 8;
 /// Ports below this one need a privilege on most systems.
 const UNPRIVILEGED_MIN: u16 = 1024;
 
@@ -289,10 +287,10 @@ impl<'a> LocalPorts<'a> {
             (0, Some(_)) if numbers.is_empty() => (PortState::Missing, "it has no port".to_owned()),
             (0, Some(_)) => (
                 PortState::Missing,
-                format!("it has only port {}", some_of(numbers, NAMED_MAX)),
+                format!("it has only port {}", some_of(numbers)),
             ),
             _ if forward.local_port.is_some() && forward.port.is_none() && numbers.len() > 1 => {
-                (PortState::Ambiguous, some_of(numbers, NAMED_MAX))
+                (PortState::Ambiguous, some_of(numbers))
             }
             _ => {
                 for (port, kind) in meant() {
@@ -381,6 +379,6 @@ fn with_similar(detail: &str, name: &str, offers: &Offers<'_>) -> String {
     let meant = similar(name, &Vec::from_iter(offers.keys().copied()));
     match meant.is_empty() {
         true => detail.to_owned(),
-        false => format!("{detail}; did you mean {}?", some_of(meant, NAMED_MAX)),
+        false => format!("{detail}; did you mean {}?", some_of(meant)),
     }
 }

@@ -27,8 +27,6 @@ use crate::{
 
 /// Minimum number of digits by which an operator names a fingerprint.
 const PREFIX_DIGITS_MIN: usize = 8;
-/// Maximum number of hosts that a message names.
-const NAMED_MAX: usize = 8;
 /// Time that `invite` waits for the other members. The line works without them.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(1);
 
@@ -349,7 +347,7 @@ fn require_none<'a>(
     let names = Vec::from_iter(members.map(|member| &member.name));
     match names.is_empty() {
         true => Ok(()),
-        false => Err(error(some_of(names, NAMED_MAX))),
+        false => Err(error(some_of(names))),
     }
 }
 

@@ -4,7 +4,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use cluster::{join::seeds::LineSource, member_meta};
-use host::text::some_of;
+use host::text::at_most;
 use memberlist::{Handle, Member};
 use problem::{Problem, Reporter};
 use tokio::time::{Instant, sleep, timeout};
@@ -132,7 +132,7 @@ fn shared_pair(own: &str, members: &[Member]) -> Option<Problem> {
     (!twins.is_empty()).then(|| {
         Problem::warning(
             "keys",
-            format!("{} has the key pair of this host", some_of(twins, 4)),
+            format!("{} has the key pair of this host", at_most(twins, 4)),
         )
         .because("their state directories are copies of one, so they can only be expelled together")
         .fix(format!(

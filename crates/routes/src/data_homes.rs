@@ -1,7 +1,7 @@
 //! The homes of data in routes, and the problems of services whose data is on several hosts.
 
 use catalog::{Homes, LocalHost};
-use host::text::some_of;
+use host::text::at_most;
 use problem::{Problem, shell_word};
 
 use super::{Exclusion, NamedServices, instance_token};
@@ -47,7 +47,7 @@ pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec
             let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
                 .because(format!(
                     "a copy was started with --force, and callers are balanced over the volumes of {}",
-                    some_of(hosts, HOSTS_MAX)
+                    at_most(hosts, HOSTS_MAX)
                 ))
                 .fix(format!(
                     "if the volumes may differ, give it the label SidecarData=false; otherwise run `{}` for the host \
@@ -87,7 +87,7 @@ fn copy_without_home(service: &str, copy: &str, home: &str) -> Problem {
 fn conflicts(homes: &Homes) -> Vec<Problem> {
     let conflicts = homes.iter().filter_map(|(service, home)| {
         let (host, rivals) = (home.host()?, home.rivals());
-        let rivals = (!rivals.is_empty()).then(|| some_of(rivals, HOSTS_MAX))?;
+        let rivals = (!rivals.is_empty()).then(|| at_most(rivals, HOSTS_MAX))?;
         let problem = Problem::failed(
             DATA_PART,
             format!("{service} got different homes while the hosts were apart"),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use catalog::{Coverage, LocalHost, Snapshot, Uncovered};
-use host::text::some_of;
+use host::text::at_most;
 use problem::{Problem, Severity, shell_word};
 
 use super::{DATA_PART, NamedServices, missing_services};
@@ -53,7 +53,7 @@ pub(super) fn problems(
 }
 
 fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
-    let hosts = some_of(tcp_hosts, HOSTS_MAX);
+    let hosts = at_most(tcp_hosts, HOSTS_MAX);
     let (_, service) = name.rsplit_once('/').unwrap_or_default();
     let service = shell_word(service);
     Problem::warning(MODE_PART, format!("{name} is routed in mode tcp"))
@@ -73,7 +73,7 @@ fn fallback(name: &str) -> Problem {
 
 /// A service of a project that this host has never spread. It is only a warning, since the project may be an unrelated one.
 fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
-    let hosts = (!data_hosts.is_empty()).then(|| some_of(data_hosts, HOSTS_MAX))?;
+    let hosts = (!data_hosts.is_empty()).then(|| at_most(data_hosts, HOSTS_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
         .because(format!(
             "Compose has started it without the file of `sidecar compose`, so its callers do not see the data on {hosts}"
@@ -100,7 +100,7 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
             format!("a second {name} runs on this host"),
             format!(
                 "{started}, so its callers do not see the data on {}",
-                some_of(data_hosts, HOSTS_MAX)
+                at_most(data_hosts, HOSTS_MAX)
             ),
             "export the data that its callers have written here, which the other copy lacks; its volume stays when you \
              then ",

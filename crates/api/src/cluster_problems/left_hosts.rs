@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use catalog::{Service, Snapshot};
-use host::text::some_of;
+use host::text::at_most;
 use problem::Problem;
 
 /// Time before a leave in which the end of an instance counts as a part of it.
@@ -44,7 +44,7 @@ pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
             .about(&host.name)
             .because(format!(
                 "it had the last instances of {}",
-                some_of(lost, SERVICES_MAX)
+                at_most(lost, SERVICES_MAX)
             ))
             .fix("run `sidecar doctor` there, or start these services on another host")
             .run("sidecar members")

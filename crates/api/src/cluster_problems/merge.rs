@@ -1,7 +1,7 @@
 //! The document of `/api/v2/problems`, from the answers of all hosts. Pure.
 
 use catalog::Timestamp;
-use host::text::some_of;
+use host::text::at_most;
 use problem::{Problem, Severity};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub(super) fn document(
 ) -> ClusterProblems {
     let hosts_with = |is_wanted: fn(&Answer) -> bool| {
         let hosts = answers.iter().filter(|(_, answer)| is_wanted(answer));
-        Some(some_of(hosts.map(|(host, _)| host), NAMED_MAX)).filter(|hosts| !hosts.is_empty())
+        Some(at_most(hosts.map(|(host, _)| host), NAMED_MAX)).filter(|hosts| !hosts.is_empty())
     };
     let (mut reports, mut running) = (Vec::new(), Vec::new());
     for (host, answer) in answers {

@@ -4,7 +4,7 @@
 
 use catalog::Timestamp;
 use discovery::docker::images::ServiceImage;
-use host::text::{abridged, some_of};
+use host::text::{abridged, at_most};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +130,7 @@ fn find(
             description.get_or_insert_with(|| abridged(texts, NAMED_MAX).join("; "));
         }
     }
-    Some((some_of(names, NAMED_MAX), description?))
+    Some((at_most(names, NAMED_MAX), description?))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Steps for a service with the labels `Sticky`, `SidecarBackup` or `OnUnhealthy`.
 
 use catalog::Sticky;
-use host::text::some_of;
+use host::text::at_most;
 use problem::{Finding, Problem};
 
 use super::{LISTED_MAX, World};
@@ -46,7 +46,7 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
             .filter(|instance| instance.sticky != balancing.sticky)
             .peekable();
         if differing.peek().is_some() {
-            let ids = some_of(differing.map(|instance| &instance.id), LISTED_MAX);
+            let ids = at_most(differing.map(|instance| &instance.id), LISTED_MAX);
             let mixed =
                 Problem::warning("sticky", format!("Sticky={sticky} also applies to {ids}"))
                     .because("the oldest instance with the label decides")
@@ -150,7 +150,7 @@ fn older_hosts(world: &World) -> Option<Finding> {
             "hosts",
             format!(
                 "Sticky, SidecarBackup and OnUnhealthy have no effect on {}",
-                some_of(names, LISTED_MAX)
+                at_most(names, LISTED_MAX)
             ),
         )
         .because("agents before 0.4.0 send their clients to any healthy instance")
@@ -166,7 +166,7 @@ fn has(endpoints: &[Endpoint], instance: &Instance) -> bool {
 }
 
 fn names(endpoints: &[Endpoint]) -> String {
-    some_of(
+    at_most(
         endpoints
             .iter()
             .map(|endpoint| format!("{} at {}", endpoint.id, endpoint.hostname)),

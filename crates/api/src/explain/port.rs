@@ -10,9 +10,6 @@ use super::{
 };
 use crate::schema::{Endpoint, Exclusion, Instance, Part, Port, Route, RouteObstacle, Transport};
 
-/// Maximum number of endpoints to name.
-const ENDPOINTS_MAX: usize = 8;
-
 pub(super) fn explain(port: u16, world: &World) -> Part {
     let mut routes = world.routes.routes.iter().chain(&world.routes.udp_routes);
     let route = routes.find(|route| route.service_port == port);
@@ -118,7 +115,7 @@ fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
         let Endpoint { id, hostname, .. } = endpoint;
         format!("{} ({id} at {hostname})", way(endpoint))
     };
-    let list = some_of(endpoints.iter().map(name), ENDPOINTS_MAX);
+    let list = some_of(endpoints.iter().map(name));
     let what = format!("{port} leads to {service} in mode {mode}: {list}");
     let mut steps = vec![Finding::ok("route", what)];
     let all = || endpoints.iter().chain(reserve);

@@ -1,6 +1,6 @@
 //! Steps for an instance of a Compose project: its named ports, and the way from this host's stand-in to it.
 
-use host::text::{counted, some_of, to_millis};
+use host::text::{at_most, counted, to_millis};
 use problem::{Finding, Mark, Problem};
 use routes::{DATA_PART, REDEPLOY, restore_advice};
 
@@ -23,7 +23,7 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
             format!(
                 "project {} calls it at {}",
                 project.name,
-                some_of(addresses, LISTED_MAX)
+                at_most(addresses, LISTED_MAX)
             )
         }
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use catalog::Scope;
 use discovery::docker::ContainerDiagnosis;
-use host::text::{some_of, suggest::similar};
+use host::text::{at_most, suggest::similar};
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, World, as_step, part, project};
@@ -127,7 +127,7 @@ fn candidates(subject: &str, world: &World) -> Option<Problem> {
         fault = "it is a project, with these services";
     }
     let command = format!("sidecar explain {}", shell_word(names.first()?));
-    let problem = Problem::failed("name", fault).because(some_of(&names, LISTED_MAX));
+    let problem = Problem::failed("name", fault).because(at_most(&names, LISTED_MAX));
     Some(problem.fix("name one, such as").run(command))
 }
 

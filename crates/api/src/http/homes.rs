@@ -17,9 +17,6 @@ use super::{
 };
 use crate::schema::{Home, HomeChange, Homes, encode};
 
-/// Maximum number of hosts that a refusal names.
-const NAMED_MAX: usize = 8;
-
 fn keeper(api: &Api) -> Option<&HomeKeeper> {
     api.commands().ok()?.homes.as_ref()
 }
@@ -130,7 +127,7 @@ pub(super) async fn choose(
         home.host == host || home.former_hosts.iter().any(|former| former == host)
     });
     if !snapshot.members.contains_key(host) && !was_home {
-        let members = some_of(snapshot.members.keys(), NAMED_MAX);
+        let members = some_of(snapshot.members.keys());
         return Err(invalid("host", host, &format!("a member: {members}")));
     }
     // `sidecar compose` has looked at the data itself.

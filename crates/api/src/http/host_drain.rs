@@ -11,7 +11,7 @@ use cluster::{
     drains::drains_file::Kept,
     writer::{DrainOrder, HostDrainRequest, RoutingRequest},
 };
-use host::text::some_of;
+use host::text::at_most;
 use routes::View;
 use tokio::{
     sync::oneshot,
@@ -167,7 +167,7 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
     if services.is_empty() {
         return Ok(());
     }
-    let names = some_of(&services, SERVICES_NAMED_MAX);
+    let names = at_most(&services, SERVICES_NAMED_MAX);
     let host = &view.catalog.hostname;
     // A second instance of a database would start without the data.
     let has_data = instances

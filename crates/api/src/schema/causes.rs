@@ -1,6 +1,6 @@
 //! The one list of reasons why a service is down or degraded, for commands, page and metrics. Pure.
 
-use host::text::some_of;
+use host::text::at_most;
 
 use super::{Cause, CauseCode, ServiceSummary};
 
@@ -32,12 +32,12 @@ impl ServiceSummary {
             ([host], _) => add(CauseCode::DeadHost, format!("host {host} is dead")),
             _ => add(
                 CauseCode::DeadHost,
-                format!("hosts {} are dead", some_of(dead, HOSTS_MAX)),
+                format!("hosts {} are dead", at_most(dead, HOSTS_MAX)),
             ),
         }
         let copies: Vec<_> = self.second_copies.difference(&self.dead_hosts).collect();
         if !copies.is_empty() {
-            let hosts = some_of(copies, HOSTS_MAX);
+            let hosts = at_most(copies, HOSTS_MAX);
             add(
                 CauseCode::SecondCopy,
                 format!("a second copy on {hosts} gets no callers"),

@@ -49,7 +49,7 @@ pub(crate) fn printable_json(document: &str) -> String {
 
 /// Lists the first few names, made printable, and the number of the others.
 pub(crate) fn some_of(names: &[String]) -> String {
-    host::text::some_of(names.iter().map(|name| printable(name)), NAMED_MAX)
+    host::text::at_most(names.iter().map(|name| printable(name)), NAMED_MAX)
 }
 
 /// Formats a number with two or more significant digits.

@@ -5,19 +5,16 @@ use host::text::some_of;
 use problem::Problem;
 use routes::DATA_PART;
 
-/// Maximum number of hosts or services that a problem names.
-const NAMED_MAX: usize = 8;
-
 /// Returns the warning about agents that cannot follow a home.
 pub fn older_agents_problem(hosts: &[String]) -> Problem {
-    let what = format!("agents before 0.5.0 run on {}", some_of(hosts, NAMED_MAX));
+    let what = format!("agents before 0.5.0 run on {}", some_of(hosts));
     Problem::warning(DATA_PART, what)
         .because("they know no homes of data and no locks of jobs, so their callers may reach an outdated copy")
         .fix("upgrade them; until then, never let two copies of a database run")
 }
 
 pub(super) fn unconfirmed_problem(services: &[&str]) -> Problem {
-    let services = some_of(services, NAMED_MAX);
+    let services = some_of(services);
     Problem::warning(DATA_PART, format!("no other host confirms that this one is still the home of {services}"))
         .because("none answers, and callers on this host reach its own copy")
         .fix("if the data was restored elsewhere, stop this copy; otherwise restore the connection, or forget hosts that are gone")
@@ -25,7 +22,7 @@ pub(super) fn unconfirmed_problem(services: &[&str]) -> Problem {
 }
 
 pub(super) fn full_table_problem(homeless: &[(String, String)]) -> Problem {
-    let services = some_of(homeless.iter().map(|(service, _)| service), NAMED_MAX);
+    let services = some_of(homeless.iter().map(|(service, _)| service));
     Problem::failed(DATA_PART, format!("no home is recorded for {services}"))
         .because(HomeError::Full)
         .fix("forget the homes of removed services with `sidecar home SERVICE --forget`")

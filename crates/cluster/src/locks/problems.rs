@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use catalog::Snapshot;
-use host::text::some_of;
+use host::text::at_most;
 use problem::{Problem, shell_word};
 
 use super::{grantor::FILE, grantor_choice::Members};
@@ -114,7 +114,7 @@ pub(super) fn may_overlap(
         problem
             .because(format!(
                 "the agents of these hosts of its project neither take nor grant locks: {}",
-                some_of(&hosts, HOSTS_MAX)
+                at_most(&hosts, HOSTS_MAX)
             ))
             .fix("deploy one host after the other, or upgrade those agents and deploy there again")
     };

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use host::text::some_of;
+use host::text::at_most;
 use net::bind_address;
 use problem::{Problem, Reporter, shell_word};
 use tokio::sync::watch;
@@ -70,7 +70,7 @@ pub(crate) fn broken_paths_from(
     address: SocketAddr,
     reason: &str,
 ) -> Problem {
-    let (peers, port) = (some_of(peers.iter().copied(), PEERS_MAX), address.port());
+    let (peers, port) = (at_most(peers.iter().copied(), PEERS_MAX), address.port());
     Problem::warning("network", format!("only some hosts can connect to {address}"))
         .because(format!("{peers} cannot connect to {own}: {reason}"))
         .fix(format!(
@@ -96,7 +96,7 @@ fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
 fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     let closed = closed.iter().filter(|path| path.direction == direction);
     let port = closed.clone().next()?.address.port();
-    let peers = some_of(closed.map(|path| &path.peer), PEERS_MAX);
+    let peers = at_most(closed.map(|path| &path.peer), PEERS_MAX);
     let (summary, host) = match direction {
         "to_peer" => (
             "UDP from this host does not reach some peers",

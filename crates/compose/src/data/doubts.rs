@@ -13,9 +13,6 @@ use crate::{
     },
 };
 
-/// Maximum number of hosts that a warning names.
-const NAMED_MAX: usize = 8;
-
 impl Plan<'_> {
     /// Returns at most one warning for each service.
     pub fn doubts(&self) -> Vec<Problem> {
@@ -98,7 +95,7 @@ impl Plan<'_> {
             (Some((container, usage)), _) => format!("{container} has {}, but belongs to a project with another name", usage.place),
             (_, []) if mount.is_bind() => "no host shows earlier data, but `docker compose down` leaves no trace of a directory".to_owned(),
             (_, []) => return None,
-            (_, hosts) => format!("{} cannot be asked for earlier data: the host or its engine is away, or its agent is older than 0.6.0", some_of(hosts, NAMED_MAX)),
+            (_, hosts) => format!("{} cannot be asked for earlier data: the host or its engine is away, or its agent is older than 0.6.0", some_of(hosts)),
         };
         let problem = Problem::warning(
             DATA_PART,
@@ -115,7 +112,7 @@ impl Plan<'_> {
         let from = self
             .remote_data(name)
             .filter(|from| !from.service.is_running && self.has_files(name))?;
-        let host = some_of(&from.hosts, NAMED_MAX);
+        let host = some_of(&from.hosts);
         let cause = match (from.service.last_run, self.empty_mount(name)) {
             (None, _) => format!("no container on {host} shows when it last ran"),
             (Some(_), mount) => format!("{} is empty", mount?.title()),

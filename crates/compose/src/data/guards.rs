@@ -17,8 +17,6 @@ use crate::{
 };
 
 const PART: &str = "compose";
-/// Maximum number of hosts or services that an objection names.
-const NAMED_MAX: usize = 8;
 const NO_SUBJECTS: [&str; 0] = [];
 
 /// `containers` lack those that go before any service starts.
@@ -86,8 +84,8 @@ fn stranger(plan: &Plan<'_>) -> Option<Objection> {
         }
     }
     (!foreign.is_empty()).then(|| {
-        let problem = Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(&hosts, NAMED_MAX)))
-            .because(format!("it has services that this one lacks: {}", some_of(foreign, NAMED_MAX)))
+        let problem = Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(&hosts)))
+            .because(format!("it has services that this one lacks: {}", some_of(foreign)))
             .fix("use the same file on all hosts, or give this project another name with COMPOSE_PROJECT_NAME in .env");
         Objection::new(Code::Stranger, [&project.name].into_iter().chain(hosts), problem)
     })
@@ -113,7 +111,7 @@ fn unseen_project(plan: &Plan<'_>) -> Option<Objection> {
             problem.because("no host runs it, or the invitation does not allow it")
         }
         seen => problem
-            .because(format!("it sees only {}", some_of(seen, NAMED_MAX)))
+            .because(format!("it sees only {}", some_of(seen)))
             .fix(
                 "set COMPOSE_PROJECT_NAME in .env to the name that the project has in the cluster",
             ),
@@ -144,7 +142,7 @@ fn separations(plan: &Plan<'_>) -> Vec<Objection> {
     }
     let objection = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
         let lists = sides.clone().map(|names| Vec::from_iter(names).join(" "));
-        let [local, remote] = sides.map(|names| some_of(names, NAMED_MAX));
+        let [local, remote] = sides.map(some_of);
         // The other things are keys of the file, in backquotes.
         let other_way = if thing.starts_with('`') {
             ""

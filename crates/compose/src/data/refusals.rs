@@ -22,8 +22,6 @@ use crate::{
 };
 
 const PART: &str = "compose";
-/// Maximum number of hosts that an objection names.
-const NAMED_MAX: usize = 8;
 
 pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Objection {
     let mut objection = match hazard {
@@ -99,12 +97,12 @@ fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> O
         let verb = if from.hosts.len() == 1 { "is" } else { "are" };
         format!(
             "the data of {qualified} was last on {}, which {verb} dead",
-            some_of(&from.hosts, NAMED_MAX)
+            some_of(&from.hosts)
         )
     } else {
         format!(
             "{qualified} already runs on {}{}",
-            some_of(&living, NAMED_MAX),
+            some_of(&living),
             earlier_name(name, &from.service.service)
         )
     };
@@ -134,7 +132,7 @@ fn missing_copy(
     place: &str,
     gap: Gap,
 ) -> Objection {
-    let host = some_of(&from.hosts, NAMED_MAX);
+    let host = some_of(&from.hosts);
     let (code, remedy) = match gap {
         Gap::Empty => (
             Code::EmptyCopy,

@@ -8,8 +8,6 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use host::text::some_of;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of ports in a message.
-const NAMED_MAX: usize = 8;
 /// From here on, the kernel gives out ports to programs that ask for any.
 const FIRST_RANDOM: u16 = 32_768;
 
@@ -126,8 +124,8 @@ pub(crate) fn open(listeners: &[SocketAddr]) -> Ports {
 pub(crate) fn list(ports: &Ports) -> String {
     match ports.len() {
         0 => "no port".to_owned(),
-        1 => format!("port {}", some_of(ports, NAMED_MAX)),
-        _ => format!("ports {}", some_of(ports, NAMED_MAX)),
+        1 => format!("port {}", some_of(ports)),
+        _ => format!("ports {}", some_of(ports)),
     }
 }
 

@@ -17,9 +17,6 @@ use crate::{
     project::{ComposeService, Project, container::LocalContainer},
 };
 
-/// Maximum number of names in a message.
-pub(super) const NAMED_MAX: usize = 8;
-
 /// The project as it is to run on this host.
 #[derive(Debug, Clone, Copy)]
 pub struct Release<'a> {
@@ -68,14 +65,11 @@ pub fn services_of(containers: &[LocalContainer]) -> String {
         .iter()
         .map(|container| container.service.as_str())
         .collect();
-    some_of(services, NAMED_MAX)
+    some_of(services)
 }
 
 pub(super) fn names_of(containers: &[LocalContainer]) -> String {
-    some_of(
-        containers.iter().map(|container| &container.name),
-        NAMED_MAX,
-    )
+    some_of(containers.iter().map(|container| &container.name))
 }
 
 impl<'a> Release<'a> {

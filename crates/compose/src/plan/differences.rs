@@ -9,8 +9,6 @@ use host::text::some_of;
 
 use crate::plan::Plan;
 
-/// Maximum number of services in a note.
-const NAMED_MAX: usize = 8;
 const FTP_PORT: u16 = 21;
 /// The way to do without stand-ins.
 const DIRECT: &str = "run it on the host of its callers, with the label SidecarDirect=true";
@@ -45,7 +43,7 @@ fn allow_lists(plan: &Plan<'_>) -> Option<String> {
         format!(
             "Calls by name come from the gateway of the network, not from the fixed address of {}. If a service has an allow \
              list, add the gateway, or {DIRECT}.",
-            some_of(callers, NAMED_MAX)
+            some_of(callers)
         )
     })
 }
@@ -72,7 +70,7 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
         format!(
             "{} have the same image and name each other. If they pass on the addresses of their peers, as NATS and Redis \
              Sentinel do, run them on one host with the label SidecarDirect=true.",
-            some_of(members, NAMED_MAX)
+            some_of(members)
         )
     })
 }

@@ -1,6 +1,6 @@
 //! An objection to a plan, and the identity by which an override file remembers that the user has overruled it. Pure.
 
-use host::text::some_of;
+use host::text::at_most;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -76,8 +76,8 @@ impl ObjectionId {
 
     /// The sentence by which version 0.4.0 knows the objection; `None` if it has no such objection. Never reword these.
     pub(crate) fn released_sentence(&self) -> Option<String> {
-        let list = |names: &[String]| some_of(names, RELEASED_NAMED_MAX);
-        let words = |names: &str| some_of(names.split(' '), RELEASED_NAMED_MAX);
+        let list = |names: &[String]| at_most(names, RELEASED_NAMED_MAX);
+        let words = |names: &str| at_most(names.split(' '), RELEASED_NAMED_MAX);
         Some(match (self.code, &self.subjects[..]) {
             (Code::NoGossipKey, []) => "the agent has no gossip key".to_owned(),
             (Code::AgentNotReady, []) => {

@@ -9,9 +9,6 @@ use tokio::time::Instant;
 
 use super::socket::SocketError;
 
-/// Maximum number of ports in one message.
-const PORTS_NAMED_MAX: usize = 8;
-
 /// Reason why HAProxy does not serve the desired state. The agent retries after each of them.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HaproxyError {
@@ -139,5 +136,5 @@ pub fn missing_program(problem: Problem, name: &str) -> Problem {
 }
 
 fn named(ports: &[u16]) -> String {
-    some_of(ports, PORTS_NAMED_MAX)
+    some_of(ports)
 }

@@ -14,8 +14,6 @@ use crate::{
     project::settings::{Settings, unknown},
 };
 
-const NAMED_MAX: usize = 8;
-
 /// Gives each host its choice. A service stays where it is in a run with names, and while all its new hosts are skipped.
 pub fn choose(hosts: &mut [Host], settings: &Settings, wishes: &Wishes) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
@@ -175,7 +173,7 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
         "hosts",
         format!(
             "{project} also runs on {}, which gets calls but not this release",
-            some_of(&names, NAMED_MAX)
+            some_of(&names)
         ),
     );
     (!names.is_empty())
@@ -296,11 +294,8 @@ fn objection(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -
         let mark = if is_idle { " (not running)" } else { "" };
         format!("{}{mark}", host.destination)
     };
-    let from = some_of(holders.iter().map(|index| title(&hosts[*index])), NAMED_MAX);
-    let to = some_of(
-        targets.iter().map(|index| &hosts[*index].destination),
-        NAMED_MAX,
-    );
+    let from = some_of(holders.iter().map(|index| title(&hosts[*index])));
+    let to = some_of(targets.iter().map(|index| &hosts[*index].destination));
     let (what, remedy) = match (holders, targets) {
         ([_], [_]) => (
             format!("{name} has its data on {from}, and would start on {to} without it"),

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use host::{files::user_file, text::some_of};
+use host::{files::user_file, text::at_most};
 use problem::Problem;
 
 use super::{
@@ -167,7 +167,7 @@ impl Checkout {
                 "files",
                 format!(
                     "this clone lacks the content of {}",
-                    some_of(&left_out, NAMED_MAX)
+                    at_most(&left_out, NAMED_MAX)
                 ),
             );
             problems.push(problem.fix("check it out, as by `git submodule update --init --recursive` or `git lfs pull`, or list it under `exclude`"));
@@ -180,7 +180,7 @@ impl Checkout {
                 "files",
                 format!(
                     "not sent, since Git does not track them: {}",
-                    some_of(&untracked, NAMED_MAX)
+                    at_most(&untracked, NAMED_MAX)
                 ),
             );
             problems.push(problem.fix("use `git add`, or .gitignore"));
@@ -191,7 +191,7 @@ impl Checkout {
                 "files",
                 format!(
                     "the hosts do not get {} from this shell",
-                    some_of(variables, NAMED_MAX)
+                    at_most(variables, NAMED_MAX)
                 ),
             );
             problems.push(problem.fix("put variables into .env, or into a file under `env_files`"));

@@ -15,14 +15,19 @@ pub fn counted(count: impl Display, noun: &str) -> String {
     format!("{count} {noun}{ending}")
 }
 
-/// Lists the first `named_max` items and the number of the others: `a, b and 3 more`.
-pub fn some_of(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
+/// Lists the first eight items and the number of the others: `a, b, … and 3 more`.
+pub fn some_of(items: impl IntoIterator<Item: Display>) -> String {
+    at_most(items, 8)
+}
+
+/// Like [`some_of`], with another limit.
+pub fn at_most(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
     let (named, others) = split_off_excess(items, named_max);
     let parts = [named.join(", ")].into_iter().chain(others);
     Vec::from_iter(parts).join(" ")
 }
 
-/// Like [`some_of`], for items that are sentences: the number of the others is an item of its own.
+/// Like [`at_most`], for items that are sentences: the number of the others is an item of its own.
 pub fn abridged(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
     let (mut named, others) = split_off_excess(items, named_max);
     named.extend(others);
@@ -60,7 +65,7 @@ mod tests {
 
     #[test]
     fn long_lists_end_with_the_number_of_other_items() {
-        let lists = [0, 2, 3].map(|length| some_of(0..length, 2));
+        let lists = [0, 2, 3].map(|length| at_most(0..length, 2));
         assert_eq!(lists, ["", "0, 1", "0, 1 and 1 more"]);
         assert_eq!(abridged(0..2, 2), ["0", "1"]);
         assert_eq!(abridged(0..5, 2), ["0", "1", "and 3 more"]);

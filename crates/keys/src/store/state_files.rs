@@ -5,7 +5,7 @@ use std::{fs, io, path::Path};
 
 use host::{
     files::state_file::{Kind, StateDirectory, StateFile},
-    text::some_of,
+    text::at_most,
 };
 use memberlist::Key;
 use serde::{Deserialize, Serialize};
@@ -68,7 +68,7 @@ pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
 #[derive(Debug, thiserror::Error)]
 pub enum FirstKeyError {
     /// The stored keys are those of a cluster with these other hosts, and may be this host's only way back.
-    #[error("its state directory has the keys of a cluster with {}", some_of(.0, 4))]
+    #[error("its state directory has the keys of a cluster with {}", at_most(.0, 4))]
     InUse(Vec<String>),
     /// A new key cannot be made or stored.
     #[error(transparent)]

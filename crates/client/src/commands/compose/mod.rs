@@ -86,7 +86,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if is_read || is_passed || unplanned.is_empty() {
         return Ok(Exit::Ok);
     }
-    let (path, services) = (target.path.display(), some_of(unplanned, report::NAMED_MAX));
+    let (path, services) = (target.path.display(), some_of(unplanned));
     let risk = format!(
         "without {path}, Compose would start {services} here, with data that other hosts do not see"
     );

@@ -17,9 +17,6 @@ use host::text::some_of;
 
 use crate::terminal::{table::Table, text::printable_message};
 
-/// Maximum number of hosts or services in a list.
-pub(in crate::commands) const NAMED_MAX: usize = 8;
-
 /// Shows where each service runs.
 pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
     let mut table = Table::new(["SERVICE", "HERE", "OTHER HOSTS"]);
@@ -40,7 +37,7 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
             InstanceStatus::Alive => instance.hostname.clone(),
             status => format!("{} ({})", instance.hostname, status.as_str().to_lowercase()),
         });
-        let hosts = some_of(BTreeSet::from_iter(hosts), NAMED_MAX);
+        let hosts = some_of(BTreeSet::from_iter(hosts));
         table.row([&*plan.project.qualified(name), role, &hosts]);
     }
     table
@@ -69,7 +66,7 @@ pub(in crate::commands) fn notes(plan: &Plan<'_>, compose: &str) -> Vec<String> 
     if !leaving.is_empty() {
         notes.push(format!(
             "This host no longer runs {}, which the arguments leave out.",
-            some_of(leaving, NAMED_MAX)
+            some_of(leaving)
         ));
     }
     notes.extend(notes_on_profiles(plan));
@@ -106,7 +103,7 @@ pub(in crate::commands) fn notes(plan: &Plan<'_>, compose: &str) -> Vec<String> 
     }
     // The warning about another project stands in its place, since this note invites a second database.
     if !awaited.is_empty() && coverage::other_projects(plan).is_empty() {
-        let awaited = some_of(awaited, NAMED_MAX);
+        let awaited = some_of(awaited);
         let unseen = if plan.cluster.is_guest {
             ", as far as this guest sees"
         } else {
@@ -194,7 +191,7 @@ fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
     (!names.is_empty()).then(|| {
         format!(
             "These stand-ins are outdated, and may end before their callers in a shutdown: {}. `--renew-stand-ins` replaces them, which ends their open connections.",
-            some_of(names, NAMED_MAX)
+            some_of(names)
         )
     })
 }
@@ -214,10 +211,7 @@ fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     if hosts.is_empty() || is_labelled || plan.cluster.is_guest {
         return None;
     }
-    let (hosts, lacking) = (
-        some_of(hosts, NAMED_MAX),
-        if is_http { "there" } else { "here" },
-    );
+    let (hosts, lacking) = (some_of(hosts), if is_http { "there" } else { "here" });
     Some(format!(
         "{name} has another mode on {hosts}, so its calls use tcp. For http, add `--http {name}` {lacking}."
     ))
@@ -291,7 +285,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
     if !plan.tools.is_empty() {
         notes.push(format!(
             "These services start only with `docker compose run`: {}. If one should keep running, name it on its host, and then repeat this command here.",
-            some_of(&plan.tools, NAMED_MAX)
+            some_of(&plan.tools)
         ));
     }
     notes

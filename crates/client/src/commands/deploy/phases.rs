@@ -225,7 +225,7 @@ fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Error>
     }
     let (local, mut named) = (&release.plan.local, options.release.recreate.iter());
     if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
-        let local = some_of(local, choice_report::NAMED_MAX);
+        let local = some_of(local);
         return Err(Error::usage(format!(
             "--recreate {name:?}: expected a service of this host: {local}"
         )));

@@ -14,10 +14,7 @@ use compose::{
 use host::text::{counted, some_of};
 use problem::Problem;
 
-use crate::{
-    commands::compose::report::NAMED_MAX,
-    terminal::{table::Table, text::printable_message},
-};
+use crate::terminal::{table::Table, text::printable_message};
 
 /// The files and the built images are those of the release, whatever runs.
 pub(super) const UP_INSTALLS_IT: &str =
@@ -54,10 +51,7 @@ pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
 /// `command` is this one with its flags.
 pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> {
     let unplaced = Some(release.plan.unplaced()).filter(|names| !names.is_empty())?;
-    let problem = Problem::warning(
-        "compose",
-        format!("no host runs {}", some_of(&unplaced, NAMED_MAX)),
-    );
+    let problem = Problem::warning("compose", format!("no host runs {}", some_of(&unplaced)));
     let all: Vec<_> = release
         .plan
         .choice
@@ -75,7 +69,7 @@ pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> 
 
 /// `up api` leaves the other services alone, so a user may expect the same of `deploy api`.
 pub(super) fn abandonment(services: &[&str]) -> Problem {
-    let names = some_of(services, NAMED_MAX);
+    let names = some_of(services);
     Problem::failed(
         "compose",
         format!("this would remove {names}, which no other host runs; nothing was changed"),
@@ -241,11 +235,7 @@ pub(super) fn versions(
         elsewhere.extend(
             others.map(|other| format!("{} {}", other.hostname, short_image(&other.image))),
         );
-        table.row([
-            qualified,
-            some_of(here, NAMED_MAX),
-            some_of(elsewhere, NAMED_MAX),
-        ]);
+        table.row([qualified, some_of(here), some_of(elsewhere)]);
     }
     table
 }

@@ -270,7 +270,7 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
         several => {
             let list = several.iter();
             let list = list.map(|one| format!("{} ({} on {})", one.id, one.name, one.hostname));
-            let (count, list) = (several.len(), some_of(list, 8));
+            let (count, list) = (several.len(), some_of(list));
             let text = format!("{word:?} matches {count} instances; specify one by its ID: {list}");
             Err(Error::usage(text))
         }

@@ -2,7 +2,7 @@
 
 use api::schema::{Expelled, Host, HostProblem};
 use clap::Args;
-use host::text::{counted, some_of};
+use host::text::{at_most, counted};
 use problem::{Error, Exit, shell_word};
 
 use super::key_agent::KeyAgent;
@@ -65,10 +65,10 @@ fn report(expelled: &Expelled) -> Vec<String> {
     }];
     lines.push(format!(
         "confirmed by {}",
-        some_of(&expelled.confirmed, NAMED_MAX)
+        at_most(&expelled.confirmed, NAMED_MAX)
     ));
     if !expelled.away.is_empty() {
-        let away = some_of(&expelled.away, NAMED_MAX);
+        let away = at_most(&expelled.away, NAMED_MAX);
         lines.push(match expelled.guest {
             true => format!("away, and told on their return: {away}"),
             false => format!("away, and given the new key on their return: {away}; expel those that must not return"),
@@ -81,7 +81,7 @@ fn report(expelled: &Expelled) -> Vec<String> {
         return lines;
     }
     if !expelled.ended_guests.is_empty() {
-        let guests = some_of(&expelled.ended_guests, NAMED_MAX);
+        let guests = at_most(&expelled.ended_guests, NAMED_MAX);
         lines.push(format!("ended, since it has invited them: {guests}"));
     }
     lines.push(
@@ -108,7 +108,7 @@ fn warning_of_earlier(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
         format!(
             "a replaced proxy of version 0.4 keeps the connections of {}: on {}, end every `sidecar proxy-worker` but the newest",
             expelled.name,
-            some_of(&earlier, NAMED_MAX)
+            at_most(&earlier, NAMED_MAX)
         )
     })
 }

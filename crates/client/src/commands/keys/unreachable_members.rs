@@ -5,7 +5,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use api::schema::{Host, HostState};
-use host::text::some_of;
+use host::text::at_most;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::terminal::text::printable;
@@ -37,7 +37,7 @@ pub(super) async fn warning(hosts: &[Host]) -> Option<String> {
         format!(
             "warning: this host cannot connect to {}, so it cannot use the services there; on each such member, open that \
              port, or set SIDECAR_ADVERTISE_IP to an address that all hosts reach and restart the agent",
-            some_of(&unreachable, NAMED_MAX)
+            at_most(&unreachable, NAMED_MAX)
         )
     })
 }

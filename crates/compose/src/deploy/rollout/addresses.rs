@@ -15,10 +15,7 @@ use problem::Error;
 
 use super::task::Task;
 use crate::{
-    deploy::{
-        effects::{Agent, Engine},
-        release::NAMED_MAX,
-    },
+    deploy::effects::{Agent, Engine},
     project::container::LocalContainer,
 };
 
@@ -165,7 +162,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !misled.is_empty() {
             self.warn(&format!(
                 "{name} {change}; restart {} if that resolves names only once, as nginx does",
-                some_of(misled, NAMED_MAX)
+                some_of(misled)
             ));
         }
     }

@@ -15,7 +15,7 @@ use super::task::{LOOK_INTERVAL, Task};
 use crate::{
     deploy::{
         effects::{Agent, Engine},
-        release::{NAMED_MAX, names_of, services_of},
+        release::{names_of, services_of},
     },
     project::container::LocalContainer,
 };
@@ -85,7 +85,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !unconfirmed.is_empty() {
             self.warn(&format!(
                 "{} may still send calls to {name}: the drain is not confirmed",
-                some_of(&unconfirmed, NAMED_MAX)
+                some_of(&unconfirmed)
             ));
         }
         if let Some(count) = commanded.connections.filter(|count| *count > 0) {
@@ -208,7 +208,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 "deploy",
                 format!(
                     "{} has not confirmed that it routes to {name}",
-                    some_of(&waited.unconfirmed, NAMED_MAX)
+                    some_of(&waited.unconfirmed)
                 ),
             )
             .fix("run `sidecar doctor` there, or stop that agent");

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use docker::Container;
-use host::text::some_of;
+use host::text::at_most;
 use net::container_sockets::HOST_PROC;
 use problem::Problem;
 use tokio::time::Instant;
@@ -131,7 +131,7 @@ impl DockerWatcher {
         )
         .because(format!(
             "the agent does not see the processes of {}",
-            some_of(&services, SERVICES_MAX)
+            at_most(&services, SERVICES_MAX)
         ))
         .fix(format!("{remedy}, or list all other ports under `expose:`"));
         Some(problem)
