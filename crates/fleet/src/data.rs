@@ -19,7 +19,7 @@ use ring::digest::{Context, SHA256};
 use crate::{
     files::{
         content::{add_to_hash, make_directory},
-        tree::{at, walk},
+        tree::{at, files, walk},
     },
     messages::Extent,
     transport::{
@@ -54,14 +54,15 @@ pub fn measure(path: &Path) -> io::Result<Extent> {
         ..Extent::default()
     };
     if path.try_exists().map_err(at(path))? {
-        walk(path, &mut |_, metadata| {
+        // A move replaces every file, so none is exempt here.
+        for entry in walk(path, |_| true) {
+            let (_, metadata) = entry?;
             if !metadata.is_dir() {
                 extent.has_data = true;
                 extent.last_write = extent.last_write.max(Some(metadata.mtime()));
             }
             extent.used_bytes += metadata.blocks() * 512;
-            Ok(true)
-        })?;
+        }
     }
     Ok(extent)
 }
@@ -69,18 +70,16 @@ pub fn measure(path: &Path) -> io::Result<Extent> {
 /// Returns a hash that changes whenever a file at or below a path is written, added or deleted. It reads no contents.
 pub fn fingerprint(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
-    walk(root, &mut |path, metadata| {
-        if !metadata.is_dir() {
-            let state = format!(
-                "{path:?} {} {}.{}\n",
-                metadata.len(),
-                metadata.ctime(),
-                metadata.ctime_nsec()
-            );
-            hash.update(state.as_bytes());
-        }
-        Ok(true)
-    })?;
+    for file in files(root, |_| true) {
+        let (path, metadata) = file?;
+        let state = format!(
+            "{path:?} {} {}.{}\n",
+            metadata.len(),
+            metadata.ctime(),
+            metadata.ctime_nsec()
+        );
+        hash.update(state.as_bytes());
+    }
     Ok(HEXLOWER.encode(hash.finish().as_ref()))
 }
 
@@ -210,7 +209,8 @@ fn finish(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
 /// Covers names, kinds, owners, modes and contents. No archive has sockets.
 fn checksum(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
-    walk(root, &mut |path, metadata| {
+    for entry in walk(root, |_| true) {
+        let (path, metadata) = &entry?;
         if !metadata.file_type().is_socket() {
             hash.update(
                 path.strip_prefix(root)
@@ -232,7 +232,6 @@ fn checksum(root: &Path) -> io::Result<String> {
             hash.update(&metadata.len().to_be_bytes());
             add_to_hash(&mut hash, path)?;
         }
-        Ok(true)
-    })?;
+    }
     Ok(HEXLOWER.encode(hash.finish().as_ref()))
 }

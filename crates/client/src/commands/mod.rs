@@ -3,6 +3,7 @@
 //! One file per command. Each fetches documents (`api_client`), formats them in a pure function and writes the
 //! text once (`terminal`).
 
+#[cfg(target_os = "linux")]
 mod commit;
 mod completions;
 #[cfg(target_os = "linux")]

@@ -12,7 +12,6 @@ use std::{
 use discovery::docker::compose::SERVICE;
 use docker::DockerClient;
 use fleet::files::directory::{Directory, Event};
-use net::container_sockets::ContainerProcess;
 use problem::Error;
 
 use super::{
@@ -108,9 +107,7 @@ impl Engine for DockerEngine {
         if !container.is_up() || container.is_stand_in || container.has_host_network {
             return None;
         }
-        let process =
-            ContainerProcess::find(&container.id, container.process.map(ContainerProcess))?;
-        Some(process.sockets(&container.id)?.tcp)
+        engine::listeners(container)
     }
 
     async fn last_lines(&self, id: &str) -> Vec<String> {
@@ -142,11 +139,7 @@ impl Engine for DockerEngine {
         container: &LocalContainer,
         service: Option<&ComposeService>,
     ) -> Result<(), Error> {
-        let service = service.filter(|_| container.is_up() && !container.is_stand_in);
-        for hook in service.iter().flat_map(|service| &service.pre_stop) {
-            // The hook is that of the new release, and the old container may lack its program.
-            let _ = self.docker.exec(&container.id, &hook.exec()).await;
-        }
+        engine::run_stop_hooks(&self.docker, container, service).await;
         self.docker
             .stop(&container.id)
             .await

@@ -5,17 +5,18 @@ pub(crate) mod placeholder;
 pub mod store;
 pub mod volumes;
 
-use std::path::Path;
+use std::{net::SocketAddr, path::Path};
 
 use discovery::docker::compose::{PROJECT, SERVICE};
 use docker::{Container, Description, DockerClient, Filter};
 use documents::StandInDirectory;
+use net::container_sockets::ContainerProcess;
 use problem::{Error, Problem};
 
 use crate::{
     failure::engine_failure,
     programs::process::TIMEOUT,
-    project::{Project, container::LocalContainer},
+    project::{ComposeService, Project, container::LocalContainer},
 };
 
 /// Leaves out the containers of `docker compose run`.
@@ -153,4 +154,22 @@ pub(crate) async fn describe_all(
 ) -> Result<Vec<Description>, Error> {
     let described = docker.describe_all(filters).await;
     described.map_err(|error| engine_failure("cannot list the containers of this host", &error))
+}
+
+/// Runs the `pre_stop` hooks of a service. Failures are ignored: an old container may lack the program of a new hook.
+pub async fn run_stop_hooks(
+    docker: &DockerClient,
+    container: &LocalContainer,
+    service: Option<&ComposeService>,
+) {
+    let service = service.filter(|_| container.is_up() && !container.is_stand_in);
+    for hook in service.iter().flat_map(|service| &service.pre_stop) {
+        let _ = docker.exec(&container.id, &hook.exec()).await;
+    }
+}
+
+/// The listening TCP sockets of a running container; `None` if this user cannot see them.
+pub fn listeners(container: &LocalContainer) -> Option<Vec<SocketAddr>> {
+    let process = ContainerProcess::find(&container.id, container.process.map(ContainerProcess))?;
+    Some(process.sockets(&container.id)?.tcp)
 }

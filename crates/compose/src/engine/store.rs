@@ -112,9 +112,12 @@ impl Store {
             number,
         };
         let label = StoredChoice { head, body }.label();
-        within(TIMEOUT, self.docker.create_volume(&name, (LABEL, &label)))
-            .await
-            .map_err(|error| engine_failure("cannot store the choice in the engine", &error))?;
+        within(
+            TIMEOUT,
+            self.docker.create_volume(&name, &[(LABEL, &label)]),
+        )
+        .await
+        .map_err(|error| engine_failure("cannot store the choice in the engine", &error))?;
         self.clear().await
     }
 

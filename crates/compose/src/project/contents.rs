@@ -11,7 +11,7 @@ use std::{
 
 use catalog::Timestamp;
 use discovery::docker::project::is_system_path;
-use fleet::files::tree::{is_incidental, is_placeholder};
+use fleet::files::tree::{is_placeholder, sample};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::project::storage::{Contents, Files};
@@ -74,7 +74,7 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
             written = path.strip_prefix(root).ok().map(Path::to_owned);
         }
     });
-    // A directory that this user cannot read, or that changes meanwhile, is that of a database.
+    // A directory that this user cannot read is that of a database.
     if written.is_some() || outcome.is_err() {
         contents.files = Files::Data;
     }
@@ -124,18 +124,9 @@ fn ends_with_newline(mut file: File) -> bool {
 }
 
 fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Result<()> {
-    let (mut open, mut room) = (vec![root.to_owned()], ENTRIES_MAX);
-    while let Some(path) = open.pop() {
-        let metadata = path.symlink_metadata()?;
-        if metadata.is_dir() {
-            for entry in path.read_dir()?.take(room) {
-                let entry = entry?.path();
-                room -= 1;
-                if !is_incidental(&entry) {
-                    open.push(entry);
-                }
-            }
-        } else if path != root || metadata.len() > 0 {
+    for entry in sample(root, ENTRIES_MAX) {
+        let (path, metadata) = entry?;
+        if !metadata.is_dir() && (path != root || metadata.len() > 0) {
             visit(&path, &metadata);
         }
     }

@@ -3,7 +3,6 @@
 use docker::DockerClient;
 use fleet::messages::ServiceImage;
 use futures_util::future::join_all;
-use net::container_sockets::ContainerProcess;
 use problem::{Error, Problem};
 
 use crate::{engine, failure::engine_failure, plan::Plan, project::container::LocalContainer};
@@ -83,10 +82,8 @@ impl LocalContainer {
     pub fn serves_directly(&self) -> bool {
         let is_reachable = !self.published.is_empty() || self.is_direct || self.has_host_network;
         // Root, as which a move runs, sees the sockets of every container that still runs.
-        let process = ContainerProcess::find(&self.id, self.process.map(ContainerProcess));
-        let sockets = process.and_then(|process| process.sockets(&self.id));
-        let listens = sockets
-            .is_some_and(|sockets| sockets.tcp.iter().any(|socket| !socket.ip().is_loopback()));
+        let listens = engine::listeners(self)
+            .is_some_and(|sockets| sockets.iter().any(|socket| !socket.ip().is_loopback()));
         self.is_up() && is_reachable && listens
     }
 }

@@ -14,7 +14,7 @@ use problem::{Error, Problem};
 
 use super::{containers, outline};
 use crate::{
-    engine::{describe_all, project_label, store::Store},
+    engine::{describe_all, project_label, run_stop_hooks, store::Store},
     failure::engine_failure,
     project::{Project, container::LocalContainer, storage::Place},
 };
@@ -194,12 +194,9 @@ impl Removal {
     pub async fn remove_services(&self, names: &[String]) -> Result<Vec<Problem>, Error> {
         let mut containers = self.containers.clone();
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
-        for container in containers.iter().filter(|container| container.is_up()) {
+        for container in &containers {
             let service = self.project.services.get(&container.service);
-            for hook in service.iter().flat_map(|service| &service.pre_stop) {
-                // A hook that fails must not keep the project running.
-                let _ = self.docker.exec(&container.id, &hook.exec()).await;
-            }
+            run_stop_hooks(&self.docker, container, service).await;
         }
         let warnings = containers::stop(&self.docker, &containers).await?;
         for container in containers

@@ -118,13 +118,14 @@ impl DockerClient {
         self.delete(&image_path(name, "?force=1")).await
     }
 
-    /// Creates an empty volume with one label.
+    /// Creates an empty volume, unless it exists.
     pub async fn create_volume(
         &self,
         name: &str,
-        (label, value): (&str, &str),
+        labels: &[(&str, &str)],
     ) -> Result<(), EngineError> {
-        let settings = json!({ "Name": name, "Driver": "local", "Labels": { label: value } });
+        let labels = Value::from_iter(labels.iter().copied());
+        let settings = json!({ "Name": name, "Driver": "local", "Labels": labels });
         self.post("/volumes/create", Content::Json(settings))
             .await
             .map(drop)

@@ -7,7 +7,7 @@ use serde::Deserialize;
 #[serde(rename_all = "PascalCase")]
 pub struct Info {
     name: Option<String>,
-    docker_root_dir: Option<String>,
+    pub docker_root_dir: Option<String>,
     #[serde(rename = "ID")]
     id: Option<String>,
     live_restore_enabled: Option<bool>,

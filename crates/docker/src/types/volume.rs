@@ -20,10 +20,17 @@ pub struct Volume {
     pub created_at: Option<String>,
     /// Its directory on the engine's host.
     pub mountpoint: Option<String>,
+    driver: Option<String>,
+    options: Option<Labels>,
     labels: Option<Labels>,
 }
 
 impl Volume {
+    /// Whether its files are in its `mountpoint` even while no container uses it.
+    pub fn is_plain_directory(&self) -> bool {
+        self.driver.as_deref() == Some("local") && self.options.iter().all(Labels::is_empty)
+    }
+
     pub fn label(&self, name: &str) -> Option<&str> {
         self.labels.as_ref()?.get(name)?.as_deref()
     }

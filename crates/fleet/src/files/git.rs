@@ -1,36 +1,63 @@
 //! Questions to Git.
 
 use std::{
-    io,
+    env, io,
+    os::unix::{fs::MetadataExt as _, process::CommandExt as _},
     path::Path,
-    process::{Command, Stdio},
+    process::Command,
 };
+
+use host::programs::program_output::run_blocking;
 
 const SUBMODULE_MODE: &str = " 160000 ";
 const LFS_POINTER: &[u8] = b"version https://git-lfs.";
 const LFS_POINTER_BYTES: std::ops::Range<u64> = 120..150;
 
-fn ask(directory: &Path, arguments: &[&str]) -> io::Result<Vec<u8>> {
+/// Git's own abbreviation depends on the clone.
+const COMMIT_DIGITS: usize = 8;
+
+/// The group `nogroup`.
+const NO_GROUP: u32 = 65_534;
+
+fn git(directory: &Path) -> Command {
     let mut git = Command::new("git");
-    git.current_dir(directory)
-        .args(arguments)
-        .stdin(Stdio::null());
     // A partial clone would ask its server for each unknown object.
-    git.env("GIT_NO_LAZY_FETCH", "1");
-    let output = git
-        .output()
-        .map_err(|error| io::Error::other(format!("cannot run git: {error}")))?;
-    if !output.status.success() {
-        return Err(io::Error::other(format!(
-            "git has failed: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        )));
+    git.current_dir(directory).env("GIT_NO_LAZY_FETCH", "1");
+    git
+}
+
+/// Returns Git's output, unless it fails. A repository's settings can name programs, so root runs Git as the owner of the
+/// directory. Git itself refuses the repository of another user, as long as it sees neither `SUDO_UID` nor the system's exceptions.
+fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
+    let mut git = git(directory);
+    if rustix::process::geteuid().is_root() {
+        let owner = directory.metadata().ok()?;
+        let is_root_group = owner.gid() == 0 && owner.uid() != 0;
+        git.gid(if is_root_group { NO_GROUP } else { owner.gid() });
+        git.uid(owner.uid()).env_clear();
+        git.env("PATH", env::var_os("PATH")?)
+            .env("GIT_CONFIG_NOSYSTEM", "1");
     }
-    Ok(output.stdout)
+    git.args(["--no-optional-locks", "-c", "core.fsmonitor=false"]);
+    let output = run_blocking(git.args(args), "").ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the commit of the checkout that contains a directory, with `-dirty` if tracked files have changes. Blocks.
+pub fn commit(directory: &Path) -> Option<String> {
+    // The parent of a bare file name is empty.
+    let directory = &Path::new(".").join(directory);
+    let head = run_as_owner(directory, &["rev-parse", "--verify", "HEAD"])?;
+    let changes = run_as_owner(
+        directory,
+        &["status", "--porcelain", "--untracked-files=no"],
+    )?;
+    let mark = if changes.is_empty() { "" } else { "-dirty" };
+    Some(format!("{}{mark}", head.get(..COMMIT_DIGITS)?))
 }
 
 fn list(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
-    let listed = ask(directory, &[&["ls-files", "-z"], flags].concat())?;
+    let listed = run_blocking(git(directory).args(["ls-files", "-z"]).args(flags), "")?.stdout;
     let listed = String::from_utf8(listed)
         .map_err(|_| io::Error::other("the name of a file in the repository is not UTF-8"))?;
     Ok(listed.split_terminator('\0').map(str::to_owned).collect())
@@ -70,19 +97,54 @@ pub(crate) fn untracked(directory: &Path) -> io::Result<Vec<String>> {
     list(directory, &["--others", "--exclude-standard"])
 }
 
-/// Whether Git tracks this very path, and not just files below it.
-pub(super) fn tracks(directory: &Path, path: &str) -> bool {
-    is_in_repository(directory) && list(directory, &["--", path]).is_ok_and(|files| files == [path])
+/// The tracked files at or below a path in a host's own clone; `None` without a repository that Git can read.
+pub fn tracked_at(directory: &Path, path: &str) -> Option<Vec<String>> {
+    let listed = run_as_owner(directory, &["ls-files", "-z", "--", path])?;
+    Some(listed.split_terminator('\0').map(str::to_owned).collect())
 }
 
 /// Whether the repository around a directory has this content.
 pub fn has(directory: &Path, id: &str) -> bool {
     let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_id && is_in_repository(directory) && ask(directory, &["cat-file", "-e", id]).is_ok()
+    is_id
+        && is_in_repository(directory)
+        && run_blocking(git(directory).args(["cat-file", "-e", id]), "").is_ok()
 }
 
 fn is_in_repository(directory: &Path) -> bool {
     directory
         .ancestors()
         .any(|above| above.join(".git").exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn commit_is_marked_by_tracked_changes_and_no_filter_runs_as_root() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        if rustix::process::geteuid().is_root() {
+            std::os::unix::fs::chown(path, Some(1234), None).unwrap();
+        }
+        assert_eq!(commit(path), None);
+        fs::write(path.join("code"), "1").unwrap();
+        for line in [
+            "init",
+            "add code",
+            "-c user.name=a -c user.email=a@b commit -m first",
+        ] {
+            run_as_owner(path, &line.split(' ').collect::<Vec<_>>()).expect(line);
+        }
+        run_as_owner(path, &["config", "filter.spy.clean", "id -u > user; cat"]).unwrap();
+        fs::write(path.join(".gitattributes"), "code filter=spy").unwrap();
+        let head = commit(path).unwrap();
+        assert_eq!(head.len(), COMMIT_DIGITS);
+        fs::write(path.join("code"), "2").unwrap();
+        assert_eq!(commit(path), Some(head + "-dirty"));
+        assert_ne!(fs::read_to_string(path.join("user")).unwrap(), "0\n");
+    }
 }

@@ -6,11 +6,15 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File, Permissions},
-    io::{self, Read},
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink},
+    fs,
+    fs::Permissions,
+    io,
+    io::Read,
+    os::unix::fs::{PermissionsExt as _, symlink},
     path::{Component, Path, PathBuf},
 };
+
+use host::files::draft::Draft;
 
 use super::{
     content::{Content, LINK, copy_owner, is_absence, make_directory},
@@ -70,27 +74,26 @@ impl Root {
 /// of its directory, also under `sudo`.
 fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
     let draft = path.with_file_name(DRAFT);
-    let mut write = || {
+    let write = || {
         let directory = path.parent().unwrap_or(path);
         make_directory(directory)?;
-        remove(&draft)?;
-        if mode == LINK {
-            symlink(io::read_to_string(&mut *source)?, &draft)?;
-        } else {
-            let mut file = File::options()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&draft)?;
-            io::copy(source, &mut file)?;
-            file.set_permissions(Permissions::from_mode(mode))?;
-            if path.exists() {
-                file.sync_all()?;
-            }
-        }
-        copy_owner(if path.is_file() { path } else { directory }, &draft);
         remove_empty_directories(path)?;
-        fs::rename(&draft, path)
+        let owner = if path.is_file() { path } else { directory };
+        if mode == LINK {
+            remove(&draft)?;
+            symlink(io::read_to_string(source)?, &draft)?;
+            copy_owner(owner, &draft);
+            return fs::rename(&draft, path);
+        }
+        let mut draft = Draft::create(draft, 0o600)?;
+        draft.copy_from(source)?;
+        draft.set_permissions(Permissions::from_mode(mode))?;
+        copy_owner(owner, draft.path());
+        // A new file replaces nothing, and a first upload has thousands.
+        if path.exists() {
+            draft.sync()?;
+        }
+        draft.put_in_place(path)
     };
     write().map_err(at(path))
 }
@@ -106,10 +109,10 @@ fn remove(path: &Path) -> io::Result<()> {
 fn remove_empty_directories(root: &Path) -> io::Result<()> {
     let mut entries = Vec::new();
     if root.is_dir() && !root.is_symlink() {
-        walk(root, &mut |path, _| {
-            entries.push(path.to_owned());
-            Ok(true)
-        })?;
+        entries = walk(root, |_| true).collect::<io::Result<_>>()?;
     }
-    entries.iter().rev().try_for_each(fs::remove_dir)
+    entries
+        .iter()
+        .rev()
+        .try_for_each(|(path, _)| fs::remove_dir(path))
 }

@@ -48,17 +48,16 @@ fn write(path: &Path, text: &str) {
 /// The files and links in a directory.
 fn listing(root: &Path) -> BTreeMap<String, String> {
     let mut listing = BTreeMap::new();
-    walk(root, &mut |path, metadata| {
+    for entry in walk(root, |path| !path.ends_with(OWN_DIRECTORY)) {
+        let (path, metadata) = &entry.unwrap();
         if !metadata.is_dir() {
             let link = fs::read_link(path).map(|target| format!("{ARROW}{}", target.display()));
             listing.insert(
                 below(root, path).unwrap(),
-                link.or_else(|_| fs::read_to_string(path))?,
+                link.or_else(|_| fs::read_to_string(path)).unwrap(),
             );
         }
-        Ok(!path.ends_with(OWN_DIRECTORY))
-    })
-    .unwrap();
+    }
     listing
 }
 
@@ -335,15 +334,28 @@ fn walk_skips_entries_that_are_deleted_meanwhile() {
     let segments = ["wal/1", "wal/2"].map(|path| site.root().join(path));
     segments.iter().for_each(|path| write(path, ""));
     let mut files = 0;
-    walk(&site.root(), &mut |_, metadata| {
-        if metadata.is_file() {
+    for entry in walk(&site.root(), |_| true) {
+        if entry.unwrap().1.is_file() {
             files += 1;
-            segments.iter().try_for_each(fs::remove_file)?;
+            segments.iter().try_for_each(fs::remove_file).unwrap();
         }
-        Ok(true)
-    })
-    .unwrap();
+    }
     assert_eq!(files, 1);
+}
+
+/// Hosts of different versions compare checksums that depend on this order.
+#[test]
+fn walk_keeps_the_released_order() {
+    let root = tempfile::tempdir().unwrap();
+    for path in ["a/1", "a/2", "a.txt", "B", "c"] {
+        write(&root.path().join(path), "");
+    }
+    let paths =
+        walk(root.path(), |_| true).map(|entry| below(root.path(), &entry.unwrap().0).unwrap());
+    assert_eq!(
+        Vec::from_iter(paths),
+        ["", "c", "a.txt", "a", "a/2", "a/1", "B"]
+    );
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! Walks through directories, and the names in them that are no data.
 
 use std::{
-    collections::BTreeSet,
     fs::Metadata,
     io,
     path::{Path, PathBuf},
 };
+
+use walkdir::WalkDir;
 
 /// What `sidecar up` keeps in the project's directory.
 pub const OWN_DIRECTORY: &str = ".sidecar-up";
@@ -24,41 +25,55 @@ const BY_PRODUCTS: [&str; 9] = [
     "node_modules",
 ];
 
+type Entry = io::Result<(PathBuf, Metadata)>;
+
 pub fn is_placeholder(path: &Path) -> bool {
     PLACEHOLDERS.iter().any(|name| path.ends_with(name))
 }
 
-/// Whether an entry says nothing about data in its directory.
-pub fn is_incidental(path: &Path) -> bool {
-    is_placeholder(path) || BY_PRODUCTS.iter().any(|name| path.ends_with(name))
+/// Whether an entry can be data of a service. Every scan for data skips the others.
+pub fn may_be_data(path: &Path) -> bool {
+    !is_placeholder(path) && !BY_PRODUCTS.iter().any(|name| path.ends_with(name))
 }
 
-/// Visits a tree in an order that depends only on its names, and follows no link. The visitor returns whether to enter a directory.
+/// Lists a tree without following links. An entry that `is_wanted` rejects is left out with everything below it.
 ///
-/// Entries that vanish meanwhile are skipped, since a running database deletes files all the time.
-pub fn walk(
-    root: &Path,
-    visit: &mut dyn FnMut(&Path, &Metadata) -> io::Result<bool>,
-) -> io::Result<()> {
-    let mut open = vec![root.to_owned()];
-    while let Some(path) = open.pop() {
-        let mut visit_entry = || {
-            let metadata = path.symlink_metadata().map_err(at(&path))?;
-            if visit(&path, &metadata)? && metadata.is_dir() {
-                let mut entries = BTreeSet::<PathBuf>::new();
-                for entry in path.read_dir().map_err(at(&path))? {
-                    entries.insert(entry?.path());
-                }
-                open.extend(entries);
-            }
-            io::Result::Ok(())
-        };
-        match visit_entry() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && path != root => {}
-            outcome => outcome?,
-        }
-    }
-    Ok(())
+/// Each directory is listed in descending order of names, which the checksum of a move depends on. Entries that vanish meanwhile
+/// are skipped, since a running database deletes files all the time.
+pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = Entry> {
+    entries(
+        WalkDir::new(root).sort_by(|one, other| other.file_name().cmp(one.file_name())),
+        is_wanted,
+    )
+}
+
+/// Lists up to `limit` entries that may be data, in any order. Unlike [`walk`], it is cheap in a huge directory.
+pub fn sample(root: &Path, limit: usize) -> impl Iterator<Item = Entry> {
+    entries(WalkDir::new(root), may_be_data).take(limit)
+}
+
+fn entries(tree: WalkDir, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = Entry> {
+    tree.follow_root_links(false)
+        .into_iter()
+        .filter_entry(move |entry| entry.depth() == 0 || is_wanted(entry.path()))
+        .map(|entry| entry.and_then(|entry| Ok((entry.path().to_owned(), entry.metadata()?))))
+        .filter_map(|entry| {
+            entry.map_or_else(
+                |error| unless_vanished(error).map(Err),
+                |entry| Some(Ok(entry)),
+            )
+        })
+}
+
+fn unless_vanished(error: walkdir::Error) -> Option<io::Error> {
+    let (path, is_root) = (error.path().map(Path::to_owned), error.depth() == 0);
+    let error = at(&path.unwrap_or_default())(error.into_io_error()?);
+    (is_root || error.kind() != io::ErrorKind::NotFound).then_some(error)
+}
+
+/// Like [`walk`], without the directories.
+pub fn files(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = Entry> {
+    walk(root, is_wanted).filter(|entry| !matches!(entry, Ok((_, metadata)) if metadata.is_dir()))
 }
 
 /// The parent directories of a path in a manifest, the outermost first.

@@ -11,7 +11,8 @@ use std::{
 use problem::Problem;
 
 use super::{
-    content::{self, Content},
+    content,
+    content::Content,
     directory::{Change, Directory, Record},
     git,
     manifest::{Entry, LinkedEntry, Manifest},
@@ -19,7 +20,7 @@ use super::{
     root::{DRAFT, Root},
     rule::{Case, Conflict, Verdict, Writable},
     scratch::{FILES, Scratch},
-    tree::{OWN_DIRECTORY, below, is_incidental, parents, walk},
+    tree::{OWN_DIRECTORY, below, files, may_be_data, parents},
 };
 
 #[derive(Debug)]
@@ -341,30 +342,24 @@ impl Upload {
 
     /// A file that makes a mount a directory of data.
     fn data_in(&self, mount: &str) -> Option<String> {
-        let is_in_by_product = |file: &str| {
-            Path::new(file)
-                .ancestors()
-                .take_while(|above| *above != Path::new(mount))
-                .any(is_incidental)
-        };
-        self.other_file(mount, &|file| {
-            self.is_of_project(file) || is_in_by_product(file)
-        })
+        self.other_file(mount, may_be_data, |file| self.is_of_project(file))
     }
 
     /// The first file at or below a path that is not known. A directory that cannot be read is that of a database.
-    fn other_file(&self, path: &str, is_known: &dyn Fn(&str) -> bool) -> Option<String> {
+    fn other_file(
+        &self,
+        path: &str,
+        counts: fn(&Path) -> bool,
+        is_known: impl Fn(&str) -> bool,
+    ) -> Option<String> {
         let real = self.directory.root.join(path).canonicalize().ok()?;
-        let mut foreign = None;
-        let outcome = walk(&real, &mut |entry, metadata| {
-            let counts = foreign.is_none() && !entry.ends_with(DRAFT);
-            if counts && !metadata.is_dir() {
-                let name = format!("{path}/{}", below(&real, entry).unwrap_or_default());
-                foreign = Some(name.trim_matches('/').to_owned()).filter(|name| !is_known(name));
-            }
-            Ok(counts)
-        });
-        foreign.or_else(|| outcome.err().map(|_| path.to_owned()))
+        files(&real, |entry| counts(entry) && !entry.ends_with(DRAFT)).find_map(|file| {
+            let Ok((file, _)) = file else {
+                return Some(path.to_owned());
+            };
+            let name = format!("{path}/{}", below(&real, &file).unwrap_or_default());
+            Some(name.trim_matches('/').to_owned()).filter(|name| !is_known(name))
+        })
     }
 
     /// A file of the host where the release has a directory, or the reverse.
@@ -374,7 +369,7 @@ impl Upload {
         let file = parents(path).find(|parent| self.directory.root.join(parent).is_file());
         let is_deleted =
             |file: &str| self.is_of_project(file) && self.manifest.entry(file).is_none();
-        let foreign = self.other_file(file.unwrap_or(path), &is_deleted)?;
+        let foreign = self.other_file(file.unwrap_or(path), |_| true, is_deleted)?;
         Some(
             Problem::failed("files", format!("{foreign} is in the way of {path}"))
                 .fix("move it away on the host")
@@ -394,7 +389,7 @@ impl Upload {
                     .entry(file)
                     .is_some_and(|new| new.content.id == found.id)
         };
-        self.other_file(path, &is_unwritten).is_none()
+        self.other_file(path, |_| true, is_unwritten).is_none()
     }
 
     /// Whether [`Upload::install`] has anything to do.
@@ -479,9 +474,10 @@ fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
         .iter()
         .flat_map(|entry| parents(&entry.path))
         .collect();
-    let links = directories
-        .into_iter()
-        .filter(|path| root.join(path).is_symlink() && git::tracks(root, path));
+    let links = directories.into_iter().filter(|path| {
+        root.join(path).is_symlink()
+            && git::tracked_at(root, path).is_some_and(|files| files == [*path])
+    });
     links.map(str::to_owned).collect()
 }
 

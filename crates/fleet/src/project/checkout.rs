@@ -18,7 +18,7 @@ use crate::files::{
     content::{Content, EXECUTABLE, LINK},
     git,
     manifest::{Entry, Manifest},
-    tree::{OWN_DIRECTORY, at, below, walk},
+    tree::{OWN_DIRECTORY, at, below, files},
 };
 
 const FILES_MAX: usize = 100_000;
@@ -215,18 +215,16 @@ impl Checkout {
 
     fn all_files(&self, manifest: &Manifest) -> io::Result<BTreeSet<String>> {
         let mut paths = BTreeSet::new();
-        let outcome = walk(&self.root, &mut |file, metadata| {
-            let path = below(&self.root, file)
-                .ok_or_else(|| at(file)(io::Error::other("its name is not UTF-8")))?;
-            let is_wanted = !manifest.excludes(&path)
+        let is_wanted = |file: &Path| {
+            !below(&self.root, file).is_some_and(|path| manifest.excludes(&path))
                 && !file.ends_with(OWN_DIRECTORY)
-                && !file.ends_with(".git");
-            if is_wanted && !metadata.is_dir() {
-                paths.insert(path);
-            }
-            Ok(is_wanted && paths.len() <= FILES_MAX)
-        });
-        outcome.map_err(with_remedy)?;
+                && !file.ends_with(".git")
+        };
+        for file in files(&self.root, is_wanted).take(FILES_MAX + 1) {
+            let (file, _) = file.map_err(with_remedy)?;
+            let invalid = || with_remedy(at(&file)(io::Error::other("its name is not UTF-8")));
+            paths.insert(below(&self.root, &file).ok_or_else(invalid)?);
+        }
         if paths.len() > FILES_MAX {
             return Err(too_many());
         }

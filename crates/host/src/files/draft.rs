@@ -5,7 +5,7 @@
 
 use std::{
     fs::{self, File, Metadata, Permissions},
-    io::{self, ErrorKind, Write as _},
+    io::{self, ErrorKind, Read},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown},
     path::{Path, PathBuf},
 };
@@ -58,8 +58,18 @@ impl Draft {
     }
 
     /// Writes the content, and waits until it is on disk.
-    pub fn write(&mut self, content: &[u8]) -> io::Result<()> {
-        self.file.write_all(content)?;
+    pub fn write(&mut self, mut content: &[u8]) -> io::Result<()> {
+        self.copy_from(&mut content)?;
+        self.sync()
+    }
+
+    /// Writes a stream, without waiting for the disk.
+    pub fn copy_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+        io::copy(source, &mut self.file).map(drop)
+    }
+
+    /// Waits until the content is on disk.
+    pub fn sync(&self) -> io::Result<()> {
         self.file.sync_all()
     }
 

@@ -6,6 +6,7 @@
 use std::{
     ffi::OsStr,
     io,
+    io::Write as _,
     process::{Output, Stdio},
     time::Duration,
 };
@@ -48,6 +49,22 @@ pub async fn output_within(
         child.wait_with_output().await
     };
     timeout(limit, ended).await
+}
+
+/// Runs a program with this input, and blocks until it exits. If it fails, the error has its messages.
+pub fn run_blocking(command: &mut std::process::Command, input: &str) -> io::Result<Output> {
+    let program = command.get_program().display().to_string();
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // A program that has stopped reading gives the better reason.
+        let _ = stdin.write_all(input.as_bytes());
+    }
+    let output = child.wait_with_output()?;
+    complaint(&program, &output).map_or(Ok(output), |text| Err(io::Error::other(text)))
 }
 
 /// The errors of a call of `docker` or Compose in one line; `None` if it has succeeded.

@@ -18,6 +18,7 @@ use compose::{
     },
     engine::{self, image},
 };
+use fleet::files::git;
 use host::text::some_of;
 use problem::{Error, Exit, Problem};
 use tokio::time::sleep;
@@ -70,7 +71,7 @@ pub(super) async fn deploy(
     let commit = source
         .sent
         .is_none()
-        .then(|| commit::of_directory(&source.files.absolute_directory()));
+        .then(|| git::commit(&source.files.absolute_directory()));
     let mut plan = facts.plan(&options.project, options.release.remove_orphans)?;
     // The next `sidecar compose` must not conclude from the new containers that the user passes the file.
     plan.choice.was_listed = true;

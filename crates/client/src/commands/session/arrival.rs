@@ -63,7 +63,7 @@ pub(super) async fn abort(
         return Ok(false);
     }
     for received in received {
-        data::record_copy(parts, &received.place)?;
+        data::record_copy(parts, &received.place, &received.path)?;
     }
     Ok(true)
 }

@@ -6,54 +6,56 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use docker::{DockerClient, EngineError};
 use fleet::{
     data,
+    data::fingerprint,
     files::tree::{at, below},
     messages::{Extent, Place},
     transport::inbox::Inbox,
 };
 use problem::{Error, shell_word};
 
-use super::{parts::Parts, programs::docker};
+use super::parts::Parts;
 
 /// A volume or directory that this session has filled.
 pub(super) struct Received {
     pub(super) place: Place,
+    pub(super) path: PathBuf,
     pub(super) checksum: String,
     fingerprint: String,
 }
 
 impl Received {
     pub(super) fn is_unchanged(&self) -> bool {
-        fingerprint(&self.place).is_some_and(|present| present == self.fingerprint)
+        fingerprint(&self.path).is_ok_and(|present| present == self.fingerprint)
     }
 }
 
-pub(super) fn measure(parts: &Parts, place: &Place) -> io::Result<Extent> {
-    let (path, directory) = (path_of(place)?, &parts.upload.directory);
+pub(super) fn measure(parts: &Parts, place: &Place, path: &Path) -> io::Result<Extent> {
+    let directory = &parts.upload.directory;
     let root = directory
         .root
         .canonicalize()
         .unwrap_or_else(|_| directory.root.clone());
-    if root.starts_with(&path) {
+    if root.starts_with(path) {
         let name = &place.service;
         return Err(io::Error::other(format!(
             "{name} may write to the whole project, which is not moved; mount that with :ro, or set `{name}: {{data: false}}`"
         )));
     }
-    let mut extent = data::measure(&path)?;
-    let is_of_project =
-        below(&root, &path).is_some_and(|path| parts.upload.has_only_project(&path));
+    let mut extent = data::measure(path)?;
+    let is_of_project = below(&root, path).is_some_and(|path| parts.upload.has_only_project(&path));
     extent.is_of_project = extent.has_data && is_of_project;
     let recorded = directory.record.fingerprints.get(&place.source);
-    let is_unused_copy = recorded.is_some() && recorded == fingerprint(place).as_ref();
+    let is_unused_copy = recorded.is_some() && recorded == fingerprint(path).ok().as_ref();
     if is_of_project || is_unused_copy {
         extent.has_data = false;
         extent.free_bytes += extent.used_bytes;
     }
     extent.backup_command = extent
         .last_write
-        .map(|time| backup_command(place, &path, time));
+        .map(|time| backup_command(place, path, time));
     Ok(extent)
 }
 
@@ -82,39 +84,49 @@ fn backup_command(place: &Place, path: &Path, last_write: i64) -> String {
     }
 }
 
-pub(super) fn send(place: &Place, inbox: &Inbox) -> Result<String, Error> {
-    data::send(&path_of(place)?, inbox)
-}
-
-pub(super) fn receive(parts: &mut Parts, place: Place, inbox: &Inbox) -> Result<Received, Error> {
+pub(super) async fn receive(
+    docker: &DockerClient,
+    parts: &mut Parts,
+    place: Place,
+    inbox: &Inbox,
+) -> Result<Received, Error> {
     // First, since the project's files may include a link that changes where the mount leads.
     parts.install()?;
+    let mut path = path_of(docker, &place).await?;
     // Builds and other releases have taken time since the check.
-    if measure(parts, &place)?.has_data {
+    if measure(parts, &place, &path)?.has_data {
         return Err(Error::msg(format!(
             "{} has got data since the check",
             place.source
         )));
     }
-    record_copy(parts, &place)?;
+    record_copy(parts, &place, &path)?;
     if place.is_volume() {
-        let mut words = vec!["volume", "create"];
-        words.extend(place.labels.iter().flat_map(|label| ["--label", label]));
-        words.extend(["--", &place.source]);
-        docker(&words)?;
+        let labels = Vec::from_iter(
+            place
+                .labels
+                .iter()
+                .filter_map(|label| label.split_once('=')),
+        );
+        docker
+            .create_volume(&place.source, &labels)
+            .await
+            .map_err(io::Error::other)?;
+        path = path_of(docker, &place).await?;
     }
-    let outcome = data::receive(&path_of(&place)?, inbox);
-    let recorded = record_copy(parts, &place);
+    let outcome = data::receive(&path, inbox);
+    let recorded = record_copy(parts, &place, &path);
     Ok(Received {
         place,
+        path,
         checksum: outcome?,
         fingerprint: recorded?,
     })
 }
 
 /// Records that a later move may replace the files, as long as they stay as they are now. Returns their fingerprint.
-pub(super) fn record_copy(parts: &mut Parts, place: &Place) -> io::Result<String> {
-    let (mut directory, fingerprint) = (parts.install()?, fingerprint(place).unwrap_or_default());
+pub(super) fn record_copy(parts: &mut Parts, place: &Place, path: &Path) -> io::Result<String> {
+    let (mut directory, fingerprint) = (parts.install()?, fingerprint(path).unwrap_or_default());
     let (record, copy) = (
         &mut directory.record,
         [place.service.clone(), place.source.clone()],
@@ -129,12 +141,8 @@ pub(super) fn record_copy(parts: &mut Parts, place: &Place) -> io::Result<String
     Ok(fingerprint)
 }
 
-fn fingerprint(place: &Place) -> Option<String> {
-    data::fingerprint(&path_of(place).ok()?).ok()
-}
-
 /// A volume that does not exist gets a path on the disk that it would be on.
-pub(super) fn path_of(place: &Place) -> io::Result<PathBuf> {
+pub(super) async fn path_of(docker: &DockerClient, place: &Place) -> io::Result<PathBuf> {
     let name = &place.source;
     if !place.is_volume() {
         let path = Path::new(name);
@@ -144,28 +152,23 @@ pub(super) fn path_of(place: &Place) -> io::Result<PathBuf> {
             Ok(path.into())
         };
     }
-    if !docker(&["volume", "ls", "--quiet"])?
-        .lines()
-        .any(|volume| volume == name)
-    {
-        return Ok([
-            &docker(&["info", "--format={{.DockerRootDir}}"])?,
-            "volumes",
-            name,
-        ]
-        .iter()
-        .collect());
-    }
-    let described = docker(&[
-        "volume",
-        "inspect",
-        "--format={{.Driver}} {{len .Options}} {{.Mountpoint}}",
-        "--",
-        name,
-    ])?;
-    let path = described
-        .strip_prefix("local 0 ")
+    let volume = match docker.volume(name).await {
+        Err(EngineError::NotFound { .. }) => {
+            let root = docker
+                .info()
+                .await
+                .map_err(io::Error::other)?
+                .docker_root_dir;
+            return Ok([&root.unwrap_or_default(), "volumes", name]
+                .iter()
+                .collect());
+        }
+        volume => volume.map_err(io::Error::other)?,
+    };
+    let path = volume
+        .mountpoint
+        .as_ref()
         .map(PathBuf::from)
-        .filter(|path| path.is_dir());
+        .filter(|path| volume.is_plain_directory() && path.is_dir());
     path.ok_or_else(|| io::Error::other(format!("the volume {name} has a driver or options; unless both hosts share its storage, copy its data yourself; then use --force in place of --move-data")))
 }

@@ -14,15 +14,12 @@ use discovery::docker::{
 };
 use docker::DockerClient;
 use fleet::{
-    files::{manifest::Manifest, parent::Parent},
+    files::{git, manifest::Manifest, parent::Parent},
     messages::{Container, Description, Opening, Revision},
 };
 use problem::{Error, Exit, Problem};
 
-use crate::{
-    api_client::{address::Connection, agent::Agent, retry::Retry},
-    commands::commit,
-};
+use crate::api_client::{address::Connection, agent::Agent, retry::Retry};
 
 /// Below the user's home: the place of the projects that do not run anywhere else on the host.
 pub(super) const PROJECTS: &str = "sidecar-projects";
@@ -171,7 +168,9 @@ pub(super) async fn check_root(
     let parent = Parent {
         root,
         base: &opening.base,
-        is_tracked: commit::is_tracked(root, &opening.base),
+        // The host may have a clone, but no Git that reads it.
+        is_tracked: git::tracked_at(root, &opening.base)
+            .map_or_else(|| root.join(".git").exists(), |files| !files.is_empty()),
         mounts: mounts.map(|mount| mount.source.into()).collect(),
     };
     parent

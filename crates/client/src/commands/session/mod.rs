@@ -23,7 +23,7 @@ use clap::Args;
 use docker::DockerClient;
 use fleet::{
     data::Probe,
-    messages::{Description, Opening, Request},
+    messages::{Description, Opening, Place, Request},
     transport::{
         frames::{Frame, GREETING, PROTOCOL},
         inbox::Inbox,
@@ -103,6 +103,7 @@ impl Session {
     async fn answer(&mut self, request: Request) -> Result<Frame, Error> {
         let (inbox, project) = (&self.inbox, &self.opening.project);
         let (docker, hostname) = (&self.docker, &self.description.name);
+        let path_of = async |place: &Place| data::path_of(docker, place).await;
         let done = |()| Frame::of(&());
         let parts = self
             .parts
@@ -132,21 +133,21 @@ impl Session {
             Request::Check(order) => Frame::of(&parts?.check(&order, &self.description, inbox)?),
             Request::Prepare => Frame::of(&parts?.prepare(inbox)?),
             Request::RequireRoot => privileges::require_sudo("to join the hosts").map(done)?,
-            Request::Invite => {
-                Frame::of(&programs::output(privileges::as_root()?.arg("invite"), "")?.0)
-            }
+            Request::Invite => Frame::of(&programs::invite(&mut privileges::as_root()?)?),
             Request::Join(line) => programs::join(&mut privileges::as_root()?, &line).map(done)?,
             Request::Release(order) => parts?.release(&order, inbox).map(done)?,
             Request::Finish(order) => parts?.finish(project, &order, inbox).await.map(done)?,
-            Request::Measure(place) => Frame::of(&data::measure(parts?, &place)?),
+            Request::Measure(place) => {
+                Frame::of(&data::measure(parts?, &place, &path_of(&place).await?)?)
+            }
             Request::Stop(services) => self
                 .departures
                 .stop(docker, parts?, project, &services)
                 .await
                 .map(done)?,
-            Request::Send(place) => Frame::of(&data::send(&place, inbox)?),
+            Request::Send(place) => Frame::of(&fleet::data::send(&path_of(&place).await?, inbox)?),
             Request::Receive(place) => {
-                let received = data::receive(parts?, place, inbox)?;
+                let received = data::receive(docker, parts?, place, inbox).await?;
                 let answer = Frame::of(&received.checksum);
                 self.received.push(received);
                 answer
@@ -155,11 +156,11 @@ impl Session {
             Request::CreateProbe(place) => Frame::of(
                 &self
                     .probe
-                    .insert(Probe::create(&data::path_of(&place)?)?)
+                    .insert(Probe::create(&path_of(&place).await?)?)
                     .name,
             ),
             Request::FindProbe(place, name) => {
-                Frame::of(&Probe::exists(&data::path_of(&place)?, &name)?)
+                Frame::of(&Probe::exists(&path_of(&place).await?, &name)?)
             }
             Request::RemoveProbe => {
                 self.probe = None;

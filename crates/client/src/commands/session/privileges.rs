@@ -7,6 +7,7 @@ use fleet::{
     files::tree::OWN_DIRECTORY,
     messages::{Description, Opening},
 };
+use host::programs::program_output::run_blocking;
 use problem::{Error, Problem};
 use rustix::{
     fs::{Access, access},
@@ -14,7 +15,7 @@ use rustix::{
     process::geteuid,
 };
 
-use super::{description::describe, programs::output};
+use super::description::describe;
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
@@ -57,7 +58,7 @@ fn is_denied(path: &Path) -> bool {
 }
 
 pub(super) fn require_sudo(purpose: &str) -> Result<(), Error> {
-    output(as_root()?.arg("--version"), "")
+    run_blocking(as_root()?.arg("--version"), "")
         .map(drop)
         .map_err(|error| {
             let problem =

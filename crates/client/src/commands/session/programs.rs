@@ -1,48 +1,31 @@
 //! The programs that a session runs for short requests.
 
 use std::{
-    io::{self, Write as _},
+    io,
     process::{Command, Stdio},
 };
 
 use compose::programs::Compose;
 use fleet::transport::inbox::Inbox;
-use host::programs::program_output::complaint;
+use host::programs::program_output::run_blocking;
 use problem::Error;
 
 use crate::terminal::output::tell;
 
-/// Returns the output and the messages of a program that has succeeded.
-pub(super) fn output(command: &mut Command, input: &str) -> io::Result<(String, String)> {
-    let program = command.get_program().display().to_string();
-    let child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn();
-    let mut child =
-        child.map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        // A program that has stopped reading gives the better reason.
-        let _ = stdin.write_all(input.as_bytes());
-    }
-    let output = child.wait_with_output()?;
-    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
-    match complaint(&program, &output) {
-        Some(complaint) => Err(io::Error::other(complaint)),
-        None => Ok((text(&output.stdout), text(&output.stderr))),
-    }
-}
-
-pub(super) fn docker(arguments: &[&str]) -> io::Result<String> {
-    Ok(output(Command::new("docker").args(arguments), "")?.0)
-}
-
 /// The line goes to the standard input, where no other user sees it.
 pub(super) fn join(sidecar: &mut Command, line: &str) -> io::Result<()> {
-    let (_, messages) = output(sidecar.arg("join"), line)?;
-    messages.lines().for_each(tell);
+    let messages = run_blocking(sidecar.arg("join"), line)?.stderr;
+    String::from_utf8_lossy(&messages)
+        .trim()
+        .lines()
+        .for_each(tell);
     Ok(())
+}
+
+/// Returns a join line.
+pub(super) fn invite(sidecar: &mut Command) -> io::Result<String> {
+    let line = run_blocking(sidecar.arg("invite"), "")?.stdout;
+    Ok(String::from_utf8_lossy(&line).trim().to_owned())
 }
 
 /// Compose finds the containers by the project's name alone.

@@ -4,13 +4,14 @@ use std::{env, path::PathBuf};
 
 use clap::Args;
 use fleet::{
+    files::git,
     messages::Order,
     plan::Wishes,
     project::{checkout::Checkout, references::References, settings::Settings},
 };
 use problem::Error;
 
-use crate::commands::{commit, release_options::ReleaseOptions};
+use crate::commands::release_options::ReleaseOptions;
 
 const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
 
@@ -114,7 +115,7 @@ impl Options {
         Order {
             flags,
             moves_data: self.move_data,
-            commit: commit::of_directory(&checkout.root),
+            commit: git::commit(&checkout.root),
             ..Order::default()
         }
     }
