@@ -13,7 +13,7 @@ const QUOTATIONS: [&str; 3] = [
 ];
 
 /// Returns the failure of a request to the engine.
-pub(crate) fn engine_failure(what: &str, error: &EngineError) -> Error {
+pub fn engine_failure(what: &str, error: &EngineError) -> Error {
     failure(what, &cause_of(error))
 }
 

@@ -5,17 +5,27 @@
 //! gives each service its role, `data` refuses what would lose data, and `override_file` has the result. `deploy` applies such a
 //! file without an outage, and `up` adds what `sidecar up` needs. Flags and output are in `client/commands/compose/`.
 
-#![cfg(target_os = "linux")]
+pub mod files;
+pub mod stage;
 
+#[cfg(target_os = "linux")]
 pub mod data;
+#[cfg(target_os = "linux")]
 pub mod deploy;
+#[cfg(target_os = "linux")]
 pub mod engine;
-mod failure;
+#[cfg(target_os = "linux")]
+pub mod failure;
+#[cfg(target_os = "linux")]
 pub mod override_file;
+#[cfg(target_os = "linux")]
 pub mod plan;
+#[cfg(target_os = "linux")]
 pub mod programs;
+#[cfg(target_os = "linux")]
 pub mod project;
+#[cfg(target_os = "linux")]
 pub mod stand_in;
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests;
-pub mod up;

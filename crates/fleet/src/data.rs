@@ -12,15 +12,15 @@ use std::{
     time::UNIX_EPOCH,
 };
 
+use compose::files::{
+    content::{add_to_hash, make_directory},
+    tree::{at, files, walk},
+};
 use data_encoding::HEXLOWER;
 use problem::Error;
 use ring::digest::{Context, SHA256};
 
 use crate::{
-    files::{
-        content::{add_to_hash, make_directory},
-        tree::{at, files, walk},
-    },
     messages::Extent,
     transport::{
         frames::{Frame, next_chunk, stream},

@@ -6,11 +6,12 @@
 //! The user's machine stores nothing, so any run can repair an earlier one.
 
 pub mod data;
-pub mod files;
 pub mod messages;
 pub mod name;
 pub mod plan;
 pub mod project;
 #[cfg(test)]
 mod released;
+#[cfg(target_os = "linux")]
+pub mod session;
 pub mod transport;

@@ -3,10 +3,12 @@
 //! Laptops and hosts upgrade at different times. So every field has a default, which has to mean what earlier versions did, and a new
 //! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
 
+use compose::{
+    files::{Mount, manifest::Manifest, rule::Conflict},
+    stage::Order,
+};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
-
-use crate::files::{Mount, manifest::Manifest, rule::Conflict};
 
 /// Counts the additions to the protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -121,39 +123,6 @@ pub struct Container {
     /// As `docker ps` shows it.
     pub status: String,
     pub ports: String,
-}
-
-/// A part of a deploy on one host. Stand-ins belong to each part.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Order {
-    /// The flags of `deploy`.
-    pub flags: Vec<String>,
-    pub commit: Option<String>,
-    /// The host's choice from this part on.
-    pub services: Vec<String>,
-    /// The services whose data moves in this run. The planner has judged them, which one host cannot.
-    pub moving: Vec<String>,
-    /// Whether the user passed `--move-data`. Then `--force` overrides no check on data.
-    pub moves_data: bool,
-    pub stage: Stage,
-    /// The services to which the stage applies. In a check, those that the user has named.
-    pub subjects: Vec<String>,
-    /// See [`Work::restarted`].
-    pub restarted: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stage {
-    /// Starts containers without a wait for their health, which may depend on other hosts.
-    Start,
-    /// That wait.
-    Check,
-    /// All steps, with their way back. Jobs run in this stage.
-    #[default]
-    Release,
-    /// Removes what has left the host, and replaces the containers whose links change with that.
-    Remove,
 }
 
 /// The release as one host sees it.

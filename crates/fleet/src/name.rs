@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use compose::files::manifest::Manifest;
 use problem::Problem;
 
 use crate::{
-    files::manifest::Manifest,
     plan::Host,
     project::{
         checkout::Checkout,

@@ -2,6 +2,7 @@
 
 use std::{collections::HashSet, fs, process::Command};
 
+use compose::files::directory::{Directory, Event};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use host::{
     json,
@@ -11,7 +12,6 @@ use problem::Error;
 use serde_json::Value;
 
 use crate::{
-    files::directory::{Directory, Event},
     messages::{Description, Extent, Opening, Request, Survey, Work},
     project::settings::Settings,
     transport::frames::{Frame, GREETING, PROTOCOL},

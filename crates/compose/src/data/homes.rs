@@ -74,7 +74,7 @@ impl<'a> Plan<'a> {
 
     /// Whether the callers on this host use the data of another one by now, or a user has decided that they shall. A home from a
     /// first start is no such decision: the cluster did not know the data of plain Compose then.
-    pub(crate) fn has_handed_over(&self, name: &str, container: Option<&LocalContainer>) -> bool {
+    pub fn has_handed_over(&self, name: &str, container: Option<&LocalContainer>) -> bool {
         let Some(home) = self
             .home_elsewhere(name)
             .filter(|_| !self.previous.copies.contains(name))

@@ -38,7 +38,7 @@ impl Project {
 
 impl Plan<'_> {
     /// The places in which a service has its data now, under this name or an earlier one.
-    pub(crate) fn present_usages(&self, name: &str) -> Vec<Usage> {
+    pub fn present_usages(&self, name: &str) -> Vec<Usage> {
         let present = self.usages.iter().filter(|usage| !usage.is_former);
         let own = present.filter(|usage| usage.service == name || self.succeeds(name, usage));
         own.cloned().chain(self.spare_volume(name)).collect()
@@ -146,7 +146,7 @@ impl Plan<'_> {
     }
 
     /// Whether the rule applies to a service. Jobs and tools have no callers.
-    pub(crate) fn may_have_data(&self, name: &str) -> bool {
+    pub fn may_have_data(&self, name: &str) -> bool {
         self.project.services[name].data_label() != Some(false)
             && !self.project.is_job(name)
             && !self.tools.contains(name)

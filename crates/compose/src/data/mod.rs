@@ -11,4 +11,4 @@ pub(crate) mod homes;
 mod local;
 pub(crate) mod refusals;
 mod remote;
-pub(crate) mod rule;
+pub mod rule;

@@ -248,7 +248,7 @@ pub(super) fn relinked_mount<'a>(
 }
 
 /// Returns the title of the place whose data the callers would no longer see.
-pub(crate) fn departure(
+pub fn departure(
     plan: &Plan<'_>,
     name: &str,
     container: Option<&LocalContainer>,

@@ -6,9 +6,8 @@ use std::{
     num::NonZeroUsize,
 };
 
-use fleet::messages::Order;
-
 use super::{record::Record, snapshots::Snapshot};
+use crate::stage::Order;
 
 /// The difference between the containers and the release, and the room for making it up.
 #[derive(Debug, Default)]

@@ -9,11 +9,13 @@ use std::{
 };
 
 use documents::{Commanded, Instance, Turn, Waited};
-use fleet::files::directory::Event;
 use problem::Error;
 
 use super::{record::Record, snapshots::Snapshot};
-use crate::project::{ComposeService, container::LocalContainer};
+use crate::{
+    files::directory::Event,
+    project::{ComposeService, container::LocalContainer},
+};
 
 /// The containers of one project on this host.
 pub trait Engine {

@@ -11,7 +11,6 @@ use std::{
 
 use discovery::docker::compose::SERVICE;
 use docker::DockerClient;
-use fleet::files::directory::{Directory, Event};
 use problem::Error;
 
 use super::{
@@ -23,6 +22,7 @@ use crate::{
     engine,
     engine::{placeholder::Placeholder, store::Store},
     failure::{engine_failure, failure},
+    files::directory::{Directory, Event},
     programs::{Compose, process::run_to_end},
     project::{ComposeService, container::LocalContainer},
 };

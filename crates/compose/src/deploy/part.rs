@@ -1,12 +1,11 @@
 //! The part of a release that `sidecar up` asks of one host at a time. Pure.
 
-use fleet::messages::{Order, Stage};
-
 use super::release::{Release, Step};
+use crate::stage::{Order, Stage};
 
 impl<'a> Release<'a> {
     /// The local service to which a service of the override file belongs: itself, or that of an ingress.
-    pub(crate) fn owner(&self, name: &str) -> Option<&'a str> {
+    pub fn owner(&self, name: &str) -> Option<&'a str> {
         let mut here = self.plan.local.iter().chain(&self.plan.tools).copied();
         here.find(|owner| *owner == name || self.plan.ingress_of(owner) == name)
     }

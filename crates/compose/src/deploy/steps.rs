@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use catalog::{HomeReason, Timestamp};
 use docker::ContainerState;
 use documents::Instance;
-use fleet::messages::Stage;
 
 use super::{
     changes::Changes,
     order,
     release::{Release, Replacement, Step, Way},
 };
-use crate::project::{FILES_LABEL, container::LocalContainer, sections::Order};
+use crate::{
+    project::{FILES_LABEL, container::LocalContainer, sections::Order},
+    stage::Stage,
+};
 
 impl<'a> Release<'a> {
     /// Decides the steps. Adds the containers to `changes` that have to restart with a dependency.

@@ -29,7 +29,7 @@ pub fn docker() -> DockerClient {
 }
 
 /// The label that Compose gives to all things of a project, with its value.
-pub(crate) fn project_label(project: &str) -> String {
+pub fn project_label(project: &str) -> String {
     format!("{PROJECT}={project}")
 }
 
@@ -148,7 +148,7 @@ pub async fn host_path(
     }
 }
 
-pub(crate) async fn describe_all(
+pub async fn describe_all(
     docker: &DockerClient,
     filters: &[Filter<'_>],
 ) -> Result<Vec<Description>, Error> {

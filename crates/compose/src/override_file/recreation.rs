@@ -117,7 +117,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The newest container of a service of the override file.
-    pub(crate) fn container(&self, name: &str) -> Option<&'a LocalContainer> {
+    pub fn container(&self, name: &str) -> Option<&'a LocalContainer> {
         let own = self
             .containers
             .iter()

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use docker::Volume;
-use fleet::project::references::OVERRIDE_HEAD;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    files::names::OVERRIDE_HEAD,
     plan::objection::ObjectionId,
     project::storage::{Place, Usage},
 };

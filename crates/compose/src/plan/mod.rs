@@ -236,7 +236,7 @@ impl<'a> Plan<'a> {
 
     /// Whether a service starts without its profiles: it is chosen, or a local service that starts requires it. An optional
     /// job of an inactive profile is local too, but does not start.
-    pub(crate) fn is_wanted(&self, name: &str) -> bool {
+    pub fn is_wanted(&self, name: &str) -> bool {
         let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
         while let Some(name) = open.pop() {
             if self.choice.services.contains(name) {

@@ -6,14 +6,17 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use fleet::project::references::{MAIN_NAMES, OVERRIDE_NAMES};
 use host::files::{
     draft::{DEFAULT_MODE, Draft},
     user_file,
 };
 use problem::{Error, Problem};
 
-use crate::{plan::choice::Choice, programs::variables::Variables};
+use crate::{
+    files::names::{MAIN_NAMES, OVERRIDE_NAMES},
+    plan::choice::Choice,
+    programs::variables::Variables,
+};
 
 const OWN_NAME: &str = "compose.override.yaml";
 /// Beginning of the name of an override file that Compose does not read by default.
@@ -25,7 +28,7 @@ pub struct Files {
     /// Files of the project without those of this command. There is at least one.
     pub of_user: Vec<PathBuf>,
     pub selection: Selection,
-    pub(crate) directory: PathBuf,
+    pub directory: PathBuf,
     /// The file with the project's variables, if it exists.
     pub variables: Option<PathBuf>,
     /// As given with `--env-file`.

@@ -2,8 +2,9 @@
 
 use std::{env, path::PathBuf};
 
-use fleet::project::variables::value_in;
 use host::files::user_file;
+
+use crate::files::names::value_in;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 

@@ -44,19 +44,19 @@ pub struct LocalContainer {
     /// Output of the last run of that check.
     pub health_output: String,
     /// Its label `HealthCheck`.
-    pub(crate) check_label: Option<String>,
+    pub check_label: Option<String>,
     /// Its first process, as the engine numbers it.
     pub(crate) process: Option<u32>,
-    pub(crate) has_host_network: bool,
+    pub has_host_network: bool,
     /// The TCP ports that its settings or its image expose, and those of them that it publishes.
-    pub(crate) exposed: BTreeSet<u16>,
-    pub(crate) published: BTreeSet<u16>,
+    pub exposed: BTreeSet<u16>,
+    pub published: BTreeSet<u16>,
     /// The ports and ranges of the host that it asks for, such as `8080/tcp`.
     pub(crate) host_ports: Vec<String>,
-    pub(crate) image_id: String,
+    pub image_id: String,
     pub has_writable_mount: bool,
     /// The places in which it may store data.
-    pub(crate) usages: Vec<Usage>,
+    pub usages: Vec<Usage>,
     /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
     pub(crate) path_variables: Vec<(String, String)>,
     /// Its start if it runs, or else its end; `None` if it has never run.
@@ -87,13 +87,13 @@ pub struct LocalContainer {
     /// Whether it has the label that `--http` sets.
     pub(crate) is_http: bool,
     /// Whether it has the label `SidecarDirect`, which a stand-in copies from its service.
-    pub(crate) is_direct: bool,
+    pub is_direct: bool,
     /// Its `stop_grace_period`.
     pub(crate) stop_timeout: Option<Duration>,
 }
 
 impl LocalContainer {
-    pub(crate) fn new(project: &str, container: &Description) -> Self {
+    pub fn new(project: &str, container: &Description) -> Self {
         let (state, config) = (&container.state, &container.config);
         let (networks, mounts) = (&container.network_settings, container.mounts());
         let label = |name| config.label(name).unwrap_or_default();

@@ -11,10 +11,12 @@ use std::{
 
 use catalog::Timestamp;
 use discovery::docker::project::is_system_path;
-use fleet::files::tree::{is_placeholder, sample};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::project::storage::{Contents, Files};
+use crate::{
+    files::tree::{is_placeholder, sample},
+    project::storage::{Contents, Files},
+};
 
 /// Maximum number of entries that are read. A larger volume counts as filled.
 const ENTRIES_MAX: usize = 10_000;

@@ -3,7 +3,8 @@
 pub mod container;
 pub(crate) mod contents;
 pub(crate) mod mount;
-pub(crate) mod sections;
+pub mod sections;
+mod sent_files;
 pub mod storage;
 pub(crate) mod targets;
 
@@ -18,7 +19,6 @@ use discovery::{
     docker::project::{DATA, DIRECT, PORTS_MAX},
     parse_switch,
 };
-
 use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -40,13 +40,13 @@ pub(crate) const FILES_LABEL: &str = "SidecarFiles";
 pub struct Project {
     pub name: String,
     pub services: BTreeMap<String, ComposeService>,
-    pub(crate) networks: BTreeMap<String, Network>,
-    pub(crate) volumes: Volumes,
+    pub networks: BTreeMap<String, Network>,
+    pub volumes: Volumes,
     secrets: Value,
     configs: Value,
     /// The text from which it was parsed.
     #[serde(skip)]
-    pub(crate) document: String,
+    pub document: String,
     /// What this host has in the places of its services.
     #[serde(skip)]
     pub(crate) survey: Survey,
@@ -65,7 +65,7 @@ pub struct ComposeService {
     pub labels: Map<String, Value>,
     /// The labels of `sidecar up`, which only the override file has.
     #[serde(skip)]
-    pub(crate) added_labels: Map<String, Value>,
+    pub added_labels: Map<String, Value>,
     pub environment: Map<String, Value>,
     secrets: Vec<Value>,
     configs: Vec<Value>,
@@ -252,7 +252,7 @@ impl Project {
     }
 
     /// Whether a service joins the namespaces or volumes of another.
-    pub(crate) fn joins(&self, user: &str, owner: &str) -> bool {
+    pub fn joins(&self, user: &str, owner: &str) -> bool {
         self.joining_keys(user, owner).next().is_some()
     }
 
@@ -334,14 +334,14 @@ impl Project {
         })
     }
 
-    pub(crate) fn has_driver(&self, mount: &Mount) -> bool {
+    pub fn has_driver(&self, mount: &Mount) -> bool {
         self.volumes
             .get(&mount.source)
             .is_some_and(Volume::has_driver)
     }
 
     /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other place.
-    pub(crate) fn labels_of_volume(&self, place: &Place) -> Vec<String> {
+    pub fn labels_of_volume(&self, place: &Place) -> Vec<String> {
         let mut own = self.volumes.iter().filter(|(_, volume)| !volume.external);
         let found =
             own.find(|(_, volume)| volume.name.clone().map(Place::Volume).as_ref() == Some(place));
@@ -460,7 +460,7 @@ impl ComposeService {
         self.data_mounts().next()
     }
 
-    pub(crate) fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
+    pub fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
         self.volumes.iter().filter(|mount| mount.holds_data)
     }
 
@@ -518,7 +518,7 @@ impl ComposeService {
     }
 
     /// Whether its variables or its command name a host.
-    pub(crate) fn mentions(&self, host: &str) -> bool {
+    pub fn mentions(&self, host: &str) -> bool {
         let mut words = self
             .texts()
             .flat_map(|text| text.split(|char| !is_in_host_name(char)));

@@ -19,17 +19,17 @@ pub struct Mount {
     pub(crate) kind: String,
     /// Name of a volume, or a path of the host; empty for an anonymous volume.
     pub(crate) source: String,
-    pub(crate) target: String,
-    pub(crate) read_only: bool,
+    pub target: String,
+    pub read_only: bool,
     /// Whether a program may store data in it.
     #[serde(skip)]
-    pub(crate) holds_data: bool,
+    pub holds_data: bool,
     /// Whether it is a directory with source code: that of the project, or of its service's build.
     #[serde(skip)]
-    pub(crate) is_source: bool,
+    pub is_source: bool,
     /// `None` for an anonymous volume, and for memory.
     #[serde(skip)]
-    pub(crate) place: Option<Place>,
+    pub place: Option<Place>,
 }
 
 impl Mount {

@@ -12,7 +12,7 @@ use serde::{
 use serde_json::{Map, Value};
 
 /// Compose prints a dollar sign as `$$`.
-pub(crate) fn unescaped(text: &str) -> String {
+pub fn unescaped(text: &str) -> String {
     text.replace("$$", "$")
 }
 
@@ -45,7 +45,7 @@ impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Copied<T> {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Build {
-    pub(crate) context: Option<String>,
+    pub context: Option<String>,
     pub(crate) dockerfile: Option<String>,
     pub(crate) additional_contexts: Map<String, Value>,
 }
@@ -206,10 +206,10 @@ impl Hook {
 /// A network of the project.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Network {
+pub struct Network {
     /// Its name in the engine.
-    pub(crate) name: String,
-    pub(crate) external: bool,
+    pub name: String,
+    pub external: bool,
     driver: Option<String>,
     ipam: Ipam,
     /// The addresses of the containers in an external network.
@@ -244,10 +244,10 @@ impl Network {
 /// A volume of the project.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Volume {
+pub struct Volume {
     /// Its name in the engine.
-    pub(crate) name: Option<String>,
-    pub(crate) external: bool,
+    pub name: Option<String>,
+    pub external: bool,
     driver: Option<String>,
     driver_opts: DriverOptions,
 }

@@ -1,13 +1,15 @@
 //! The steps of `sidecar deploy`, and the reading of Compose's dry run.
 
 use docker::{ContainerState, Exec};
-use fleet::messages::{Order, Stage};
 
 use super::*;
-use crate::deploy::{
-    changes::{Changes, SharedNetwork},
-    forecast,
-    release::{Release, Replacement, Step, Way},
+use crate::{
+    deploy::{
+        changes::{Changes, SharedNetwork},
+        forecast,
+        release::{Release, Replacement, Step, Way},
+    },
+    stage::{Order, Stage},
 };
 
 /// A running container with the ID `SERVICE-NUMBER`.

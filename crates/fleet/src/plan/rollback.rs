@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use compose::stage::{Order, Stage};
+
 use super::{facts::Host, moves::Move, schedule::Step};
-use crate::messages::{Order, Stage};
 
 /// A run that has failed.
 #[derive(Debug)]

@@ -11,11 +11,13 @@
 
 use std::collections::BTreeSet;
 
+use compose::stage::{Order, Stage};
+
 use super::{
     facts::{Host, Wishes, has, services},
     moves::Move,
 };
-use crate::messages::{Action, Data, Order, Service, Stage};
+use crate::messages::{Action, Data, Service};
 
 #[derive(Debug)]
 pub enum Step {

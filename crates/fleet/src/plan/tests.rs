@@ -1,5 +1,6 @@
 mod moves;
 
+use compose::stage::Stage;
 use problem::Problem;
 use proptest::prelude::*;
 
@@ -9,7 +10,7 @@ use super::{
     placement,
     schedule::{self, Step},
 };
-use crate::messages::{Action, Data, Place, Service, Stage};
+use crate::messages::{Action, Data, Place, Service};
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 6;

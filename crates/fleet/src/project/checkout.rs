@@ -6,20 +6,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use host::{files::user_file, text::at_most};
-use problem::Problem;
-
-use super::{
-    references::{OVERRIDE_HEAD, References},
-    settings::Settings,
-    yaml::FILE_BYTES_MAX,
-};
-use crate::files::{
+use compose::files::{
     content::{Content, EXECUTABLE, LINK},
     git,
     manifest::{Entry, Manifest},
+    names::OVERRIDE_HEAD,
     tree::{OWN_DIRECTORY, at, below, files},
 };
+use host::{files::user_file, text::at_most};
+use problem::Problem;
+
+use super::{references::References, settings::Settings, yaml::FILE_BYTES_MAX};
 
 const FILES_MAX: usize = 100_000;
 const NAMED_MAX: usize = 5;

@@ -4,29 +4,17 @@
 
 use std::{collections::BTreeSet, env, io, path::Path};
 
+use compose::files::names::{MAIN_NAMES, OVERRIDE_HEAD, OVERRIDE_NAMES, value_in};
 use host::files::user_file;
 
 use super::{
     settings::{Settings, project_name},
-    variables::{self, interpolate, value_in},
-    yaml::{self, FILE_BYTES_MAX, Value, inside, items, pairs},
+    variables,
+    variables::interpolate,
+    yaml,
+    yaml::{FILE_BYTES_MAX, Value, inside, items, pairs},
 };
 
-/// Files that Compose reads by default: the first that exists of each list.
-pub const MAIN_NAMES: [&str; 4] = [
-    "compose.yaml",
-    "compose.yml",
-    "docker-compose.yml",
-    "docker-compose.yaml",
-];
-pub const OVERRIDE_NAMES: [&str; 4] = [
-    "compose.override.yml",
-    "compose.override.yaml",
-    "docker-compose.override.yml",
-    "docker-compose.override.yaml",
-];
-/// The beginning of a host's override file.
-pub const OVERRIDE_HEAD: &str = "# Written by `sidecar compose`";
 pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 /// Variables of every login, for which nobody expects the values of another machine.
 const LOGIN_VARIABLES: [&str; 8] = [

@@ -1,17 +1,6 @@
 //! The variables of env files, as far as they decide the name of a project and the paths of its files. Pure.
 
-/// Returns the last value of a variable in the text of an `.env` file.
-pub fn value_in(text: &str, name: &str) -> Option<String> {
-    text.lines().rev().find_map(|line| {
-        let line = line.trim_start().trim_start_matches("export ");
-        let value = line
-            .strip_prefix(name)?
-            .trim_start()
-            .strip_prefix(['=', ':'])?;
-        let value = value.split(" #").next()?.trim();
-        Some(value.trim_matches(['"', '\'']).to_owned())
-    })
-}
+use compose::files::names::value_in;
 
 /// Replaces `$NAME`, `${NAME}` and `${NAME:-default}`. Returns `None` if only a host can know the result.
 pub(super) fn interpolate(text: &str, variables: &str) -> Option<String> {

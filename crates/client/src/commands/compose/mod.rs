@@ -11,10 +11,10 @@ pub(super) mod report;
 use clap::Args;
 use compose::{
     engine::{image, store::Store},
+    files::directory::Event,
     override_file::coverage,
     programs::files::Selection,
 };
-use fleet::files::directory::Event;
 use host::text::some_of;
 use problem::{Error, Exit, Problem};
 

@@ -3,8 +3,7 @@
 use std::{collections::BTreeSet, path::PathBuf};
 
 use clap::Args;
-use compose::{plan::choice::Choice, project::Project};
-use fleet::messages::Order;
+use compose::{plan::choice::Choice, project::Project, stage::Order};
 use host::text::suggest::similar;
 use problem::Error;
 

@@ -14,6 +14,7 @@ use compose::{
         store::{self, Store},
         volumes,
     },
+    files::{directory::Directory, manifest::Manifest},
     override_file::{self, addresses::Addresses, coverage},
     plan::{
         ClusterFacts, Plan,
@@ -28,7 +29,6 @@ use compose::{
 };
 use discovery::SourceName;
 use docker::{DockerClient, EngineKind};
-use fleet::files::{directory::Directory, manifest::Manifest};
 use host::files::draft::Draft;
 use problem::{Error, Finding, Problem};
 

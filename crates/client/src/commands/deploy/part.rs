@@ -10,11 +10,12 @@ use compose::{
     deploy::release::Release,
     engine::image,
     plan::{Plan, objection::Code},
-    up::{containers, outline, preview},
+    stage::Order,
 };
 use fleet::{
-    messages::{Order, Request, Survey},
+    messages::{Request, Survey},
     name,
+    session::{containers, outline, preview},
     transport::frames::Frame,
 };
 use problem::{Error, Exit, Problem};

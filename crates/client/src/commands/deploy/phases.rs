@@ -17,8 +17,8 @@ use compose::{
         snapshots, survey,
     },
     engine::{self, image},
+    files::git,
 };
-use fleet::files::git;
 use host::text::some_of;
 use problem::{Error, Exit, Problem};
 use tokio::time::sleep;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use catalog::Status;
-use compose::{project::container::LocalContainer, up::containers};
+use compose::project::container::LocalContainer;
 use docker::DockerClient;
+use fleet::session::containers;
 use history::Incident;
 use problem::Error;
 
@@ -76,7 +77,7 @@ async fn may_have_served(
 ) -> Result<bool, Error> {
     let agent = agent()?;
     let history = agent.history(HISTORY, Some(service)).await?.read()?;
-    let was_healthy = container.has_real_check() && history.events.iter().any(|entry| {
+    let was_healthy = containers::has_real_check(container) && history.events.iter().any(|entry| {
         matches!(&entry.event.incident, Incident::Instance { id, status: Status::Alive, .. } if *id == container.id)
     });
     // The traffic covers the last minute, and the ports the whole life of a container that still runs.
@@ -88,5 +89,5 @@ async fn may_have_served(
         Err(failure) if failure.is_not_found() => false,
         detail => !detail?.called_ports.is_empty(),
     };
-    Ok(was_healthy || has_answered || was_called || container.serves_directly())
+    Ok(was_healthy || has_answered || was_called || containers::serves_directly(container))
 }

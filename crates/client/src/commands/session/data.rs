@@ -6,11 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use compose::files::tree::{at, below};
 use docker::{DockerClient, EngineError};
 use fleet::{
     data,
     data::fingerprint,
-    files::tree::{at, below},
     messages::{Extent, Place},
     transport::inbox::Inbox,
 };

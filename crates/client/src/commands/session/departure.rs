@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use api::schema::WaitOutcome;
 use catalog::HomeReason;
-use compose::{project::container::LocalContainer, up::containers};
+use compose::project::container::LocalContainer;
 use docker::DockerClient;
+use fleet::session::containers;
 use problem::{Error, Exit};
 
 use super::{description::agent, parts::Parts};

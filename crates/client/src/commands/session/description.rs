@@ -7,16 +7,16 @@ use std::{
 };
 
 use api::schema::HostState;
-use compose::engine::{self, store::Store};
+use compose::{
+    engine::{self, store::Store},
+    files::{git, manifest::Manifest, parent::Parent},
+};
 use discovery::docker::{
     compose::{PROJECT, SERVICE, WORKING_DIRECTORY},
     project::{ACCEPTED_COPY, DATA, NAME, STAND_IN},
 };
 use docker::DockerClient;
-use fleet::{
-    files::{git, manifest::Manifest, parent::Parent},
-    messages::{Container, Description, Opening, Revision},
-};
+use fleet::messages::{Container, Description, Opening, Revision};
 use problem::{Error, Exit, Problem};
 
 use crate::api_client::{address::Connection, agent::Agent, retry::Retry};

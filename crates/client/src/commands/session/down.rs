@@ -2,11 +2,11 @@
 
 use std::{env, path::Path, time::Duration};
 
-use compose::{deploy::snapshots, engine::store::Store, up::removal::Removal};
+use compose::{deploy::snapshots, engine::store::Store, files::tree::OWN_DIRECTORY};
 use docker::DockerClient;
 use fleet::{
-    files::tree::OWN_DIRECTORY,
     messages::{Description, Opening, Teardown},
+    session::removal::Removal,
 };
 use problem::{Error, Problem};
 

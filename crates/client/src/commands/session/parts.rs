@@ -8,7 +8,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use fleet::{
+use compose::{
     files::{
         Mount,
         content::make_private_directory,
@@ -17,7 +17,10 @@ use fleet::{
         scratch::Scratch,
         upload::Upload,
     },
-    messages::{Description, Opening, Order, Request, Service, Stage, Survey, Work},
+    stage::{Order, Stage},
+};
+use fleet::{
+    messages::{Description, Opening, Request, Service, Survey, Work},
     transport::{frames::Frame, inbox::Inbox},
 };
 use problem::{Error, Problem};
@@ -162,7 +165,7 @@ impl Parts {
             .upload
             .scratch
             .path
-            .join(fleet::files::scratch::VIEW)
+            .join(compose::files::scratch::VIEW)
             .display()
             .to_string();
         fault.problem.cause = fault.problem.cause.replace(&view, "");

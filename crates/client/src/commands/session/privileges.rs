@@ -2,11 +2,9 @@
 
 use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Command};
 
+use compose::files::tree::OWN_DIRECTORY;
 use docker::DockerClient;
-use fleet::{
-    files::tree::OWN_DIRECTORY,
-    messages::{Description, Opening},
-};
+use fleet::messages::{Description, Opening};
 use host::programs::program_output::run_blocking;
 use problem::{Error, Problem};
 use rustix::{

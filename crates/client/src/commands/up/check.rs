@@ -2,9 +2,12 @@
 
 use std::thread;
 
-use fleet::{
+use compose::{
     files::{content, git, manifest::Manifest},
-    messages::{Order, Request, Revision},
+    stage::Order,
+};
+use fleet::{
+    messages::{Request, Revision},
     name,
     plan::{Host, Wishes, membership, membership::Joining, moves, moves::Move, placement},
     project::{checkout::Checkout, references::NameSource},

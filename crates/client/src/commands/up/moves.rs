@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use compose::stage::Order;
 use fleet::{
-    messages::{Extent, Order, Request, Revision},
+    messages::{Extent, Request, Revision},
     plan::{
         Host,
         moves::{Location, Move, Storage, Transfer, size},

@@ -3,9 +3,8 @@
 use std::{env, path::PathBuf};
 
 use clap::Args;
+use compose::{files::git, stage::Order};
 use fleet::{
-    files::git,
-    messages::Order,
     plan::Wishes,
     project::{checkout::Checkout, references::References, settings::Settings},
 };
@@ -63,9 +62,7 @@ impl Target {
                     .map(|name| directory.join(name))
                     .find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
             };
-            if first(&FILE_NAMES).is_some()
-                || first(&fleet::project::references::MAIN_NAMES).is_some()
-            {
+            if first(&FILE_NAMES).is_some() || first(&compose::files::names::MAIN_NAMES).is_some() {
                 return first(&FILE_NAMES);
             }
         }

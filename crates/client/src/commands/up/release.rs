@@ -1,7 +1,8 @@
 //! The changes: joins, and the steps of a deploy.
 
+use compose::stage::Order;
 use fleet::{
-    messages::{Order, Request},
+    messages::Request,
     plan::{Wishes, membership::Joining, rollback::FailedRun, schedule::Step},
 };
 use problem::Error;

@@ -5,8 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use compose::stage::Stage;
 use fleet::{
-    messages::{Action, Stage},
+    messages::Action,
     plan::{Host, membership::Joining, moves::size, schedule::Step},
 };
 use host::text::counted;

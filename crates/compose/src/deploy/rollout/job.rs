@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use docker::ContainerState;
-use fleet::files::directory::Event;
 use problem::Error;
 use tokio::time::Instant;
 
 use super::task::{LOOK_INTERVAL, Task};
 use crate::{
     deploy::effects::{Agent, Engine, Existing},
+    files::directory::Event,
     project::container::LocalContainer,
 };
 

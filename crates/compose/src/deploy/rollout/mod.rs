@@ -20,7 +20,6 @@ use std::{
     time::Duration,
 };
 
-use fleet::files::directory::Event;
 use futures_util::future::join_all;
 use problem::{Error, Exit};
 
@@ -30,7 +29,7 @@ use super::{
     effects::{Agent, Ending, Engine, Existing, Progress},
     release::{Release, Replacement, Step},
 };
-use crate::project::container::LocalContainer;
+use crate::{files::directory::Event, project::container::LocalContainer};
 
 /// One run of the command, from its first change on.
 pub struct Rollout<'a, E, A> {

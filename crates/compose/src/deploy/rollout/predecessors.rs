@@ -2,7 +2,6 @@
 
 use std::cell::RefMut;
 
-use fleet::{files::directory::Event, messages::Stage};
 use problem::Error;
 
 use super::task::Task;
@@ -14,7 +13,9 @@ use crate::{
         record::Record,
         release::{Step, Way},
     },
+    files::directory::Event,
     project::container::LocalContainer,
+    stage::Stage,
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use fleet::files::directory::Event;
 use futures_util::future::join_all;
 use problem::{Error, Exit};
 
@@ -16,6 +15,7 @@ use crate::{
         release::{Replacement, Way, names_of, services_of},
         snapshots::Snapshot,
     },
+    files::directory::Event,
     project::container::LocalContainer,
 };
 

@@ -429,7 +429,7 @@ impl Engine for Fake<'_> {
         self.world.borrow_mut().placeholders.remove(&address);
     }
 
-    fn change_files(&self, _: &[&str], _: fleet::files::directory::Event) -> Result<(), Error> {
+    fn change_files(&self, _: &[&str], _: crate::files::directory::Event) -> Result<(), Error> {
         Ok(())
     }
 

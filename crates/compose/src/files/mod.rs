@@ -8,6 +8,7 @@ pub mod directory;
 pub mod git;
 pub mod manifest;
 mod mount;
+pub mod names;
 pub mod parent;
 mod root;
 pub mod rule;

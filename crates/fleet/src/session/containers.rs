@@ -1,11 +1,11 @@
 //! The containers of services that move to another host, or are taken down.
 
+use compose::{engine, failure::engine_failure, plan::Plan, project::container::LocalContainer};
 use docker::DockerClient;
-use fleet::messages::ServiceImage;
 use futures_util::future::join_all;
 use problem::{Error, Problem};
 
-use crate::{engine, failure::engine_failure, plan::Plan, project::container::LocalContainer};
+use crate::messages::ServiceImage;
 
 /// The exit code after `SIGKILL`.
 const KILLED: i64 = 137;
@@ -66,26 +66,25 @@ pub async fn start(docker: &DockerClient, containers: &[LocalContainer]) -> Resu
     outcome
 }
 
-impl LocalContainer {
-    /// Whether the agent's health check of this container proves anything. A worker counts as healthy from its start.
-    pub fn has_real_check(&self) -> bool {
-        self.health != docker::HealthState::Unchecked
-            || self
-                .check_label
-                .as_ref()
-                .map_or(!self.exposed.is_empty(), |check| {
-                    check != "AlwaysSuccessful"
-                })
-    }
+/// Whether the agent's health check of this container proves anything. A worker counts as healthy from its start.
+pub fn has_real_check(container: &LocalContainer) -> bool {
+    container.health != docker::HealthState::Unchecked
+        || container
+            .check_label
+            .as_ref()
+            .map_or(!container.exposed.is_empty(), |check| {
+                check != "AlwaysSuccessful"
+            })
+}
 
-    /// Whether the container accepts connections that no proxy counts, as on a published port.
-    pub fn serves_directly(&self) -> bool {
-        let is_reachable = !self.published.is_empty() || self.is_direct || self.has_host_network;
-        // Root, as which a move runs, sees the sockets of every container that still runs.
-        let listens = engine::listeners(self)
-            .is_some_and(|sockets| sockets.iter().any(|socket| !socket.ip().is_loopback()));
-        self.is_up() && is_reachable && listens
-    }
+/// Whether the container accepts connections that no proxy counts, as on a published port.
+pub fn serves_directly(container: &LocalContainer) -> bool {
+    let is_reachable =
+        !container.published.is_empty() || container.is_direct || container.has_host_network;
+    // Root, as which a move runs, sees the sockets of every container that still runs.
+    let listens = engine::listeners(container)
+        .is_some_and(|sockets| sockets.iter().any(|socket| !socket.ip().is_loopback()));
+    container.is_up() && is_reachable && listens
 }
 
 /// Returns the pulled images of the services that come to this host or leave it.

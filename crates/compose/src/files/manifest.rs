@@ -109,7 +109,7 @@ impl Manifest {
         linked
     }
 
-    pub(crate) fn excludes(&self, path: &str) -> bool {
+    pub fn excludes(&self, path: &str) -> bool {
         self.excluded
             .iter()
             .any(|excluded| Path::new(path).starts_with(excluded))

@@ -8,18 +8,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fleet::files::{
-    Mount,
-    directory::Directory,
-    scratch::{FILES, VIEW},
-};
-use problem::{Error, Problem};
-use serde_json::Value;
-
-use crate::{
+use compose::{
+    files::{
+        Mount,
+        directory::Directory,
+        scratch::{FILES, VIEW},
+    },
     programs::files::{Files, OverrideFile},
     project::{Project, sections::unescaped},
 };
+use problem::{Error, Problem};
+use serde_json::Value;
 
 /// Replaces a project that was read in the view `directory`, and its files. Returns its mounts.
 pub fn substitute(

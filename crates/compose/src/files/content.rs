@@ -18,7 +18,7 @@ use super::tree::at;
 
 /// Git's mode of a symbolic link.
 pub const LINK: u32 = 0o120_000;
-pub(crate) const EXECUTABLE: u32 = 0o100;
+pub const EXECUTABLE: u32 = 0o100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
@@ -61,7 +61,7 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     })
 }
 
-pub(crate) fn add_to_hash(hash: &mut Context, path: &Path) -> io::Result<()> {
+pub fn add_to_hash(hash: &mut Context, path: &Path) -> io::Result<()> {
     let (mut source, mut buffer) = (open(path)?, vec![0; 64 << 10]);
     loop {
         match source.read(&mut buffer).map_err(at(path))? {

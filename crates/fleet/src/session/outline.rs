@@ -1,14 +1,17 @@
 //! A plan and its steps, in the terms of `fleet::messages`. Pure.
 
-use discovery::docker::project::is_system_path;
-use docker::is_for_logs_or_sockets;
-use fleet::messages::{self, Action, Data, Service, Survey, Work};
-
-use crate::{
+use compose::{
     data::rule,
     deploy::release::{Release, Step},
     plan::Plan,
     project::{Project, storage::Place},
+};
+use discovery::docker::project::is_system_path;
+use docker::is_for_logs_or_sockets;
+
+use crate::{
+    messages,
+    messages::{Action, Data, Service, Survey, Work},
 };
 
 /// `copied` are the services of which this host has an unfinished copy.

@@ -64,7 +64,7 @@ fn list(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
 }
 
 /// Empty outside a repository. Inside one, a failure of Git is an error, or its ignored files would be sent.
-pub(crate) fn tracked(directory: &Path) -> io::Result<Vec<String>> {
+pub fn tracked(directory: &Path) -> io::Result<Vec<String>> {
     if !is_in_repository(directory) {
         return Ok(Vec::new());
     }
@@ -72,7 +72,7 @@ pub(crate) fn tracked(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// The tracked paths that a clone has left out: submodules, files outside a sparse checkout, and files of Git LFS.
-pub(crate) fn left_out(directory: &Path) -> io::Result<Vec<String>> {
+pub fn left_out(directory: &Path) -> io::Result<Vec<String>> {
     let left_out = |line: &String| {
         let (head, name) = line.split_once('\t')?;
         let path = directory.join(name);
@@ -93,7 +93,7 @@ pub(crate) fn left_out(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// The files that are neither tracked nor ignored.
-pub(crate) fn untracked(directory: &Path) -> io::Result<Vec<String>> {
+pub fn untracked(directory: &Path) -> io::Result<Vec<String>> {
     list(directory, &["--others", "--exclude-standard"])
 }
 

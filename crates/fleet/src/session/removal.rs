@@ -4,20 +4,20 @@
 
 use std::collections::BTreeSet;
 
+use compose::{
+    engine::{describe_all, project_label, run_stop_hooks, store::Store},
+    failure::engine_failure,
+    project::{Project, container::LocalContainer, storage::Place},
+};
 use discovery::{
     docker::{compose::PROJECT, project::DATA},
     parse_switch,
 };
 use docker::{Description, DockerClient, Filter};
-use fleet::messages::Teardown;
 use problem::{Error, Problem};
 
 use super::{containers, outline};
-use crate::{
-    engine::{describe_all, project_label, run_stop_hooks, store::Store},
-    failure::engine_failure,
-    project::{Project, container::LocalContainer, storage::Place},
-};
+use crate::messages::Teardown;
 
 /// Compose sets this on each container. The project's label alone may be inherited from an image that Compose has built.
 const ONE_OFF: &str = "com.docker.compose.oneoff";

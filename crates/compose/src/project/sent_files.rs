@@ -2,9 +2,8 @@
 
 use std::path::PathBuf;
 
-use fleet::files::{Mount, directory::Directory, tree::below};
-
 use crate::{
+    files::{Mount, directory::Directory, tree::below},
     programs::variables::Variables,
     project::{FILES_LABEL, Project, sections::unescaped},
 };

@@ -1,0 +1,32 @@
+//! How Compose finds the files of a project. A laptop has to know this without running Compose. Pure.
+
+/// Files that Compose reads by default: the first that exists of each list.
+pub const MAIN_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
+
+pub const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+/// The beginning of a host's override file.
+pub const OVERRIDE_HEAD: &str = "# Written by `sidecar compose`";
+
+/// Returns the last value of a variable in the text of an `.env` file.
+pub fn value_in(text: &str, name: &str) -> Option<String> {
+    text.lines().rev().find_map(|line| {
+        let line = line.trim_start().trim_start_matches("export ");
+        let value = line
+            .strip_prefix(name)?
+            .trim_start()
+            .strip_prefix(['=', ':'])?;
+        let value = value.split(" #").next()?.trim();
+        Some(value.trim_matches(['"', '\'']).to_owned())
+    })
+}
