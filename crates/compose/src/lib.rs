@@ -6,7 +6,7 @@
 //! file without an outage, and `up` adds what `sidecar up` needs. Flags and output are in `client/commands/compose/`.
 
 pub mod files;
-pub mod stage;
+pub mod options;
 
 #[cfg(target_os = "linux")]
 pub mod data;

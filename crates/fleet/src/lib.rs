@@ -14,4 +14,5 @@ pub mod project;
 mod released;
 #[cfg(target_os = "linux")]
 pub mod session;
+pub mod stage_request;
 pub mod transport;

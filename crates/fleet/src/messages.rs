@@ -3,12 +3,11 @@
 //! Laptops and hosts upgrade at different times. So every field has a default, which has to mean what earlier versions did, and a new
 //! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
 
-use compose::{
-    files::{Mount, manifest::Manifest, rule::Conflict},
-    stage::Order,
-};
+use compose::files::{Mount, manifest::Manifest, rule::Conflict};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
+
+use crate::stage_request::StageRequest;
 
 /// Counts the additions to the protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -47,7 +46,7 @@ pub enum Request {
     /// Answers with the paths whose content the host lacks. A stream for each follows, and a second answer.
     Offer(Manifest),
     /// [`Survey`].
-    Check(Order),
+    Check(StageRequest),
     /// Builds and pulls for the checked order. [`Work`].
     Prepare,
     /// Fails if `Invite` and `Join` would lack their privileges.
@@ -56,9 +55,9 @@ pub enum Request {
     Invite,
     Join(String),
     /// Installs the files, and runs a part of a deploy.
-    Release(Order),
+    Release(StageRequest),
     /// Ends a run that has succeeded on all hosts. Unless the host has new files, the order is not run.
-    Finish(Order),
+    Finish(StageRequest),
     /// [`Extent`].
     Measure(Place),
     /// Stops these services. Those that still have their home here start again when the session ends.

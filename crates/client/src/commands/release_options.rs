@@ -3,7 +3,8 @@
 use std::{num::NonZeroUsize, time::Duration};
 
 use clap::Args;
-use host::text::values::{parse_duration, print_duration};
+use compose::options::DeployOptions;
+use host::text::values::parse_duration;
 
 use super::drain::duration_up_to;
 
@@ -50,35 +51,18 @@ fn watch_time(text: &str) -> Result<Duration, String> {
 }
 
 impl ReleaseOptions {
-    /// The command line that gives these options.
-    pub(super) fn words(&self) -> Vec<String> {
-        let Self {
-            dry_run,
-            recreate,
-            pull,
-            no_build,
-            no_jobs,
-            parallel,
-            remove_orphans,
-            timeout,
-            watch,
-        } = self;
-        let switches = [
-            ("--dry-run", dry_run),
-            ("--pull", pull),
-            ("--no-build", no_build),
-            ("--no-jobs", no_jobs),
-            ("--remove-orphans", remove_orphans),
-        ];
-        let mut words: Vec<_> = switches
-            .into_iter()
-            .filter(|(_, is_set)| **is_set)
-            .map(|(flag, _)| flag.to_owned())
-            .collect();
-        words.extend(recreate.iter().map(|name| format!("--recreate={name}")));
-        words.extend(parallel.map(|number| format!("--parallel={number}")));
-        words.extend(timeout.map(|time| format!("--timeout={}", print_duration(time))));
-        words.extend(watch.map(|time| format!("--watch={}", print_duration(time))));
-        words
+    pub(super) fn typed(&self) -> DeployOptions {
+        DeployOptions {
+            dry_run: self.dry_run,
+            recreate: self.recreate.clone(),
+            pull: self.pull,
+            no_build: self.no_build,
+            no_jobs: self.no_jobs,
+            parallel: self.parallel,
+            remove_orphans: self.remove_orphans,
+            timeout: self.timeout,
+            watch: self.watch,
+            ..DeployOptions::default()
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{record::Record, snapshots::Snapshot};
-use crate::stage::Order;
+use crate::options::Stage;
 
 /// The difference between the containers and the release, and the room for making it up.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Changes {
     pub removes_orphans: bool,
     pub skips_jobs: bool,
     /// `None` for the whole release.
-    pub part: Option<Order>,
+    pub stage: Option<Stage>,
     /// Number of services to replace at a time; `None` leaves it to the memory.
     pub parallel: Option<NonZeroUsize>,
     pub(crate) creates_network: bool,

@@ -6,44 +6,26 @@ use problem::Error;
 use tokio::process::Command;
 
 use super::{engine::DockerEngine, release::Release};
-use crate::{engine::image, failure::failure};
+use crate::{engine::image, failure::failure, options::DeployOptions};
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
-/// The user's wishes.
-#[derive(Debug, Clone, Copy)]
-pub struct Policy {
-    /// Whether services with a `build` are built. Otherwise their images are pulled.
-    pub builds: bool,
-    /// Whether images that the engine has are pulled too.
-    pub pulls_always: bool,
-}
-
-impl Policy {
-    /// Compose's command. By itself, it leaves out an image with `pull_policy: missing` that the engine has.
-    pub fn pull(self) -> &'static [&'static str] {
-        if self.pulls_always {
-            &["pull", "--policy=always"]
-        } else {
-            &["pull"]
-        }
-    }
-}
-
 /// The services whose images are built.
-pub fn built<'a>(release: &Release<'a>, policy: Policy) -> Vec<&'a str> {
+pub fn built<'a>(release: &Release<'a>, options: &DeployOptions) -> Vec<&'a str> {
     let services = release.services();
-    Vec::from_iter(services.filter(|name| policy.builds && release.service(name).build.is_some()))
+    Vec::from_iter(
+        services.filter(|name| !options.no_build && release.service(name).build.is_some()),
+    )
 }
 
 /// The services whose images are pulled. Call it after the build, which may make the images of other services.
 pub async fn pulled<'a>(
     engine: &DockerEngine,
     release: &Release<'a>,
-    policy: Policy,
+    options: &DeployOptions,
 ) -> Vec<&'a str> {
-    let built = built(release, policy);
+    let built = built(release, options);
     let image_of = |name: &str| release.service(name).image.as_deref();
     let (mut pulled, mut if_missing) = (Vec::new(), Vec::new());
     for name in release.services().filter(|name| release.replicas(name) > 0) {
@@ -56,7 +38,7 @@ pub async fn pulled<'a>(
         match release.service(name).pull_policy.as_str() {
             _ if is_made_here => {}
             "never" => {}
-            "" | "missing" | "if_not_present" | "build" if !policy.pulls_always => {
+            "" | "missing" | "if_not_present" | "build" if !options.pull => {
                 if_missing.push((name, image));
             }
             _ => pulled.push(name),

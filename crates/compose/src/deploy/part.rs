@@ -1,7 +1,7 @@
 //! The part of a release that `sidecar up` asks of one host at a time. Pure.
 
 use super::release::{Release, Step};
-use crate::stage::{Order, Stage};
+use crate::options::{Stage, StageKind};
 
 impl<'a> Release<'a> {
     /// The local service to which a service of the override file belongs: itself, or that of an ingress.
@@ -11,21 +11,21 @@ impl<'a> Release<'a> {
     }
 
     /// Leaves those steps of a service that belong to the part.
-    pub(super) fn restrict(&self, part: &Order, name: &'a str, steps: &mut Vec<Step<'a>>) {
+    pub(super) fn restrict(&self, stage: &Stage, name: &'a str, steps: &mut Vec<Step<'a>>) {
         let Some(owner) = self.owner(name) else {
             // Callers need their stand-ins from the first part on.
             return;
         };
-        let is_subject = |name: &str| part.subjects.iter().any(|subject| subject == name);
+        let is_subject = |name: &str| stage.subjects.iter().any(|subject| subject == name);
         let has_subject = |step: &Step<'_>| matches!(step, Step::Replace(together) if together[0].services.iter().copied().any(is_subject));
-        match part.stage {
-            Stage::Remove => {
+        match stage.kind {
+            StageKind::Remove => {
                 steps.retain(|step| matches!(step, Step::Replace(_) | Step::Remove { .. }));
             }
             // A container that has ended since its start must not start again.
-            Stage::Check if is_subject(name) => *steps = vec![Step::Check(vec![name])],
-            Stage::Check => steps.clear(),
-            Stage::Start | Stage::Release => {
+            StageKind::Check if is_subject(name) => *steps = vec![Step::Check(vec![name])],
+            StageKind::Check => steps.clear(),
+            StageKind::Start | StageKind::Release => {
                 steps.retain(|step| is_subject(owner) || has_subject(step));
             }
         }
@@ -34,12 +34,12 @@ impl<'a> Release<'a> {
     /// Leaves the orphans that make room for a service of the part, or all in the last part.
     pub(super) fn restrict_orphans(
         &self,
-        part: &Order,
+        stage: &Stage,
         steps: &[Step<'a>],
         first: &mut Vec<Step<'a>>,
         last: &mut Vec<Step<'a>>,
     ) {
-        if part.stage == Stage::Remove {
+        if stage.kind == StageKind::Remove {
             return;
         }
         let starts_local = |step: &Step<'_>| matches!(step, Step::Start(names) if names.iter().any(|name| self.is_local(name)));

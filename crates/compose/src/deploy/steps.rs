@@ -15,8 +15,8 @@ use super::{
     release::{Release, Replacement, Step, Way},
 };
 use crate::{
+    options::StageKind,
     project::{FILES_LABEL, container::LocalContainer, sections::Order},
-    stage::Stage,
 };
 
 impl<'a> Release<'a> {
@@ -48,21 +48,21 @@ impl<'a> Release<'a> {
         );
         // `sidecar up` decides on the jobs of a part.
         let are_due = has_changes
-            || changes.part.is_some()
+            || changes.stage.is_some()
             || jobs.iter().any(|job| self.is_due(job, changes));
         if are_due && !changes.skips_jobs {
             actions.extend(jobs.into_iter().map(|job| (job, vec![Step::Job(job)])));
         }
         let (mut first, mut last) = self.orphan_removals(changes);
-        let Some(part) = &changes.part else {
+        let Some(stage) = &changes.stage else {
             return [first, order::arrange(self, changes, actions), last].concat();
         };
         for (name, steps) in &mut actions {
-            self.restrict(part, name, steps);
+            self.restrict(stage, name, steps);
         }
         let mut steps = order::arrange(self, changes, actions);
-        steps.retain(|step| part.stage != Stage::Start || !matches!(step, Step::Check(_)));
-        self.restrict_orphans(part, &steps, &mut first, &mut last);
+        steps.retain(|step| stage.kind != StageKind::Start || !matches!(step, Step::Check(_)));
+        self.restrict_orphans(stage, &steps, &mut first, &mut last);
         [first, steps, last].concat()
     }
 

@@ -6,28 +6,27 @@ use super::{
     changes::Changes, effects::Engine as _, engine::DockerEngine, forecast, memory, neighbours,
     record::Record, release::Release, snapshots,
 };
-use crate::{engine::store::Store, failure::engine_failure};
+use crate::{engine::store::Store, failure::engine_failure, options::DeployOptions};
 
-/// `recreated` are the services that the user wants replaced in any case. A dry run has provided no images.
 pub async fn changes(
     engine: &DockerEngine,
     release: &Release<'_>,
-    recreated: &[String],
-    has_provided_images: bool,
+    options: &DeployOptions,
 ) -> Result<Changes, Error> {
     let (docker, containers) = (&engine.docker, release.plan.containers);
     let stored = async {
         let snapshots = snapshots::list(docker, &engine.project).await?;
         Ok((snapshots, Store::open(docker, &engine.project).await?))
     };
-    let (mut changes, (snapshots, store)) = tokio::try_join!(
-        forecast::changes(engine, release, has_provided_images),
-        stored
-    )?;
+    let (mut changes, (snapshots, store)) =
+        tokio::try_join!(forecast::changes(engine, release, !options.dry_run), stored)?;
     changes.record = Record::read(store.body(), &snapshots);
     changes.snapshots = snapshots;
+    changes.removes_orphans = options.remove_orphans;
+    changes.skips_jobs = options.no_jobs;
+    changes.parallel = options.parallel;
     for container in containers {
-        if recreated.contains(&container.service) {
+        if options.recreate.contains(&container.service) {
             changes.outdated.insert(container.id.clone());
         }
         if let Some(listeners) = engine.listeners(container) {

@@ -9,7 +9,7 @@ use crate::{
         forecast,
         release::{Release, Replacement, Step, Way},
     },
-    stage::{Order, Stage},
+    options::{Stage, StageKind},
 };
 
 /// A running container with the ID `SERVICE-NUMBER`.
@@ -318,10 +318,10 @@ fn server_stops_only_after_its_backup_has_recovered() {
     // `sidecar up` has started green in an earlier stage.
     host.containers[1] = container("green-1");
     host.changes.record.unfinished = [("green".into(), Vec::new())].into();
-    host.changes.part = Some(Order {
-        stage: Stage::Release,
+    host.changes.stage = Some(Stage {
+        kind: StageKind::Release,
         subjects: vec!["blue".into()],
-        ..Order::default()
+        ..Stage::default()
     });
     assert_eq!(host.steps("blue-1"), "check green, recreate blue");
 }
@@ -485,19 +485,22 @@ fn mode_http_is_a_label_that_yields_to_the_users_own() {
 
 #[test]
 fn part_has_only_the_steps_of_its_services_and_its_stage() {
-    let steps = |stage, subject: &str| {
+    let steps = |kind, subject: &str| {
         let mut host = Host::new(shop(), "admin-1 api-1 db-1");
-        host.changes.part = Some(Order {
-            stage,
+        host.changes.stage = Some(Stage {
+            kind,
             subjects: vec![subject.into()],
-            ..Order::default()
+            ..Stage::default()
         });
         host.steps("api-1")
     };
-    assert_eq!(steps(Stage::Release, "api"), "swap api");
-    assert_eq!(steps(Stage::Release, "migrate"), "run migrate");
-    assert_eq!(steps(Stage::Release, "admin"), "");
-    assert_eq!(steps(Stage::Release, "cache"), "start cache, check cache");
-    assert_eq!(steps(Stage::Start, "cache"), "start cache");
-    assert_eq!(steps(Stage::Check, "cache"), "check cache");
+    assert_eq!(steps(StageKind::Release, "api"), "swap api");
+    assert_eq!(steps(StageKind::Release, "migrate"), "run migrate");
+    assert_eq!(steps(StageKind::Release, "admin"), "");
+    assert_eq!(
+        steps(StageKind::Release, "cache"),
+        "start cache, check cache"
+    );
+    assert_eq!(steps(StageKind::Start, "cache"), "start cache");
+    assert_eq!(steps(StageKind::Check, "cache"), "check cache");
 }

@@ -1,23 +1,32 @@
 //! The input of the planner.
 
+use compose::options::{DeployOptions, Stage};
 use problem::{Problem, Severity};
 
-use crate::messages::{
-    Action, Container, Data, Description, Place, Revision, Service, Survey, Teardown, Work,
+use crate::{
+    messages::{
+        Action, Container, Data, Description, Place, Revision, Service, Survey, Teardown, Work,
+    },
+    stage_request::StageRequest,
 };
 
 /// The user's arguments.
 #[derive(Debug, Clone, Default)]
-pub struct Wishes {
+pub struct UpOptions {
     /// Empty for all.
     pub services: Vec<String>,
-    pub recreated: Vec<String>,
-    pub moves_data: bool,
-    pub is_forced: bool,
-    pub skips_jobs: bool,
+    pub skip: Vec<String>,
+    pub replace_secrets: bool,
+    /// The Git commit of the checkout.
+    pub commit: Option<String>,
+    pub deploy: DeployOptions,
 }
 
-impl Wishes {
+impl UpOptions {
+    pub fn request(&self, stage: Stage) -> StageRequest {
+        StageRequest::new(self.deploy.clone(), self.commit.clone(), stage)
+    }
+
     pub fn includes(&self, service: &str) -> bool {
         self.services.is_empty() || has(&self.services, service)
     }
@@ -25,7 +34,7 @@ impl Wishes {
     /// Whether `--force` applies to an objection. A run that promises to move data never leaves it behind instead.
     pub fn may_overrule(&self, objection: &Problem) -> bool {
         let is_about_data = !objection.subject.is_empty();
-        !(self.moves_data && is_about_data)
+        !(self.deploy.move_data && is_about_data)
     }
 }
 

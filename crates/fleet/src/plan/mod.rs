@@ -3,7 +3,7 @@
 //! `membership` finds the hosts that join, `placement` the errors and the services that move, `moves` what they have to copy, and
 //! `schedule` the order. `rollback` knows which moves a failure undoes.
 
-mod facts;
+pub mod facts;
 pub mod membership;
 pub mod moves;
 pub mod placement;
@@ -12,4 +12,4 @@ pub mod schedule;
 #[cfg(test)]
 mod tests;
 
-pub use self::facts::{Host, Wishes};
+pub use self::facts::{Host, UpOptions};

@@ -6,7 +6,7 @@ use host::text::some_of;
 use problem::Problem;
 
 use super::{
-    facts::{Host, Wishes, has, services},
+    facts::{Host, UpOptions, has, services},
     moves::{self, Move},
 };
 use crate::{
@@ -15,13 +15,13 @@ use crate::{
 };
 
 /// Gives each host its choice. A service stays where it is in a run with names, and while all its new hosts are skipped.
-pub fn choose(hosts: &mut [Host], settings: &Settings, wishes: &Wishes) {
+pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
-        !wishes.services.is_empty() || (settings.places(name) && !reached.contains(name))
+        !options.services.is_empty() || (settings.places(name) && !reached.contains(name))
     };
     for host in hosts {
-        let listed = host.listed.iter().filter(|name| wishes.includes(name));
+        let listed = host.listed.iter().filter(|name| options.includes(name));
         host.choice = listed
             .chain(host.description.services.iter().filter(stays))
             .cloned()
@@ -88,17 +88,17 @@ pub fn lost_directory(hosts: &[Host]) -> Option<Problem> {
 }
 
 /// The faults in the names of services.
-pub fn check_names(hosts: &[Host], settings: &Settings, wishes: &Wishes) -> Vec<Problem> {
+pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> Vec<Problem> {
     let all = services(hosts);
     let known: Vec<_> = all.iter().map(|service| service.name.as_str()).collect();
     if known.is_empty() {
         return Vec::new();
     }
     let mut faults = settings.unknown_services(&known);
-    for name in wishes
+    for name in options
         .services
         .iter()
-        .chain(&wishes.recreated)
+        .chain(&options.deploy.recreate)
         .filter(|name| !known.contains(&name.as_str()))
     {
         faults.push(Problem::failed("up", unknown("service", name, &known)));
@@ -107,7 +107,7 @@ pub fn check_names(hosts: &[Host], settings: &Settings, wishes: &Wishes) -> Vec<
         .iter()
         .filter(|service| !service.is_job && !settings.places(&service.name))
     {
-        if service.is_active || wishes.services.contains(&service.name) {
+        if service.is_active || options.services.contains(&service.name) {
             let problem =
                 Problem::failed("file", format!("no host has the service {}", service.name));
             faults.push(problem.fix(format!(
@@ -181,10 +181,10 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
 }
 
 /// Hosts that have never joined the old server take its replacement for a first deploy. Only the flags show that the user expects data.
-pub fn empty_starts(hosts: &[Host], wishes: &Wishes, skipped: &[String]) -> Vec<Problem> {
+pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();
-    if !hosts.iter().all(is_new) || (skipped.is_empty() && !wishes.moves_data) {
+    if !hosts.iter().all(is_new) || (options.skip.is_empty() && !options.deploy.move_data) {
         return Vec::new();
     }
     let empty_start = |name: &String| {
@@ -199,7 +199,7 @@ pub fn empty_starts(hosts: &[Host], wishes: &Wishes, skipped: &[String]) -> Vec<
         .fix(
             "if another server has its data, list that with [], and use --move-data without --skip",
         );
-        Some(if wishes.moves_data && !skipped.is_empty() {
+        Some(if options.deploy.move_data && !options.skip.is_empty() {
             problem
         } else {
             problem.demoted()
@@ -213,12 +213,12 @@ pub fn empty_starts(hosts: &[Host], wishes: &Wishes, skipped: &[String]) -> Vec<
 }
 
 /// Applies the rule on data to hosts that may not know each other yet. Adds its objections, and those of the hosts that still hold.
-pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> Vec<Move> {
+pub fn moves(hosts: &[Host], options: &UpOptions, objections: &mut Vec<Problem>) -> Vec<Move> {
     let (mut moves, mut judged) = (Vec::<Move>::new(), Vec::new());
     for name in services(hosts)
         .into_iter()
         .map(|service| &service.name)
-        .filter(|name| wishes.includes(name))
+        .filter(|name| options.includes(name))
     {
         let those = |is_meant: &dyn Fn(&Host) -> bool| -> Vec<_> {
             (0..hosts.len())
@@ -233,7 +233,7 @@ pub fn moves(hosts: &[Host], wishes: &Wishes, objections: &mut Vec<Problem>) -> 
         if keeps_its_data(hosts, name, &holders, &targets) {
             continue;
         }
-        let is_copied = wishes.moves_data && holders.len() == 1 && targets.len() == 1;
+        let is_copied = options.deploy.move_data && holders.len() == 1 && targets.len() == 1;
         if !is_copied {
             objections.push(objection(hosts, name, &holders, &targets));
         }

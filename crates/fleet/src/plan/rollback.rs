@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use compose::stage::{Order, Stage};
+use compose::options::{Stage, StageKind};
 
 use super::{facts::Host, moves::Move, schedule::Step};
 
@@ -18,12 +18,13 @@ impl<'a> FailedRun<'a> {
     /// The completed moves with a service that has not passed its health check, the latest first.
     pub fn unconfirmed(&self, hosts: &[Host]) -> Vec<&'a Move> {
         let has_passed = |host: usize, name: &String| {
-            let mut orders = self
+            let mut stages = self
                 .completed
                 .iter()
-                .filter_map(|step| order_for(host, step));
+                .filter_map(|step| stage_for(host, step));
             hosts[host].action(name).is_none()
-                || orders.any(|order| order.stage != Stage::Start && order.subjects.contains(name))
+                || stages
+                    .any(|stage| stage.kind != StageKind::Start && stage.subjects.contains(name))
         };
         self.moves()
             .rev()
@@ -37,11 +38,11 @@ impl<'a> FailedRun<'a> {
     }
 
     /// The order that gives a host its services and stand-ins after some moves were `reverted`; `None` if it has them.
-    pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Order> {
+    pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
         let mut steps = self.completed.iter().chain([self.failed]).rev();
-        let last = steps.find_map(|step| order_for(host, step));
+        let last = steps.find_map(|step| stage_for(host, step));
         let applied = BTreeSet::from_iter(
-            last.map_or(&hosts[host].description.services, |order| &order.services),
+            last.map_or(&hosts[host].description.services, |stage| &stage.services),
         );
         let mut wanted = applied.clone();
         for planned in self.moves() {
@@ -59,13 +60,13 @@ impl<'a> FailedRun<'a> {
         let is_involved = reverted
             .iter()
             .any(|planned| [planned.from, planned.to].contains(&host));
-        (is_involved && wanted != applied).then(|| Order {
+        (is_involved && wanted != applied).then(|| Stage {
             services: wanted.into_iter().cloned().collect(),
             moving: self
                 .moves()
                 .flat_map(|planned| planned.services.clone())
                 .collect(),
-            ..Order::default()
+            ..Stage::default()
         })
     }
 
@@ -77,12 +78,12 @@ impl<'a> FailedRun<'a> {
     }
 }
 
-fn order_for(host: usize, step: &Step) -> Option<&Order> {
-    let Step::Release(orders) = step else {
+fn stage_for(host: usize, step: &Step) -> Option<&Stage> {
+    let Step::Release(stages) = step else {
         return None;
     };
-    orders
+    stages
         .iter()
         .find(|(other, _)| *other == host)
-        .map(|(_, order)| order)
+        .map(|(_, stage)| stage)
 }

@@ -11,10 +11,10 @@
 
 use std::collections::BTreeSet;
 
-use compose::stage::{Order, Stage};
+use compose::options::{Stage, StageKind};
 
 use super::{
-    facts::{Host, Wishes, has, services},
+    facts::{Host, UpOptions, has, services},
     moves::Move,
 };
 use crate::messages::{Action, Data, Service};
@@ -23,7 +23,7 @@ use crate::messages::{Action, Data, Service};
 pub enum Step {
     Move(Move),
     /// These hosts work at the same time.
-    Release(Vec<(usize, Order)>),
+    Release(Vec<(usize, Stage)>),
 }
 
 /// An action, and the positions of its service and its host.
@@ -52,7 +52,7 @@ struct Scheduler<'a> {
     steps: Vec<Step>,
 }
 
-pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
+pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<Step> {
     let services = services(hosts);
     let mut scheduler = Scheduler {
         hosts,
@@ -65,7 +65,7 @@ pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
         unchecked: Vec::new(),
         steps: Vec::new(),
     };
-    let mut open = scheduler.tasks(wishes);
+    let mut open = scheduler.tasks(options);
     while !open.is_empty() {
         let mut ready = scheduler.take_ready(&mut open);
         if let Some(position) = scheduler.due_move(&ready) {
@@ -81,12 +81,12 @@ pub fn steps(hosts: &[Host], moves: &[Move], wishes: &Wishes) -> Vec<Step> {
         .steps
         .extend(scheduler.open_moves.drain(..).cloned().map(Step::Move));
     let unchecked = std::mem::take(&mut scheduler.unchecked);
-    scheduler.add_step(Stage::Check, &unchecked);
+    scheduler.add_step(StageKind::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
-    if has_changes && wishes.services.is_empty() {
-        let orders =
-            (0..hosts.len()).map(|host| (host, scheduler.order(host, Stage::Remove, Vec::new())));
-        scheduler.steps.push(Step::Release(orders.collect()));
+    if has_changes && options.services.is_empty() {
+        let stages = (0..hosts.len())
+            .map(|host| (host, scheduler.stage(host, StageKind::Remove, Vec::new())));
+        scheduler.steps.push(Step::Release(stages.collect()));
     }
     scheduler.steps
 }
@@ -151,9 +151,9 @@ fn reach(services: &[&Service], leads_to: fn(&Service, &str) -> bool) -> Reach {
 }
 
 impl Scheduler<'_> {
-    fn tasks(&self, wishes: &Wishes) -> Vec<Task> {
+    fn tasks(&self, options: &UpOptions) -> Vec<Task> {
         let named: Vec<_> = (0..self.services.len())
-            .filter(|service| wishes.includes(&self.services[*service].name))
+            .filter(|service| options.includes(&self.services[*service].name))
             .collect();
         let mut tasks = Vec::new();
         for &service in named
@@ -177,7 +177,7 @@ impl Scheduler<'_> {
             .services
             .iter()
             .enumerate()
-            .filter(|(_, job)| job.is_job && !wishes.skips_jobs)
+            .filter(|(_, job)| job.is_job && !options.deploy.no_jobs)
         {
             let is_wanted = named
                 .iter()
@@ -185,7 +185,7 @@ impl Scheduler<'_> {
             for host in self.hosts_of_job(job) {
                 let is_due = has_changes
                     || self.hosts[host].action(&job.name).is_some()
-                    || has(&wishes.services, &job.name);
+                    || has(&options.services, &job.name);
                 tasks.extend((is_wanted && is_due).then_some(Task {
                     service,
                     host,
@@ -281,7 +281,7 @@ impl Scheduler<'_> {
             .iter()
             .partition(|task| self.is_stopped_for_move(task));
         self.unchecked = others;
-        self.add_step(Stage::Check, &moved);
+        self.add_step(StageKind::Check, &moved);
         self.active_moves.clear();
     }
 
@@ -294,7 +294,7 @@ impl Scheduler<'_> {
                     && self.due_move(&[*task]).is_none()
             })
             .collect();
-        self.add_step(Stage::Start, &starts);
+        self.add_step(StageKind::Start, &starts);
         self.unchecked.extend(starts);
     }
 
@@ -316,8 +316,8 @@ impl Scheduler<'_> {
                         })
                 };
                 let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
-                self.add_step(Stage::Check, &needed);
-                self.add_step(Stage::Release, &turn);
+                self.add_step(StageKind::Check, &needed);
+                self.add_step(StageKind::Release, &turn);
             }
         }
     }
@@ -333,23 +333,23 @@ impl Scheduler<'_> {
         !is_moved && self.hosts.iter().any(runs)
     }
 
-    fn add_step(&mut self, stage: Stage, tasks: &[Task]) {
-        let mut orders = Vec::new();
+    fn add_step(&mut self, kind: StageKind, tasks: &[Task]) {
+        let mut stages = Vec::new();
         for host in 0..self.hosts.len() {
             let own = tasks.iter().filter(|task| task.host == host);
             let subjects: Vec<_> = own
                 .map(|task| self.services[task.service].name.clone())
                 .collect();
             if !subjects.is_empty() {
-                orders.push((host, self.order(host, stage, subjects)));
+                stages.push((host, self.stage(host, kind, subjects)));
             }
         }
         self.steps
-            .extend((!orders.is_empty()).then_some(Step::Release(orders)));
+            .extend((!stages.is_empty()).then_some(Step::Release(stages)));
     }
 
     /// A service stays in the choice of its old host until the end. One with data is only in that of the host which has it.
-    fn order(&self, index: usize, stage: Stage, subjects: Vec<String>) -> Order {
+    fn stage(&self, index: usize, kind: StageKind, subjects: Vec<String>) -> Stage {
         let host = &self.hosts[index];
         let moving: Vec<_> = self
             .moves
@@ -357,7 +357,7 @@ impl Scheduler<'_> {
             .flat_map(|moved| moved.services.clone())
             .collect();
         let mut services = host.choice.clone();
-        if stage != Stage::Remove {
+        if kind != StageKind::Remove {
             services.extend(
                 host.leaving()
                     .filter(|name| !matches!(host.data(name), Data::Here | Data::HandedOver))
@@ -370,13 +370,12 @@ impl Scheduler<'_> {
                 services.extend_from_slice(&open.services);
             }
         }
-        Order {
+        Stage {
             services,
             moving,
-            stage,
+            kind,
             subjects,
             restarted: host.work.restarted.clone(),
-            ..Order::default()
         }
     }
 }

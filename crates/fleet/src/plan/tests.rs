@@ -1,11 +1,11 @@
 mod moves;
 
-use compose::stage::Stage;
+use compose::options::StageKind;
 use problem::Problem;
 use proptest::prelude::*;
 
 use super::{
-    Host, Wishes,
+    Host, UpOptions,
     membership::{self, Joining},
     placement,
     schedule::{self, Step},
@@ -25,6 +25,12 @@ fn hosts() -> Vec<Host> {
         host
     };
     (0..HOSTS).map(host).collect()
+}
+
+fn with_move_data(move_data: bool) -> UpOptions {
+    let mut options = UpOptions::default();
+    options.deploy.move_data = move_data;
+    options
 }
 
 /// Sets are bits.
@@ -116,25 +122,25 @@ proptest! {
             open.extend((0..SERVICES).filter(|number| specs[*number].is_job).map(|job| (None, job.to_string())));
         }
         let (mut unchecked, mut choices) = (Vec::new(), hosts.iter().map(|host| host.description.services.clone()).collect::<Vec<_>>());
-        for step in schedule::steps(&hosts, &[], &Wishes::default()) {
-            let Step::Release(orders) = step else { panic!("nothing moves") };
+        for step in schedule::steps(&hosts, &[], &UpOptions::default()) {
+            let Step::Release(stages) = step else { panic!("nothing moves") };
             let was_open = open.clone();
-            for (index, order) in &orders {
-                let loses = choices[*index].iter().any(|name| !order.services.contains(name));
+            for (index, stage) in &stages {
+                let loses = choices[*index].iter().any(|name| !stage.services.contains(name));
                 prop_assert!(!loses || (open.is_empty() && unchecked.is_empty()), "an early removal");
-                choices[*index].clone_from(&order.services);
-                for name in &order.subjects {
+                choices[*index].clone_from(&stage.services);
+                for name in &stage.subjects {
                     let service = hosts[*index].service(name).unwrap();
                     let task = ((!service.is_job).then_some(*index), name.clone());
-                    let list = if order.stage == Stage::Check { &mut unchecked } else { &mut open };
+                    let list = if stage.kind == StageKind::Check { &mut unchecked } else { &mut open };
                     prop_assert_eq!(list.extract_if(.., |other| *other == task).count(), 1, "each task runs once");
                     prop_assert!(service.is_local && was_open.iter().all(|(_, other)| !service.depends_on.contains(other)));
                     if !service.is_job && specs[name.parse::<usize>().unwrap()].before == 0 {
-                        prop_assert_ne!(order.stage, Stage::Release, "a first start waits for no health");
+                        prop_assert_ne!(stage.kind, StageKind::Release, "a first start waits for no health");
                     } else {
-                        prop_assert_eq!((order.stage, orders.len()), (Stage::Release, 1), "one host at a time");
+                        prop_assert_eq!((stage.kind, stages.len()), (StageKind::Release, 1), "one host at a time");
                     }
-                    unchecked.extend((order.stage == Stage::Start).then_some(task));
+                    unchecked.extend((stage.kind == StageKind::Start).then_some(task));
                 }
             }
         }
@@ -175,10 +181,7 @@ fn data_has_one_host_and_moves_only_on_request() {
         let mut objections = Vec::new();
         placement::moves(
             &with_database(listed_on),
-            &Wishes {
-                moves_data,
-                ..Wishes::default()
-            },
+            &with_move_data(moves_data),
             &mut objections,
         );
         objections
@@ -219,12 +222,9 @@ fn accepted_run_leads_callers_to_the_only_copy() {
         }
         for moves_data in [false, true] {
             let case = format!("from {holders:?} to {targets:?}, --move-data={moves_data}");
-            let wishes = Wishes {
-                moves_data,
-                ..Wishes::default()
-            };
+            let options = with_move_data(moves_data);
             let mut objections = Vec::new();
-            let moves = placement::moves(&hosts, &wishes, &mut objections);
+            let moves = placement::moves(&hosts, &options, &mut objections);
             let is_copied = moves_data
                 && moves
                     .iter()
@@ -233,7 +233,7 @@ fn accepted_run_leads_callers_to_the_only_copy() {
             assert_eq!(objections.len(), usize::from(!is_safe), "{case}");
             for objection in objections {
                 assert_eq!(objection.part, "data", "{case}");
-                assert_eq!(wishes.may_overrule(&objection), !moves_data, "{case}");
+                assert_eq!(options.may_overrule(&objection), !moves_data, "{case}");
             }
         }
     }
@@ -297,10 +297,10 @@ fn only_a_host_that_is_alone_joins() {
 
 #[test]
 fn home_moves_also_to_a_copy_that_needs_no_start() {
-    let (hosts, wishes) = (with_database(&[1]), Wishes::default());
-    let moves = placement::moves(&hosts, &wishes, &mut Vec::new());
+    let (hosts, options) = (with_database(&[1]), UpOptions::default());
+    let moves = placement::moves(&hosts, &options, &mut Vec::new());
     assert!(matches!(
-        schedule::steps(&hosts, &moves, &wishes)[..],
+        schedule::steps(&hosts, &moves, &options)[..],
         [Step::Move(_), Step::Release(_)]
     ));
 }

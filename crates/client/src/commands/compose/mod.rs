@@ -4,6 +4,7 @@
 //! `options` has the flags, `preparation` the order of the steps, and `report` the output. `sidecar deploy` shares them. The
 //! steps are in the crate `compose`.
 
+pub(super) mod invocation;
 mod options;
 pub(super) mod preparation;
 pub(super) mod report;
@@ -12,6 +13,7 @@ use clap::Args;
 use compose::{
     engine::{image, store::Store},
     files::directory::Event,
+    options::DeployOptions,
     override_file::coverage,
     programs::files::Selection,
 };
@@ -33,12 +35,14 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let source = Source::find(&options.project).await?;
+    let invocation = &options.project.invocation(DeployOptions::default());
+    let connection = &options.project.connection;
+    let source = Source::find(invocation).await?;
     if options.off {
-        preparation::require_own_engine(&source.docker, &options.project).await?;
+        preparation::require_own_engine(&source.docker, connection).await?;
         return turn_off(&source, output).await;
     }
-    let facts = Facts::gather(source, &options.project).await?;
+    let facts = Facts::gather(source, invocation, connection).await?;
     let Source {
         docker,
         compose,
@@ -47,7 +51,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         target,
         ..
     } = &facts.source;
-    let mut plan = facts.plan(&options.project, false)?;
+    let mut plan = facts.plan(invocation)?;
     let provide_image = async { image::provide(docker).await };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let decisions = facts.commit(&plan, draft).await?;
@@ -58,10 +62,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let is_passed = coverage::is_passed(target, files, &plan.previous, plan.containers);
     // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
     let seen = compose
-        .read(if options.project.file.is_empty() {
+        .read(if invocation.files.is_empty() {
             files.flagged()
         } else {
-            &options.project.file
+            &invocation.files
         })
         .await
         .ok();

@@ -32,9 +32,9 @@ use docker::{DockerClient, EngineKind};
 use host::files::draft::Draft;
 use problem::{Error, Finding, Problem};
 
-use super::options::ProjectOptions;
+use super::invocation::Invocation;
 use crate::{
-    api_client::agent::Agent,
+    api_client::{address::Connection, agent::Agent},
     commands::home,
     terminal::{Output, finding},
 };
@@ -73,12 +73,12 @@ pub(in crate::commands) struct Facts {
 }
 
 impl Source {
-    pub(in crate::commands) async fn find(options: &ProjectOptions) -> Result<Self, Error> {
+    pub(in crate::commands) async fn find(invocation: &Invocation) -> Result<Self, Error> {
         // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
         let here = Directory::around(Path::new("."))?;
         let is_meant = |sent: &Manifest| {
-            options.file.is_empty()
-                && options
+            invocation.files.is_empty()
+                && invocation
                     .project_name
                     .as_ref()
                     .is_none_or(|name| *name == sent.project)
@@ -94,13 +94,13 @@ impl Source {
                 flagged.to_vec()
             }
         };
-        let name = options
+        let name = invocation
             .project_name
             .as_deref()
             .or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
         let (compose, variables) =
-            Compose::find(name, &or_of_up(&options.env_file, &of_up.env_files)).await?;
-        let files = Files::find(&or_of_up(&options.file, &of_up.files), &variables)?;
+            Compose::find(name, &or_of_up(&invocation.env_files, &of_up.env_files)).await?;
+        let files = Files::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
         let mut project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
         let sent = Directory::around(&files.absolute_directory())?;
@@ -170,7 +170,8 @@ impl Facts {
     /// Asks the engine and the agent.
     pub(in crate::commands) async fn gather(
         mut source: Source,
-        options: &ProjectOptions,
+        invocation: &Invocation,
+        connection: &Connection,
     ) -> Result<Self, Error> {
         let Source {
             docker,
@@ -180,7 +181,7 @@ impl Facts {
             target,
             ..
         } = &mut source;
-        require_own_engine(docker, options).await?;
+        require_own_engine(docker, connection).await?;
         // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
         let ask_engine = async {
             let containers = engine::containers(docker, &project.name).await?;
@@ -197,9 +198,12 @@ impl Facts {
             Err(_) => target.previous.clone(),
         };
         let last = previous.as_ref();
-        let (services, http) = (options.chosen(project, last)?, options.http(project, last)?);
-        let agent = Agent::of(&options.connection)?;
-        let (mut cluster, directory) = ask_agent(&agent, options.force).await?;
+        let (services, http) = (
+            invocation.chosen(project, last)?,
+            invocation.http(project, last)?,
+        );
+        let agent = Agent::of(connection)?;
+        let (mut cluster, directory) = ask_agent(&agent, invocation.options.force).await?;
         let (containers, store) = engine?;
         // A filter in front of the socket may refuse this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
@@ -222,7 +226,7 @@ impl Facts {
         engine::describe_networks(docker, project).await;
         let directory = engine::host_path(docker, &directory).await?;
         warn(volumes::find_data(docker, project, &services, last, &containers).await?);
-        let profiles = options.profiles(last);
+        let profiles = invocation.profiles(last);
         compose.profiles.clone_from(&profiles);
         let active = compose.active(project, files, &profiles).await;
         let kept_tools = coverage::switch_on(project, &active, &services, last, &containers);
@@ -242,45 +246,40 @@ impl Facts {
     }
 
     /// Gives each service its role. Fails if that would lose or split data.
-    pub(in crate::commands) fn plan(
-        &self,
-        options: &ProjectOptions,
-        removes_orphans: bool,
-    ) -> Result<Plan<'_>, Error> {
+    pub(in crate::commands) fn plan(&self, invocation: &Invocation) -> Result<Plan<'_>, Error> {
         let (
             mut plan,
             Review {
                 mut objections,
                 warnings,
             },
-        ) = self.review(options, removes_orphans)?;
-        if let Some(order) = &options.order {
+        ) = self.review(invocation)?;
+        if let Some(stage) = invocation.stage() {
             // `sidecar up` has judged the end of the run, and has printed the warnings. These belong to the time between.
             let is_passing = |objection: &Objection| {
                 objection.id.code == Code::Separation
-                    && !options.force
+                    && !invocation.options.force
                     && !plan.previous.has_overruled(&objection.id)
             };
             objections.retain(|objection| {
-                !is_passing(objection) && !order.moving.contains(&objection.problem.subject)
+                !is_passing(objection) && !stage.moving.contains(&objection.problem.subject)
             });
-            weigh_objections(&mut plan, objections, options)?;
+            weigh_objections(&mut plan, objections, invocation)?;
         } else {
             warn(plan.previous.change_of_files(&plan.choice.files));
             warn(warnings);
-            weigh_objections(&mut plan, objections, options)?;
+            weigh_objections(&mut plan, objections, invocation)?;
             warn(plan.doubts());
         }
         plan.remember_usages();
-        plan.renew_stand_ins(options.renew_stand_ins);
+        plan.renew_stand_ins(invocation.options.renew_stand_ins);
         Ok(plan)
     }
 
     /// Gives each service its role, and prints nothing.
     pub(in crate::commands) fn review(
         &self,
-        options: &ProjectOptions,
-        removes_orphans: bool,
+        invocation: &Invocation,
     ) -> Result<(Plan<'_>, Review), Error> {
         let Source {
             files,
@@ -302,7 +301,7 @@ impl Facts {
         plan.choice.sets_name = self.source.sent.is_some();
         plan.choice.files = files.names();
         plan.choice.http.clone_from(&self.http);
-        if !options.clears_http() {
+        if !invocation.clears_http() {
             plan.inherit_modes();
         }
         plan.choice.profiles = Some(self.profiles.clone());
@@ -314,7 +313,7 @@ impl Facts {
         plan.choice.is_passed = is_passed && files.needs_flag(target);
         plan.choice.was_listed =
             files.is_listed(target) || (plan.previous.was_listed && !containers.is_empty());
-        if options.is_repetition() {
+        if invocation.is_repetition() {
             let earlier = &plan.previous.services | &plan.previous.missing;
             plan.choice.missing = &earlier - &plan.choice.services;
         }
@@ -324,7 +323,7 @@ impl Facts {
             .map(|stray| coverage::stray_warning(&plan, &stray))
             .collect();
         planned.retain(|container| {
-            !removes_orphans || project.services.contains_key(&container.service)
+            !invocation.options.remove_orphans || project.services.contains_key(&container.service)
         });
         warnings.extend(coverage::other_projects(&plan));
         let (mut objections, copied) = (guards::objections(&plan, &planned), self.copied());
@@ -396,9 +395,9 @@ impl Facts {
 /// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.
 pub(super) async fn require_own_engine(
     docker: &DockerClient,
-    options: &ProjectOptions,
+    connection: &Connection,
 ) -> Result<(), Error> {
-    if let Ok(agent) = Agent::of(&options.connection)
+    if let Ok(agent) = Agent::of(connection)
         && let Ok(EngineIdentity { identity }) = agent.engine().await
     {
         engine::require_engine(docker, &identity).await?;
@@ -423,18 +422,21 @@ pub(in crate::commands) fn warn_if_failed(outcome: Result<(), Error>) {
 fn weigh_objections(
     plan: &mut Plan<'_>,
     objections: Vec<Objection>,
-    options: &ProjectOptions,
+    invocation: &Invocation,
 ) -> Result<(), Error> {
     let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
     let new = Vec::from_iter(objections.iter().filter(is_new));
     // Such a check can fail here for the first time, if the cluster has changed since the preflight checks of `sidecar up`.
-    let would_leave_data = options.order.as_ref().is_some_and(|order| order.moves_data)
+    let would_leave_data = invocation.options.move_data
         && new
             .iter()
             .any(|objection| !objection.problem.subject.is_empty());
-    let is_forced = options.force && !would_leave_data;
+    let is_forced = invocation.options.force && !would_leave_data;
     // `sidecar up` has printed those that it overrules.
-    for objection in new.iter().filter(|_| !is_forced || options.order.is_none()) {
+    for objection in new
+        .iter()
+        .filter(|_| !is_forced || invocation.stage().is_none())
+    {
         let problem = objection.problem.clone();
         let finding = if is_forced {
             // The user has decided, and a remedy would read like a refusal.

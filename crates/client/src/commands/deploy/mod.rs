@@ -11,20 +11,35 @@ mod progress;
 mod report;
 mod signals;
 
+use clap::Args;
 use problem::{Error, Exit};
 
-pub(super) use self::{
-    part::{PartOptions, run_part},
-    phases::Options,
-};
+pub(super) use self::part::{PartOptions, run_part};
 use self::{
     progress::Printer,
     signals::{Interruption, interruptible},
 };
+use super::{compose::ProjectOptions, release_options::ReleaseOptions};
 use crate::terminal::Output;
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    project: ProjectOptions,
+    #[command(flatten)]
+    release: ReleaseOptions,
+}
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let (progress, interruption) = (Printer::new(output), Interruption::default());
-    let deploy = Box::pin(phases::deploy(options, &progress, &interruption));
+    let invocation = options.project.invocation(options.release.typed());
+    let connection = &options.project.connection;
+    let deploy = Box::pin(phases::deploy(
+        &invocation,
+        connection,
+        &progress,
+        &interruption,
+    ));
     interruptible(deploy, &progress, &interruption).await
 }

@@ -5,29 +5,31 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{Args, FromArgMatches as _, error::ContextKind};
+use clap::Args;
 use compose::{
-    deploy::release::Release,
+    deploy::{release::Release, survey},
     engine::image,
     plan::{Plan, objection::Code},
-    stage::Order,
 };
 use fleet::{
     messages::{Request, Survey},
     name,
     session::{containers, outline, preview},
+    stage_request::StageRequest,
     transport::frames::Frame,
 };
 use problem::{Error, Exit, Problem};
 
 use super::{
-    phases::{self, Options},
+    phases,
     progress::Printer,
     report,
     signals::{Interruption, interruptible},
 };
 use crate::{
+    api_client::address::Connection,
     commands::compose::{
+        invocation::{Invocation, Requested},
         preparation::{Facts, Source},
         report as choice_report,
     },
@@ -42,16 +44,27 @@ pub struct PartOptions {
 }
 
 pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Error> {
-    let order: Order = Frame::read(&mut io::stdin())?.message()?;
+    let request: StageRequest = Frame::read(&mut io::stdin())?.message()?;
     let mut output = Output::stderr();
     let (progress, interruption) = (Printer::new(&mut output), Interruption::default());
     let task = async {
-        let mut options = options_of(order)?;
+        let mut invocation = Invocation {
+            options: request.options()?,
+            services: Requested::Stage(request.stage),
+            ..Invocation::default()
+        };
         match &part.scratch {
-            Some(scratch) => check(scratch, &options, &progress).await,
+            Some(scratch) => check(scratch, &invocation, &progress).await,
             None => {
-                options.release.recreate.clear();
-                phases::deploy(&options, &progress, &interruption).await
+                // The stage names the containers instead.
+                invocation.options.recreate.clear();
+                phases::deploy(
+                    &invocation,
+                    &Connection::default(),
+                    &progress,
+                    &interruption,
+                )
+                .await
             }
         }
     };
@@ -68,32 +81,19 @@ pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Er
     Ok(Exit::Ok)
 }
 
-fn options_of(order: Order) -> Result<Options, Error> {
-    let parser = Options::augment_args(clap::Command::new("deploy")).no_binary_name(true);
-    let parsed = parser
-        .try_get_matches_from(order.flags.clone())
-        .and_then(|matches| Options::from_arg_matches(&matches));
-    let mut options = parsed.map_err(unsupported_flag)?;
-    options.project.order = Some(order);
-    Ok(options)
-}
-
-/// The laptop has validated the flags, so this one comes from a later version.
-fn unsupported_flag(error: clap::Error) -> Error {
-    Error::usage(match error.get(ContextKind::InvalidArg) {
-        Some(flag) => format!("the host's version of sidecar does not support {flag}; upgrade it"),
-        None => error.to_string(),
-    })
-}
-
 /// Answers with a survey. If the session goes on, it provides the images, and answers with the work.
-async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Result<Exit, Error> {
-    let mut source = Source::find(&options.project).await?;
+async fn check(
+    scratch: &Path,
+    invocation: &Invocation,
+    progress: &Printer<'_>,
+) -> Result<Exit, Error> {
+    let options = &invocation.options;
+    let mut source = Source::find(invocation).await?;
     let directory = source
         .sent
         .clone()
         .ok_or_else(|| Error::msg("the Compose file is outside the directory of sidecar.yaml"))?;
-    if !options.release.no_build {
+    if !options.no_build {
         preview::check_contexts(scratch, &directory, &source.project)?;
     }
     let reads_override = source.files.is_read_by_default(&source.target);
@@ -109,9 +109,9 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
         &mut source.files,
         &mut source.target,
     )?;
-    let facts = Facts::gather(source, &options.project).await?;
+    let facts = Facts::gather(source, invocation, &Connection::default()).await?;
     phases::require_locks(&facts)?;
-    let (mut plan, mut survey) = survey(&facts, options)?;
+    let (mut plan, mut survey) = survey(&facts, invocation)?;
     let other_files = plan.previous.change_of_files(&files);
 
     survey.problems.extend(other_name);
@@ -131,17 +131,17 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
         project: &meant,
     };
     let engine = facts.source.engine(draft.path());
-    if !options.release.dry_run {
+    if !options.dry_run {
         image::provide(&facts.source.docker).await?;
     }
     phases::provide_images(&engine, &release, &facts, options, progress).await?;
-    let mut changes = phases::survey(&engine, &release, options).await?;
+    let mut changes = survey::changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
     // Each part would apply the flag anew, so the work names these containers too.
     for container in plan
         .containers
         .iter()
-        .filter(|container| options.release.recreate.contains(&container.service))
+        .filter(|container| options.recreate.contains(&container.service))
     {
         outdated.remove(&container.id);
     }
@@ -150,11 +150,9 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
     work.warnings = report::warnings(&release, &changes);
-    if let Some(named) = options
-        .project
-        .order
-        .as_ref()
-        .filter(|order| !order.subjects.is_empty())
+    if let Some(named) = invocation
+        .stage()
+        .filter(|stage| !stage.subjects.is_empty())
     {
         plan.recreated
             .retain(|name, _| named.subjects.iter().any(|subject| subject == name));
@@ -168,11 +166,8 @@ async fn check(scratch: &Path, options: &Options, progress: &Printer<'_>) -> Res
     Ok(Exit::Ok)
 }
 
-fn survey<'a>(
-    facts: &'a Facts,
-    Options { project, release }: &Options,
-) -> Result<(Plan<'a>, Survey), Error> {
-    let (mut plan, mut review) = facts.review(project, release.remove_orphans)?;
+fn survey<'a>(facts: &'a Facts, invocation: &Invocation) -> Result<(Plan<'a>, Survey), Error> {
+    let (mut plan, mut review) = facts.review(invocation)?;
     // The planner sees to the key.
     review.objections.retain(|objection| {
         objection.id.code != Code::NoGossipKey && !plan.previous.has_overruled(&objection.id)
@@ -193,7 +188,7 @@ fn survey<'a>(
             .map(Problem::demoted),
     );
     plan.accept_copies();
-    plan.renew_stand_ins(project.renew_stand_ins);
+    plan.renew_stand_ins(invocation.options.renew_stand_ins);
     Ok((plan, survey))
 }
 

@@ -5,19 +5,20 @@ use std::{
     os::unix::net::UnixDatagram,
 };
 
-use clap::Args;
 use compose::{
     deploy::{
         changes::Changes,
         effects::{Ending, Progress as _},
         engine::DockerEngine,
-        images::{self, Policy},
+        images,
         release::{Release, Step},
         rollout::Rollout,
         snapshots, survey,
     },
-    engine::{self, image},
+    engine,
+    engine::image,
     files::git,
+    options::DeployOptions,
 };
 use host::text::some_of;
 use problem::{Error, Exit, Problem};
@@ -30,53 +31,39 @@ use super::{
     report,
     signals::Interruption,
 };
-use crate::commands::{
-    commit,
-    compose::{
-        ProjectOptions,
-        preparation::{Facts, Source, warn, warn_if_failed},
-        report as choice_report,
+use crate::{
+    api_client::address::Connection,
+    commands::{
+        commit,
+        compose::{
+            invocation::Invocation,
+            preparation::{Facts, Source, warn, warn_if_failed},
+            report as choice_report,
+        },
     },
-    release_options::ReleaseOptions,
 };
 
-/// Command line options.
-#[derive(Debug, Args)]
-pub struct Options {
-    #[command(flatten)]
-    pub(super) project: ProjectOptions,
-    #[command(flatten)]
-    pub(super) release: ReleaseOptions,
-}
-
-impl Options {
-    fn policy(&self) -> Policy {
-        Policy {
-            builds: !self.release.no_build,
-            pulls_always: self.release.pull,
-        }
-    }
-}
-
 pub(super) async fn deploy(
-    options: &Options,
+    invocation: &Invocation,
+    connection: &Connection,
     progress: &Printer<'_>,
     interruption: &Interruption,
 ) -> Result<Exit, Error> {
-    let (source, _lock) = lock_project(options, progress).await?;
-    let facts = Facts::gather(source, &options.project).await?;
-    let (source, part) = (&facts.source, options.project.order.as_ref());
+    let options = &invocation.options;
+    let (source, _lock) = lock_project(invocation, progress).await?;
+    let facts = Facts::gather(source, invocation, connection).await?;
+    let (source, stage) = (&facts.source, invocation.stage());
     require_locks(&facts)?;
     // The commit of a host's checkout says nothing about files that were sent into it.
     let commit = source
         .sent
         .is_none()
         .then(|| git::commit(&source.files.absolute_directory()));
-    let mut plan = facts.plan(&options.project, options.release.remove_orphans)?;
+    let mut plan = facts.plan(invocation)?;
     // The next `sidecar compose` must not conclude from the new containers that the user passes the file.
     plan.choice.was_listed = true;
     let provide_image = async {
-        if options.release.dry_run {
+        if options.dry_run {
             Ok(())
         } else {
             Ok(image::provide(&source.docker).await?)
@@ -89,23 +76,23 @@ pub(super) async fn deploy(
     };
     let engine = source.engine(draft.path());
     // For a part, `sidecar up` has done this on all hosts, and has printed the warnings.
-    if part.is_none() {
+    if stage.is_none() {
         check_services(&release, options)?;
         provide_images(&engine, &release, &facts, options, progress).await?;
     }
-    let mut changes = survey(&engine, &release, options).await?;
+    let mut changes = survey::changes(&engine, &release, options).await?;
     changes
         .outdated
-        .extend(part.iter().flat_map(|part| part.restarted.clone()));
-    changes.part = part.cloned();
+        .extend(stage.iter().flat_map(|stage| stage.restarted.clone()));
+    changes.stage = stage.cloned();
     let steps = release.steps(&mut changes);
-    if part.is_none() {
-        announce(&release, &changes, source, options, progress);
+    if stage.is_none() {
+        announce(&release, &changes, source, invocation, progress);
     }
-    if options.release.dry_run {
+    if options.dry_run {
         let (built, pulled) = (
-            images::built(&release, options.policy()),
-            images::pulled(&engine, &release, options.policy()).await,
+            images::built(&release, options),
+            images::pulled(&engine, &release, options).await,
         );
         progress.lines(&report::plan(&release, &steps, &built, &pulled));
         return Ok(Exit::Ok);
@@ -125,8 +112,8 @@ pub(super) async fn deploy(
         },
         progress,
         changes: RefCell::new(changes),
-        timeout: options.release.timeout,
-        watch: options.release.watch,
+        timeout: options.timeout,
+        watch: options.watch,
         is_interrupted: &interruption.is_requested,
         is_unconfirmed: Cell::new(false),
     };
@@ -137,24 +124,11 @@ pub(super) async fn deploy(
     Ok(exit)
 }
 
-pub(super) async fn survey(
-    engine: &DockerEngine,
-    release: &Release<'_>,
-    options: &Options,
-) -> Result<Changes, Error> {
-    let (recreated, has_provided_images) = (&options.release.recreate, !options.release.dry_run);
-    let mut changes = survey::changes(engine, release, recreated, has_provided_images).await?;
-    changes.removes_orphans = options.release.remove_orphans;
-    changes.skips_jobs = options.release.no_jobs;
-    changes.parallel = options.release.parallel;
-    Ok(changes)
-}
-
 fn announce(
     release: &Release<'_>,
     changes: &Changes,
     source: &Source,
-    options: &Options,
+    invocation: &Invocation,
     progress: &Printer<'_>,
 ) {
     warn(report::warnings(release, changes));
@@ -164,7 +138,7 @@ fn announce(
             .compose
             .own_command_line("deploy", source.files.flagged()),
     ));
-    if options.release.dry_run || !options.project.is_repetition() {
+    if invocation.options.dry_run || !invocation.is_repetition() {
         progress.table(&choice_report::table(release.plan));
         progress.lines(&choice_report::notes(release.plan, &source.command_line()));
     } else {
@@ -186,7 +160,7 @@ async fn roll_out(
         warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
         warn_if_failed(snapshots::release_images(docker).await);
     }
-    let is_whole = rollout.changes.borrow().part.is_none();
+    let is_whole = rollout.changes.borrow().stage.is_none();
     let Err(failure) = outcome else {
         if is_whole {
             progress.lines(&[report::summary(release, steps, progress.began.elapsed())]);
@@ -219,12 +193,12 @@ async fn roll_out(
 }
 
 /// Refuses to remove the last instance of a service unasked, and to recreate one of another host.
-fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Error> {
+fn check_services(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
     let abandoned = release.abandoned();
-    if !abandoned.is_empty() && !options.release.remove_orphans {
+    if !abandoned.is_empty() && !options.remove_orphans {
         return Err(Error::new(Exit::No, report::abandonment(&abandoned)));
     }
-    let (local, mut named) = (&release.plan.local, options.release.recreate.iter());
+    let (local, mut named) = (&release.plan.local, options.recreate.iter());
     if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
         let local = some_of(local);
         return Err(Error::usage(format!(
@@ -236,12 +210,12 @@ fn check_services(release: &Release<'_>, options: &Options) -> Result<(), Error>
 
 /// Reads the project once no other deploy of it runs on this host.
 async fn lock_project(
-    options: &Options,
+    invocation: &Invocation,
     progress: &Printer<'_>,
 ) -> Result<(Source, Option<UnixDatagram>), Error> {
-    let source = Source::find(&options.project).await?;
+    let source = Source::find(invocation).await?;
     let name = lock::name("deploy", &source.project.name);
-    if options.release.dry_run {
+    if invocation.options.dry_run {
         return Ok((source, None));
     }
     if let Ok(lock) = lock::try_take(&name) {
@@ -264,7 +238,7 @@ async fn lock_project(
     };
     progress.end(ONLY_TASK, Ending::Done);
     // The other one has written the override file.
-    Ok((Source::find(&options.project).await?, lock))
+    Ok((Source::find(invocation).await?, lock))
 }
 
 /// A guest has no instances, so it needs nothing of the agent.
@@ -282,14 +256,13 @@ pub(super) async fn provide_images(
     engine: &DockerEngine,
     release: &Release<'_>,
     facts: &Facts,
-    options: &Options,
+    options: &DeployOptions,
     progress: &Printer<'_>,
 ) -> Result<(), Error> {
-    if options.release.dry_run {
+    if options.dry_run {
         return Ok(());
     }
     warn_if_failed(snapshots::keep_images(&facts.source.docker, &release.project.name).await);
-    let policy = options.policy();
     let provide = async |action: &[&str], services: &[&str]| {
         if !services.is_empty() {
             progress.begin_with_output(&services.join(", "), action[0]);
@@ -298,10 +271,9 @@ pub(super) async fn provide_images(
         }
         Ok::<_, Error>(())
     };
-    provide(&["build"], &images::built(release, policy)).await?;
-    provide(
-        policy.pull(),
-        &images::pulled(engine, release, policy).await,
-    )
-    .await
+    provide(&["build"], &images::built(release, options)).await?;
+    // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
+    let mut pull = vec!["pull"];
+    pull.extend(options.pull.then_some("--policy=always"));
+    provide(&pull, &images::pulled(engine, release, options).await).await
 }

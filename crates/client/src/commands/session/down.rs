@@ -14,7 +14,7 @@ use super::description::{agent, default_directory};
 use crate::{
     api_client::retry::Retry,
     commands::compose::{
-        ProjectOptions,
+        invocation::Invocation,
         preparation::{Source, warn, warn_if_failed},
     },
 };
@@ -167,5 +167,5 @@ async fn deployed_source(opening: &Opening, host: &Description) -> Result<Source
         &opening.base
     };
     env::set_current_dir(root.join(base))?;
-    Source::find(&ProjectOptions::named(&opening.project)).await
+    Source::find(&Invocation::named(&opening.project)).await
 }

@@ -130,13 +130,15 @@ impl Session {
                 )?);
                 done(())
             }
-            Request::Check(order) => Frame::of(&parts?.check(&order, &self.description, inbox)?),
+            Request::Check(request) => {
+                Frame::of(&parts?.check(&request, &self.description, inbox)?)
+            }
             Request::Prepare => Frame::of(&parts?.prepare(inbox)?),
             Request::RequireRoot => privileges::require_sudo("to join the hosts").map(done)?,
             Request::Invite => Frame::of(&programs::invite(&mut privileges::as_root()?)?),
             Request::Join(line) => programs::join(&mut privileges::as_root()?, &line).map(done)?,
-            Request::Release(order) => parts?.release(&order, inbox).map(done)?,
-            Request::Finish(order) => parts?.finish(project, &order, inbox).await.map(done)?,
+            Request::Release(request) => parts?.release(&request, inbox).map(done)?,
+            Request::Finish(request) => parts?.finish(project, &request, inbox).await.map(done)?,
             Request::Measure(place) => {
                 Frame::of(&data::measure(parts?, &place, &path_of(&place).await?)?)
             }

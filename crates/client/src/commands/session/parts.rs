@@ -17,10 +17,11 @@ use compose::{
         scratch::Scratch,
         upload::Upload,
     },
-    stage::{Order, Stage},
+    options::StageKind,
 };
 use fleet::{
     messages::{Description, Opening, Request, Service, Survey, Work},
+    stage_request::StageRequest,
     transport::{frames::Frame, inbox::Inbox},
 };
 use problem::{Error, Problem};
@@ -80,7 +81,7 @@ impl Parts {
 
     pub(super) fn check(
         &mut self,
-        order: &Order,
+        request: &StageRequest,
         host: &Description,
         inbox: &Inbox,
     ) -> Result<Survey, Error> {
@@ -88,7 +89,7 @@ impl Parts {
             .check
             .insert(start(&self.view, Some(&self.upload.scratch.path))?);
         inbox.supervise(child);
-        let mut survey: Survey = ask(child, &Frame::of(order))?
+        let mut survey: Survey = ask(child, &Frame::of(request))?
             .message()
             .map_err(|fault| self.without_scratch(fault))?;
         let chosen: Vec<_> = survey
@@ -191,12 +192,12 @@ impl Parts {
         Directory::open(&self.upload.directory.root)
     }
 
-    pub(super) fn release(&mut self, order: &Order, inbox: &Inbox) -> Result<(), Error> {
+    pub(super) fn release(&mut self, request: &StageRequest, inbox: &Inbox) -> Result<(), Error> {
         let directory = self.install()?;
         self.is_override_outdated = false;
         let mut child = start(&directory.root, None)?;
         inbox.supervise(&child);
-        let answer = ask(&mut child, &Frame::of(order));
+        let answer = ask(&mut child, &Frame::of(request));
         inbox.wait(child)?;
         answer?.message()
     }
@@ -204,21 +205,17 @@ impl Parts {
     pub(super) async fn finish(
         &mut self,
         project: &str,
-        order: &Order,
+        request: &StageRequest,
         inbox: &Inbox,
     ) -> Result<(), Error> {
         // The override file has to fit the new files.
         if self.upload.is_due() || self.is_override_outdated {
-            self.release(
-                &Order {
-                    stage: Stage::Remove,
-                    ..order.clone()
-                },
-                inbox,
-            )?;
+            let mut last = request.clone();
+            last.stage.kind = StageKind::Remove;
+            self.release(&last, inbox)?;
         }
         self.install()?.follow(Event::Success, None)?;
-        commit::note(&agent()?, project, order.commit.as_deref()).await;
+        commit::note(&agent()?, project, request.commit.as_deref()).await;
         Ok(())
     }
 }

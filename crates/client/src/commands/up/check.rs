@@ -4,12 +4,12 @@ use std::thread;
 
 use compose::{
     files::{content, git, manifest::Manifest},
-    stage::Order,
+    options::Stage,
 };
 use fleet::{
     messages::{Request, Revision},
     name,
-    plan::{Host, Wishes, membership, membership::Joining, moves, moves::Move, placement},
+    plan::{Host, UpOptions, membership, membership::Joining, moves, moves::Move, placement},
     project::{checkout::Checkout, references::NameSource},
     transport::{
         frames::{next_chunk, stream},
@@ -21,7 +21,6 @@ use problem::{Error, Problem, Severity};
 use super::{
     hosts::{Hosts, UNCHANGED},
     moves::RemoteStorage,
-    options::Options,
 };
 
 pub(super) struct Checked {
@@ -33,14 +32,9 @@ pub(super) struct Checked {
 pub(super) fn all(
     hosts: &mut Hosts,
     checkout: &Checkout,
-    options: &Options,
-    order: &Order,
+    options: &UpOptions,
 ) -> Result<Checked, Error> {
-    let (settings, project, wishes) = (
-        &checkout.settings,
-        &checkout.references.name,
-        options.wishes(),
-    );
+    let (settings, project) = (&checkout.settings, &checkout.references.name);
     if settings.name.is_none() {
         hosts.problems.extend(name::conflict_with_shell(checkout));
     }
@@ -61,15 +55,15 @@ pub(super) fn all(
     let manifest = checkout.manifest()?;
     hosts.problems.extend(checkout.omissions(&manifest)?);
     send_to_all(hosts, checkout, &manifest);
-    placement::choose(&mut hosts.facts, settings, &wishes);
-    survey(hosts, &wishes, order, Revision::default());
+    placement::choose(&mut hosts.facts, settings, options);
+    survey(hosts, options, Revision::default());
     hosts
         .problems
-        .extend(placement::check_names(&hosts.facts, settings, &wishes));
+        .extend(placement::check_names(&hosts.facts, settings, options));
     hosts
         .problems
         .extend(placement::compare_files(&hosts.facts));
-    if hosts.facts.len() + options.target.skip.len() >= settings.hosts.len() {
+    if hosts.facts.len() + options.skip.len() >= settings.hosts.len() {
         hosts
             .problems
             .extend(placement::unlisted(&hosts.facts, project));
@@ -82,7 +76,9 @@ pub(super) fn all(
         );
     }
 
-    if wishes.is_forced && wishes.moves_data && placement::unlisted(&hosts.facts, project).is_some()
+    if options.deploy.force
+        && options.deploy.move_data
+        && placement::unlisted(&hosts.facts, project).is_some()
     {
         // Such a host cannot be checked again after its join, and would apply `--force` to data that it learns of then.
         let joiners = joining
@@ -94,12 +90,10 @@ pub(super) fn all(
                 .filter_map(|host| host.require_v0_7("joining with both --force and --move-data")),
         );
     }
-    hosts.problems.extend(placement::empty_starts(
-        &hosts.facts,
-        &wishes,
-        &options.target.skip,
-    ));
-    let moves = check_data(hosts, project, &wishes, UNCHANGED)?;
+    hosts
+        .problems
+        .extend(placement::empty_starts(&hosts.facts, options));
+    let moves = check_data(hosts, project, options, UNCHANGED)?;
     Ok(Checked { joining, moves })
 }
 
@@ -107,22 +101,21 @@ pub(super) fn all(
 pub(super) fn after_join(
     hosts: &mut Hosts,
     project: &str,
-    wishes: &Wishes,
-    order: &Order,
+    options: &UpOptions,
 ) -> Result<Vec<Move>, Error> {
-    survey(hosts, wishes, order, Revision::V0_7);
-    check_data(hosts, project, wishes, "no container was changed")
+    survey(hosts, options, Revision::V0_7);
+    check_data(hosts, project, options, "no container was changed")
 }
 
 /// Has the hosts with at least this revision check their part of the deploy.
-fn survey(hosts: &mut Hosts, wishes: &Wishes, order: &Order, revision: Revision) {
+fn survey(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     let request = |host: &Host| {
         (host.description.revision >= revision).then(|| {
-            Request::Check(Order {
+            Request::Check(options.request(Stage {
                 services: host.choice.clone(),
-                subjects: wishes.services.clone(),
-                ..order.clone()
-            })
+                subjects: options.services.clone(),
+                ..Stage::default()
+            }))
         })
     };
     hosts.ask_some(&request, &mut |host, survey| host.survey = survey);
@@ -132,26 +125,26 @@ fn survey(hosts: &mut Hosts, wishes: &Wishes, order: &Order, revision: Revision)
 fn check_data(
     hosts: &mut Hosts,
     project: &str,
-    wishes: &Wishes,
+    options: &UpOptions,
     state: &str,
 ) -> Result<Vec<Move>, Error> {
     let mut storage = RemoteStorage::new(&mut hosts.sessions, &hosts.facts);
     moves::recognise_shared_storage(&mut hosts.facts, &mut storage);
     let mut objections = Vec::from_iter(placement::lost_directory(&hosts.facts));
-    let mut moves = placement::moves(&hosts.facts, wishes, &mut objections);
+    let mut moves = placement::moves(&hosts.facts, options, &mut objections);
     for objection in objections
         .iter_mut()
         .filter(|objection| objection.severity == Severity::Failed)
     {
         moves::describe_copies(objection, &hosts.facts, &mut storage);
     }
-    if wishes.moves_data {
+    if options.deploy.move_data {
         let problems = moves::preflight(&mut moves, &hosts.facts, project, &mut storage);
         hosts
             .problems
             .extend(problems.unwrap_or_else(|fault| vec![*fault.problem]));
     }
-    let standing = objections.extract_if(.., |objection| !wishes.may_overrule(objection));
+    let standing = objections.extract_if(.., |objection| !options.may_overrule(objection));
     hosts.problems.extend(standing);
     let may_insist = hosts
         .problems
@@ -162,7 +155,7 @@ fn check_data(
     hosts
         .problems
         .extend(objections.into_iter().map(|objection| {
-            if wishes.is_forced {
+            if options.deploy.force {
                 overruled(objection)
             } else {
                 objection
@@ -215,7 +208,7 @@ fn faults_of_files(
     host: &Host,
     checkout: &Checkout,
     manifest: &Manifest,
-    options: &Options,
+    options: &UpOptions,
 ) -> Vec<Problem> {
     let mut faults = Vec::new();
     for conflict in &host.survey.conflicts {

@@ -88,7 +88,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
     } else {
         format!("Removed {project} from {count}. Its data is kept.")
     };
-    output.lines([&report::with_skipped(summary, &options.target)])?;
+    output.lines([&report::with_skipped(summary, &options.target.skip)])?;
     Ok(Exit::Ok)
 }
 

@@ -24,41 +24,37 @@ use self::hosts::Hosts;
 pub(super) use self::options::Options;
 use crate::terminal::Output;
 
-pub(super) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     let began = Instant::now();
-    if let Some(template) = options.target.template() {
+    if let Some(template) = args.target.template() {
         output.write(&template)?;
         return Err(Error::msg(
             "there is no sidecar.yaml; save these lines as that file, with your hosts",
         ));
     }
-    let checkout = options.target.checkout()?;
-    let (project, wishes, order) = (
-        &checkout.references.name,
-        options.wishes(),
-        options.order(&checkout),
-    );
+    let checkout = args.target.checkout()?;
+    let (project, options) = (&checkout.references.name, &args.for_checkout(&checkout));
     let opening = fleet::messages::Opening {
         writes_files: true,
-        needs_root: wishes.moves_data,
+        needs_root: options.deploy.move_data,
         ..hosts::opening(&checkout)
     };
-    let mut hosts = Hosts::open(&checkout, &options.target, &opening, report::print_progress)?;
-    let checked = check::all(&mut hosts, &checkout, options, &order)?;
+    let mut hosts = Hosts::open(&checkout, &args.target, &opening, report::print_progress)?;
+    let checked = check::all(&mut hosts, &checkout, options)?;
 
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     hosts.add_warnings_of_work();
     hosts.conclude("no container was changed")?;
-    for planned in checked.moves.iter().filter(|_| wishes.moves_data) {
+    for planned in checked.moves.iter().filter(|_| options.deploy.move_data) {
         report::print_problems(&image_warnings(planned, &hosts.facts));
     }
-    let mut steps = schedule::steps(&hosts.facts, &checked.moves, &wishes);
-    if options.release.dry_run {
+    let mut steps = schedule::steps(&hosts.facts, &checked.moves, options);
+    if options.deploy.dry_run {
         output.table(&report::plan(
             &hosts.facts,
             &checked.joining,
             &steps,
-            !options.release.no_build,
+            !options.deploy.no_build,
         ))?;
         output.lines(["Nothing was changed."])?;
         return Ok(Exit::Ok);
@@ -66,10 +62,10 @@ pub(super) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error>
 
     release::join(&mut hosts, &checked.joining)?;
     if !checked.joining.joiners.is_empty() {
-        let moves = check::after_join(&mut hosts, project, &wishes, &order)?;
-        steps = schedule::steps(&hosts.facts, &moves, &wishes);
+        let moves = check::after_join(&mut hosts, project, options)?;
+        steps = schedule::steps(&hosts.facts, &moves, options);
     }
-    let outcome = release::run(&mut hosts, &steps, &order, &wishes);
+    let outcome = release::run(&mut hosts, &steps, options);
     hosts.describe_and_close();
     // The exit code is that of the release, also if the reader of the output has gone.
     let _ = output.table(&report::containers(&hosts.facts, project, &[]));

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use compose::stage::Order;
 use fleet::{
     messages::{Extent, Request, Revision},
     plan::{
         Host,
+        facts::UpOptions,
         moves::{Location, Move, Storage, Transfer, size},
         rollback::FailedRun,
     },
@@ -143,11 +143,11 @@ fn copy(
     Ok(())
 }
 
-/// Rolls back the unconfirmed moves, and returns a sentence on each. `complete` adds the user's flags to an order.
+/// Rolls back the unconfirmed moves, and returns a sentence on each.
 pub(super) fn roll_back(
     hosts: &mut Hosts,
     run: &FailedRun<'_>,
-    complete: &dyn Fn(&Order) -> Order,
+    options: &UpOptions,
 ) -> Vec<String> {
     let (mut sentences, mut reverted, mut to_recreate) = (Vec::new(), Vec::new(), Vec::new());
     for planned in run.unconfirmed(&hosts.facts) {
@@ -167,17 +167,17 @@ pub(super) fn roll_back(
     }
     let mut still_down = Vec::new();
     for (host, session) in hosts.sessions.iter_mut().enumerate() {
-        let Some(mut order) = run.repair(&hosts.facts, host, &reverted) else {
+        let Some(mut stage) = run.repair(&hosts.facts, host, &reverted) else {
             continue;
         };
-        order.subjects = to_recreate
+        stage.subjects = to_recreate
             .iter()
-            .filter(|name| order.services.contains(name))
+            .filter(|name| stage.services.contains(name))
             .cloned()
             .collect();
-        if let Err(fault) = session.ask::<()>(&Request::Release(complete(&order))) {
+        if let Err(fault) = session.ask::<()>(&Request::Release(options.request(stage.clone()))) {
             print_problems(&[*fault.problem]);
-            still_down.extend(order.subjects);
+            still_down.extend(stage.subjects);
         }
     }
     for planned in reverted {

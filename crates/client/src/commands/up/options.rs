@@ -3,9 +3,9 @@
 use std::{env, path::PathBuf};
 
 use clap::Args;
-use compose::{files::git, stage::Order};
+use compose::{files::git, options::DeployOptions};
 use fleet::{
-    plan::Wishes,
+    plan::UpOptions,
     project::{checkout::Checkout, references::References, settings::Settings},
 };
 use problem::Error;
@@ -87,33 +87,19 @@ impl Target {
 }
 
 impl Options {
-    pub(super) fn wishes(&self) -> Wishes {
-        Wishes {
+    pub(super) fn for_checkout(&self, checkout: &Checkout) -> UpOptions {
+        UpOptions {
             services: self.services.clone(),
-            recreated: self.release.recreate.clone(),
-            moves_data: self.move_data,
-            is_forced: self.force,
-            skips_jobs: self.release.no_jobs,
-        }
-    }
-
-    /// What all orders of a run have.
-    pub(super) fn order(&self, checkout: &Checkout) -> Order {
-        let mut flags = self.release.words();
-        flags.extend(self.force.then(|| "--force".to_owned()));
-        flags.extend(self.renew_stand_ins.then(|| "--renew-stand-ins".to_owned()));
-        flags.extend(
-            checkout
-                .settings
-                .profiles
-                .iter()
-                .map(|profile| format!("--profile={profile}")),
-        );
-        Order {
-            flags,
-            moves_data: self.move_data,
+            skip: self.target.skip.clone(),
+            replace_secrets: self.replace_secrets,
             commit: git::commit(&checkout.root),
-            ..Order::default()
+            deploy: DeployOptions {
+                force: self.force,
+                move_data: self.move_data,
+                renew_stand_ins: self.renew_stand_ins,
+                profiles: checkout.settings.profiles.clone(),
+                ..self.release.typed()
+            },
         }
     }
 }

@@ -1,9 +1,9 @@
 //! The changes: joins, and the steps of a deploy.
 
-use compose::stage::Order;
+use compose::options::Stage;
 use fleet::{
     messages::Request,
-    plan::{Wishes, membership::Joining, rollback::FailedRun, schedule::Step},
+    plan::{UpOptions, membership::Joining, rollback::FailedRun, schedule::Step},
 };
 use problem::Error;
 
@@ -29,26 +29,14 @@ pub(super) fn join(hosts: &mut Hosts, joining: &Joining) -> Result<(), Error> {
     hosts.conclude("no container was changed")
 }
 
-/// `common` has what all orders share.
-pub(super) fn run(
-    hosts: &mut Hosts,
-    steps: &[Step],
-    common: &Order,
-    wishes: &Wishes,
-) -> Result<(), Error> {
-    let complete = |order: &Order| Order {
-        flags: common.flags.clone(),
-        commit: common.commit.clone(),
-        moves_data: common.moves_data,
-        ..order.clone()
-    };
+pub(super) fn run(hosts: &mut Hosts, steps: &[Step], options: &UpOptions) -> Result<(), Error> {
     for (position, step) in steps.iter().enumerate() {
         let outcome = match step {
             Step::Move(planned) => moves::run(hosts, planned).map_err(with_host),
-            Step::Release(orders) => {
-                let requests = orders
+            Step::Release(stages) => {
+                let requests = stages
                     .iter()
-                    .map(|(host, order)| (*host, Request::Release(complete(order))));
+                    .map(|(host, stage)| (*host, Request::Release(options.request(stage.clone()))));
                 together(hosts, &requests.collect::<Vec<_>>())
             }
         };
@@ -57,20 +45,20 @@ pub(super) fn run(
                 completed: &steps[..position],
                 failed: step,
             };
-            let mut sentences = moves::roll_back(hosts, &run, &complete);
+            let mut sentences = moves::roll_back(hosts, &run, options);
             sentences.extend(Some(failure.problem.remedy).filter(|remedy| !remedy.is_empty()));
             failure.problem.remedy = sentences.join("; ");
             return Err(failure);
         }
     }
-    if !wishes.services.is_empty() {
+    if !options.services.is_empty() {
         return Ok(());
     }
     let last = hosts.facts.iter().map(|host| {
-        Request::Finish(Order {
+        Request::Finish(options.request(Stage {
             services: host.choice.clone(),
-            ..common.clone()
-        })
+            ..Stage::default()
+        }))
     });
     let last: Vec<_> = last.enumerate().collect();
     together(hosts, &last)

@@ -5,15 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use compose::stage::Stage;
+use compose::options::StageKind;
 use fleet::{
     messages::Action,
-    plan::{Host, membership::Joining, moves::size, schedule::Step},
+    plan::{Host, facts::UpOptions, membership::Joining, moves::size, schedule::Step},
 };
 use host::text::counted;
 use problem::{Problem, Severity};
 
-use super::options::{Options, Target};
 use crate::terminal::{
     Output, finding,
     table::Table,
@@ -107,8 +106,8 @@ pub(super) fn numbered(
 }
 
 fn actions(hosts: &[Host], step: &Step) -> Vec<(usize, String)> {
-    let orders = match step {
-        Step::Release(orders) => orders,
+    let stages = match step {
+        Step::Release(stages) => stages,
         Step::Move(moved) => {
             let what = if moved.transfers.is_empty() {
                 "only the home".to_owned()
@@ -127,20 +126,20 @@ fn actions(hosts: &[Host], step: &Step) -> Vec<(usize, String)> {
         }
     };
     let mut actions = Vec::new();
-    for (index, order) in orders {
+    for (index, stage) in stages {
         let host = &hosts[*index];
         let removed = || host.leaving().chain(&host.work.orphans).cloned().collect();
-        let subjects: Vec<_> = if order.stage == Stage::Remove {
+        let subjects: Vec<_> = if stage.kind == StageKind::Remove {
             removed()
         } else {
-            order.subjects.clone()
+            stage.subjects.clone()
         };
         let Some(first) = subjects.first() else {
             continue;
         };
-        let verb = match (order.stage, host.action(first)) {
-            (Stage::Remove, _) => "remove",
-            (Stage::Check, _) | (_, Some(Action::Check)) => "wait for the health of",
+        let verb = match (stage.kind, host.action(first)) {
+            (StageKind::Remove, _) => "remove",
+            (StageKind::Check, _) | (_, Some(Action::Check)) => "wait for the health of",
             (_, Some(Action::Start)) => "start",
             (_, Some(Action::Replace)) => "replace",
             (_, Some(Action::Run) | None) => "run",
@@ -206,7 +205,7 @@ pub(super) fn summary(
     project: &str,
     hosts: &[Host],
     has_changes: bool,
-    options: &Options,
+    options: &UpOptions,
     time: Duration,
 ) -> String {
     let subject = if options.services.is_empty() {
@@ -223,16 +222,13 @@ pub(super) fn summary(
     } else {
         format!("{subject} is up to date on {hosts}.")
     };
-    with_skipped(text, &options.target)
+    with_skipped(text, &options.skip)
 }
 
 /// Completes the last line of a command.
-pub(super) fn with_skipped(mut text: String, target: &Target) -> String {
-    if !target.skip.is_empty() {
-        text += &format!(
-            " Repeat the command when {} is back.",
-            target.skip.join(" or ")
-        );
+pub(super) fn with_skipped(mut text: String, skipped: &[String]) -> String {
+    if !skipped.is_empty() {
+        text += &format!(" Repeat the command when {} is back.", skipped.join(" or "));
     }
     printable_message(&text)
 }

@@ -14,8 +14,8 @@ use crate::{
         release::{Step, Way},
     },
     files::directory::Event,
+    options::StageKind,
     project::container::LocalContainer,
-    stage::Stage,
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
@@ -231,9 +231,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .rollout
             .changes
             .borrow()
-            .part
+            .stage
             .as_ref()
-            .is_some_and(|part| part.stage != Stage::Remove)
+            .is_some_and(|stage| stage.kind != StageKind::Remove)
         {
             return;
         }

@@ -81,14 +81,8 @@ fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
 }
 
 fn plan(hosts: &[Host], mut disks: Disks) -> (Vec<Move>, String) {
-    let (wishes, mut problems) = (
-        Wishes {
-            moves_data: true,
-            ..Wishes::default()
-        },
-        Vec::new(),
-    );
-    let mut planned = placement::moves(hosts, &wishes, &mut problems);
+    let (options, mut problems) = (with_move_data(true), Vec::new());
+    let mut planned = placement::moves(hosts, &options, &mut problems);
     problems.extend(moves::preflight(&mut planned, hosts, "shop", &mut disks).unwrap());
     (planned, problems.iter().map(ToString::to_string).collect())
 }
@@ -173,15 +167,15 @@ fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<Step>) {
     });
     hosts[0].work.actions.push(("web".into(), Action::Replace));
     let (planned, _) = plan(&hosts, separate_disks(0));
-    let steps = schedule::steps(&hosts, &planned, &Wishes::default());
+    let steps = schedule::steps(&hosts, &planned, &UpOptions::default());
     (hosts, steps)
 }
 
 fn titles(steps: &[Step]) -> String {
     let titles = steps.iter().map(|step| match step {
         Step::Move(planned) => format!("Move {}", planned.services.join(" ")),
-        Step::Release(orders) => {
-            format!("{:?} {}", orders[0].1.stage, orders[0].1.subjects.join(" "))
+        Step::Release(stages) => {
+            format!("{:?} {}", stages[0].1.kind, stages[0].1.subjects.join(" "))
         }
     });
     Vec::from_iter(titles).join(", ")
@@ -212,8 +206,8 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
             failed: &steps[failed],
         };
         let repairs = [0, 1].map(|host| run.repair(&hosts, host, &run.unconfirmed(&hosts)));
-        repairs.map(|order| {
-            order.map_or_else(|| "unchanged".to_owned(), |order| order.services.join(" "))
+        repairs.map(|stage| {
+            stage.map_or_else(|| "unchanged".to_owned(), |stage| stage.services.join(" "))
         })
     };
     assert_eq!(placements(false, 2), ["unchanged", ""]);
@@ -278,14 +272,17 @@ fn lone_new_server_reports_that_it_has_no_data_to_move() {
     use problem::Severity::{Failed, Warning};
     let hosts = moving(&[("db", &["rows"])]);
     let severity = |hosts, moves_data, skipped: &[String]| {
-        let wishes = Wishes {
-            moves_data,
-            ..Wishes::default()
-        };
+        let options = with_move_data(moves_data);
         Some(
-            placement::empty_starts(hosts, &wishes, skipped)
-                .first()?
-                .severity,
+            placement::empty_starts(
+                hosts,
+                &UpOptions {
+                    skip: skipped.to_vec(),
+                    ..options
+                },
+            )
+            .first()?
+            .severity,
         )
     };
     let (new, old) = (&hosts[1..], &["h0".to_owned()]);

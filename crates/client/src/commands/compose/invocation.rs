@@ -1,0 +1,151 @@
+//! The arguments of a command for one host, and their meaning beside those of the last run. Pure.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use compose::{
+    options::{DeployOptions, Stage},
+    plan::choice::Choice,
+    project::Project,
+};
+use host::text::suggest::similar;
+use problem::Error;
+
+use crate::terminal::output::tell;
+
+#[derive(Debug, Default)]
+pub(crate) struct Invocation {
+    pub services: Requested,
+    /// The values of `--http`.
+    pub http: Vec<String>,
+    pub files: Vec<PathBuf>,
+    pub project_name: Option<String>,
+    pub env_files: Vec<PathBuf>,
+    pub options: DeployOptions,
+}
+
+/// The services that are to run on this host.
+#[derive(Debug, Default)]
+pub(crate) enum Requested {
+    /// The same as in the last run.
+    #[default]
+    Previous,
+    Named(Vec<String>),
+    /// `sidecar up` has decided.
+    Stage(Stage),
+}
+
+impl Invocation {
+    /// The options of a call that has only `--project-name`.
+    pub(in crate::commands) fn named(project: &str) -> Self {
+        Self {
+            project_name: Some(project.to_owned()),
+            ..Self::default()
+        }
+    }
+
+    /// Whether the call repeats the last choice.
+    pub(in crate::commands) fn is_repetition(&self) -> bool {
+        matches!(self.services, Requested::Previous)
+    }
+
+    /// Returns `None` unless `sidecar up` runs the command.
+    pub(crate) fn stage(&self) -> Option<&Stage> {
+        match &self.services {
+            Requested::Stage(stage) => Some(stage),
+            Requested::Previous | Requested::Named(_) => None,
+        }
+    }
+
+    /// Returns the services that the user wants on this host.
+    pub(super) fn chosen(
+        &self,
+        project: &Project,
+        previous: Option<&Choice>,
+    ) -> Result<BTreeSet<String>, Error> {
+        if let Some(stage) = self.stage() {
+            // The planner reports unknown names, with their lines.
+            return Ok(stage
+                .services
+                .iter()
+                .filter(|name| project.services.contains_key(*name))
+                .cloned()
+                .collect());
+        }
+        if let Requested::Named(names) = &self.services {
+            return names.iter().map(|word| known(project, word)).collect();
+        }
+        let previous = previous.ok_or_else(|| {
+            Error::usage(format!(
+                "name the services to run on this host; {}",
+                expected(project)
+            ))
+        })?;
+        let (kept, gone): (BTreeSet<_>, BTreeSet<_>) = previous
+            .services
+            .iter()
+            .cloned()
+            .partition(|name| project.services.contains_key(name));
+        for name in gone {
+            tell(&format!("the project no longer has the service {name}"));
+        }
+        Ok(kept)
+    }
+
+    /// Returns the profiles that the user passes to Compose. A call without services repeats those of the last one.
+    pub(super) fn profiles(&self, previous: Option<&Choice>) -> BTreeSet<String> {
+        let is_repeated = self.is_repetition() && self.options.profiles.is_empty();
+        match previous.filter(|_| is_repeated) {
+            Some(previous) => previous.profiles.clone().unwrap_or_default(),
+            None => self.options.profiles.iter().cloned().collect(),
+        }
+    }
+
+    /// Returns the services with the mode `http`. The flag adds to those of the last call, and an empty value clears these.
+    pub(super) fn http(
+        &self,
+        project: &Project,
+        previous: Option<&Choice>,
+    ) -> Result<BTreeSet<String>, Error> {
+        let unlabelled = |word: &String| {
+            let name = known(project, word)?;
+            match project.services[&name].label("ProxyMode") {
+                None | Some("http") => Ok(name),
+                Some(mode) => Err(Error::usage(format!(
+                    "--http {name}: its label ProxyMode={mode} decides; change or remove that"
+                ))),
+            }
+        };
+        let kept = previous.filter(|_| !self.clears_http());
+        let mut services = kept
+            .map(|previous| previous.http.clone())
+            .unwrap_or_default();
+        for word in self.http.iter().filter(|word| !word.is_empty()) {
+            services.insert(unlabelled(word)?);
+        }
+        Ok(services)
+    }
+
+    pub(super) fn clears_http(&self) -> bool {
+        self.http.iter().any(String::is_empty)
+    }
+}
+
+/// Returns the service that a word names, with or without its project.
+fn known(project: &Project, word: &str) -> Result<String, Error> {
+    let name = word
+        .strip_prefix(&format!("{}/", project.name))
+        .unwrap_or(word);
+    if project.services.contains_key(name) {
+        return Ok(name.to_owned());
+    }
+    let names = Vec::from_iter(project.services.keys().map(String::as_str));
+    Err(Error::usage(match similar(name, &names).first() {
+        Some(meant) => format!("unknown service {word:?}; did you mean {meant}?"),
+        None => format!("unknown service {word:?}; {}", expected(project)),
+    }))
+}
+
+fn expected(project: &Project) -> String {
+    let names = Vec::from_iter(project.services.keys().map(String::as_str));
+    format!("project {} has {}", project.name, names.join(", "))
+}

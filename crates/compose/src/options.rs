@@ -1,0 +1,53 @@
+//! The options of `sidecar compose`, `deploy` and `up`, and the stages into which `up` divides a deploy. Pure.
+
+use std::{num::NonZeroUsize, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+/// The flags with these names. `sidecar up` passes them to every host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DeployOptions {
+    pub dry_run: bool,
+    pub recreate: Vec<String>,
+    pub pull: bool,
+    pub no_build: bool,
+    pub no_jobs: bool,
+    pub parallel: Option<NonZeroUsize>,
+    pub remove_orphans: bool,
+    pub timeout: Option<Duration>,
+    pub watch: Option<Duration>,
+    pub force: bool,
+    pub move_data: bool,
+    pub renew_stand_ins: bool,
+    pub profiles: Vec<String>,
+}
+
+/// The steps that `sidecar up` asks of one host at a time. Every stage also updates the stand-ins. This type is part of the SSH
+/// protocol.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stage {
+    /// The services placed on the host from this stage on.
+    pub services: Vec<String>,
+    /// The services whose data moves in this run.
+    pub moving: Vec<String>,
+    #[serde(rename = "stage")]
+    pub kind: StageKind,
+    /// The services to which the stage applies. In the preflight checks, those that the user has named.
+    pub subjects: Vec<String>,
+    /// The IDs of containers that restart with a dependency, or by `--recreate`. A single stage cannot see these reasons.
+    pub restarted: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StageKind {
+    /// Starts containers without a wait for their health, which may depend on other hosts.
+    Start,
+    /// Waits for the health of started containers.
+    Check,
+    /// All steps, with a rollback on failure. Jobs run in this stage.
+    #[default]
+    Release,
+    /// Removes what has left the host, and replaces the containers whose links change with that.
+    Remove,
+}
