@@ -9,6 +9,8 @@ pub mod files;
 pub mod options;
 
 #[cfg(target_os = "linux")]
+pub mod console;
+#[cfg(target_os = "linux")]
 pub mod data;
 #[cfg(target_os = "linux")]
 pub mod deploy;

@@ -6,7 +6,9 @@ use problem::{Error, Exit};
 
 use super::up;
 #[cfg(target_os = "linux")]
-use super::{compose, deploy, session};
+use super::{compose, deploy, local_host::CONSOLE, session};
+#[cfg(target_os = "linux")]
+use crate::api_client::address::Connection;
 use crate::terminal::Output;
 
 /// Commands for Compose projects.
@@ -25,7 +27,7 @@ pub enum DeployCommand {
     /// Answer `sidecar up`, which runs this on each host.
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
-    Session(session::Options),
+    Session { opening: String },
     /// Run a part of a deploy for such a session.
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
@@ -57,7 +59,9 @@ impl DeployCommand {
                 Self::Logs(options) => up::look::logs(options),
                 Self::Exec(options) => up::look::exec(options),
                 #[cfg(target_os = "linux")]
-                Self::Session(options) => session::run(options).await,
+                Self::Session { opening } => {
+                    session::run(opening, &Connection::default(), CONSOLE).await
+                }
                 #[cfg(target_os = "linux")]
                 Self::DeployPart(options) => deploy::run_part(options).await,
             }

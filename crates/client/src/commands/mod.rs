@@ -3,8 +3,6 @@
 //! One file per command. Each fetches documents (`api_client`), formats them in a pure function and writes the
 //! text once (`terminal`).
 
-#[cfg(target_os = "linux")]
-mod commit;
 mod completions;
 #[cfg(target_os = "linux")]
 mod compose;
@@ -18,6 +16,8 @@ mod explain;
 mod history;
 mod home;
 mod keys;
+#[cfg(target_os = "linux")]
+mod local_host;
 mod members;
 mod open_api;
 mod preview;

@@ -1,6 +1,6 @@
 //! Display of the steps of `doctor` and `explain`.
 
-use problem::{Finding, Mark};
+use problem::{Finding, Mark, Problem};
 
 use super::{
     output::{Colour, Output},
@@ -40,6 +40,12 @@ pub(crate) fn sign(state: Mark, output: &Output) -> String {
         Mark::Warning => output.paint(Colour::Yellow, "!"),
         Mark::Failed => output.paint(Colour::Red, "✗"),
     }
+}
+
+/// Prints a problem to standard error, unless that is closed.
+pub(crate) fn print(problem: Problem) {
+    let mut errors = Output::stderr();
+    let _ = errors.lines(&[line(&problem.into(), &errors)]);
 }
 
 #[cfg(test)]

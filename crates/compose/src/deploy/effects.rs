@@ -116,10 +116,17 @@ pub struct Calls {
     pub is_failing: bool,
 }
 
+/// The number of the task while there is only one.
+pub const ONLY_TASK: usize = 0;
+
 /// The output. Each of the tasks that run together has a number, and one action at a time.
 pub trait Progress {
     /// Begins an action. The one before it has succeeded.
     fn begin(&self, task: usize, subject: &str, action: &str);
+    /// Begins an action of the only task, during which another program writes to the terminal.
+    fn begin_with_output(&self, subject: &str, action: &str) {
+        self.begin(ONLY_TASK, subject, action);
+    }
     /// Gives the present reason for its wait.
     fn detail(&self, task: usize, detail: &str);
     /// Ends the action, if there is one.

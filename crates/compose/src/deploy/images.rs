@@ -5,11 +5,44 @@ use std::{env, io, process::Stdio};
 use problem::Error;
 use tokio::process::Command;
 
-use super::{engine::DockerEngine, release::Release};
-use crate::{engine::image, failure::failure, options::DeployOptions};
+use super::{
+    effects::{Ending, ONLY_TASK, Progress},
+    engine::DockerEngine,
+    release::Release,
+    snapshots,
+};
+use crate::{console::Console, engine::image, failure::failure, options::DeployOptions};
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
+
+/// Builds and pulls the images, except in a dry run.
+pub async fn provide(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+
+    options: &DeployOptions,
+    progress: &dyn Progress,
+    console: Console,
+) -> Result<(), Error> {
+    if options.dry_run {
+        return Ok(());
+    }
+    console.warn_if_failed(snapshots::keep_images(&engine.docker, &release.project.name).await);
+    let provide = async |action: &[&str], services: &[&str]| {
+        if !services.is_empty() {
+            progress.begin_with_output(&services.join(", "), action[0]);
+            run_compose(engine, action, services).await?;
+            progress.end(ONLY_TASK, Ending::Done);
+        }
+        Ok::<_, Error>(())
+    };
+    provide(&["build"], &built(release, options)).await?;
+    // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
+    let mut pull = vec!["pull"];
+    pull.extend(options.pull.then_some("--policy=always"));
+    provide(&pull, &pulled(engine, release, options).await).await
+}
 
 /// The services whose images are built.
 pub fn built<'a>(release: &Release<'a>, options: &DeployOptions) -> Vec<&'a str> {
@@ -53,7 +86,7 @@ pub async fn pulled<'a>(
 }
 
 /// Runs Compose's `build` or `pull`. Its output goes to standard error, and it has no time limit.
-pub async fn provide(
+async fn run_compose(
     engine: &DockerEngine,
     action: &[&str],
     services: &[&str],

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use docker::EngineKind;
 use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
+use problem::Problem;
 
 use self::choice::{Choice, StandInChoice};
 use crate::project::{
@@ -47,6 +48,8 @@ pub struct ClusterFacts {
     pub instances: Vec<Instance>,
     /// `None` if the agent is of an earlier version.
     pub homes: Option<Homes>,
+    /// The warning about agents that are too old to record homes.
+    pub older_agents: Option<Problem>,
     /// Empty unless a service comes to this host, or may have finished on another.
     pub inventories: Inventories,
 }

@@ -4,4 +4,5 @@
 
 pub mod frames;
 pub mod inbox;
+pub mod session;
 pub mod ssh;

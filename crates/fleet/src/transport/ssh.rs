@@ -1,4 +1,4 @@
-//! The user's end of a session.
+//! The connection to a host, through the system's `ssh`.
 
 use std::{
     io::{self, BufRead, BufReader, IsTerminal as _, Read as _},
@@ -10,10 +10,12 @@ use std::{
 
 use host::lock;
 use problem::{Error, Problem};
-use serde::de::DeserializeOwned;
 
-use super::frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL};
-use crate::messages::{Opening, Request};
+use super::{
+    frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
+    session::{Connection, Session},
+};
+use crate::messages::Opening;
 
 /// Without these, a dead host takes minutes to notice.
 const TIMEOUTS: [&str; 2] = ["-oConnectTimeout=15", "-oServerAliveInterval=15"];
@@ -30,9 +32,8 @@ const LOGINS_MAX: usize = 8;
 pub type Printer = fn(host: &str, line: &str);
 
 #[derive(Debug)]
-pub struct Session {
-    /// As `sidecar.yaml` has it.
-    pub destination: String,
+struct Ssh {
+    destination: String,
     ssh: Child,
     /// `None` once it is closed.
     input: Arc<Mutex<Option<ChildStdin>>>,
@@ -57,7 +58,7 @@ pub fn open_all(
     print: Printer,
 ) -> Vec<Result<Session, Error>> {
     let start = |destination, flags: &[&str]| {
-        Session::start(destination, command(destination, flags, opening), print)
+        Ssh::start(destination, command(destination, flags, opening), print)
     };
     let mut sessions = Vec::new();
     for batch in destinations.chunks(LOGINS_MAX) {
@@ -69,13 +70,13 @@ pub fn open_all(
     }
     for (session, destination) in sessions.iter_mut().zip(destinations) {
         if session.is_err() && io::stdin().is_terminal() {
-            *session = start(destination, &["-T"]).and_then(Session::greeted);
+            *session = start(destination, &["-T"]).and_then(Ssh::greeted);
         }
     }
     sessions
 }
 
-impl Session {
+impl Ssh {
     fn start(destination: &str, mut ssh: Command, print: Printer) -> Result<Self, Error> {
         ssh.stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -115,7 +116,7 @@ impl Session {
         })
     }
 
-    fn greeted(mut self) -> Result<Self, Error> {
+    fn greeted(mut self) -> Result<Session, Error> {
         let mut lines = std::iter::from_fn(|| next_line(&mut self.output)).take(LOGIN_LINES_MAX);
         match lines.find_map(|line| Some(line.strip_prefix(GREETING)?.to_owned())) {
             None => Err(self.failed_login().into()),
@@ -131,7 +132,10 @@ impl Session {
             }
             Some(_) => {
                 *lock(&self.login_lines) = None;
-                Ok(self)
+                Ok(Session {
+                    destination: self.destination.clone(),
+                    connection: Box::new(self),
+                })
             }
         }
     }
@@ -157,48 +161,6 @@ impl Session {
             .fix(remedy)
     }
 
-    /// A broken connection shows in the next answer.
-    pub fn request(&self, request: &Request) {
-        let _ = write(&self.input, &Frame::of(request));
-    }
-
-    pub fn send(&mut self, frame: &Frame) -> Result<(), Error> {
-        // A host that has stopped reading may have given its reason.
-        write(&self.input, frame).or_else(|_| self.chunk().map(drop))
-    }
-
-    pub fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
-        self.frame()?.message().map_err(|fault| self.own(fault))
-    }
-
-    pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
-        self.request(request);
-        self.answer()
-    }
-
-    pub fn chunk(&mut self) -> Result<Vec<u8>, Error> {
-        self.frame()?.chunk().map_err(|fault| self.own(fault))
-    }
-
-    fn frame(&mut self) -> Result<Frame, Error> {
-        Frame::read(&mut self.output).map_err(|_| {
-            let problem = Problem::failed(&self.destination, "the connection has ended");
-            problem
-                .fix("repeat the command, which repairs an unfinished release")
-                .into()
-        })
-    }
-
-    fn own(&self, mut fault: Error) -> Error {
-        fault.problem.part.clone_from(&self.destination);
-        fault
-    }
-
-    /// Ends the session. The host undoes an unfinished step.
-    pub fn close(&self) {
-        *lock(&self.input) = None;
-    }
-
     /// Returns the exit code.
     fn wait(&mut self) -> Option<i32> {
         self.close();
@@ -217,7 +179,21 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Connection for Ssh {
+    fn write(&self, frame: &Frame) -> io::Result<()> {
+        write(&self.input, frame)
+    }
+
+    fn read(&mut self) -> io::Result<Frame> {
+        Frame::read(&mut self.output)
+    }
+
+    fn close(&self) {
+        *lock(&self.input) = None;
+    }
+}
+
+impl Drop for Ssh {
     fn drop(&mut self) {
         self.wait();
     }

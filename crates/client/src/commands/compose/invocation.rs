@@ -3,14 +3,13 @@
 use std::{collections::BTreeSet, path::PathBuf};
 
 use compose::{
+    console::Console,
     options::{DeployOptions, Stage},
     plan::choice::Choice,
     project::Project,
 };
 use host::text::suggest::similar;
 use problem::Error;
-
-use crate::terminal::output::tell;
 
 #[derive(Debug, Default)]
 pub(crate) struct Invocation {
@@ -61,6 +60,7 @@ impl Invocation {
         &self,
         project: &Project,
         previous: Option<&Choice>,
+        console: Console,
     ) -> Result<BTreeSet<String>, Error> {
         if let Some(stage) = self.stage() {
             // The planner reports unknown names, with their lines.
@@ -86,7 +86,7 @@ impl Invocation {
             .cloned()
             .partition(|name| project.services.contains_key(name));
         for name in gone {
-            tell(&format!("the project no longer has the service {name}"));
+            (console.line)(&format!("the project no longer has the service {name}"));
         }
         Ok(kept)
     }

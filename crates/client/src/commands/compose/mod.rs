@@ -5,6 +5,7 @@
 //! steps are in the crate `compose`.
 
 pub(super) mod invocation;
+pub(super) mod notes;
 mod options;
 pub(super) mod preparation;
 pub(super) mod report;
@@ -21,7 +22,8 @@ use host::text::some_of;
 use problem::{Error, Exit, Problem};
 
 pub(super) use self::options::ProjectOptions;
-use self::preparation::{Facts, Source, warn, warn_if_failed};
+use self::preparation::{Facts, Source};
+use super::{home, local_host::CONSOLE};
 use crate::terminal::Output;
 
 /// Command line options.
@@ -42,7 +44,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         preparation::require_own_engine(&source.docker, connection).await?;
         return turn_off(&source, output).await;
     }
-    let facts = Facts::gather(source, invocation, connection).await?;
+    let facts = Facts::gather(source, invocation, connection, CONSOLE).await?;
     let Source {
         docker,
         compose,
@@ -54,7 +56,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let mut plan = facts.plan(invocation)?;
     let provide_image = async { image::provide(docker).await };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
-    let decisions = facts.commit(&plan, draft).await?;
+    let moved = facts.commit(&plan, draft, connection).await?;
     // The labels in the file stand for the new files, and plain Compose would not put them in place.
     if let Some(mut sent) = facts.source.sent.clone() {
         sent.follow(Event::Start, None)?;
@@ -72,15 +74,17 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let seen = seen.as_ref().unwrap_or(project);
     let displacement = files.displacement(target);
     let is_read = displacement.is_none() && coverage::is_read(seen, &meant);
-    warn(displacement.clone());
-    warn(coverage::unnamed_in_profiles(&plan));
+    CONSOLE.warn(displacement.clone());
+    CONSOLE.warn(coverage::unnamed_in_profiles(&plan));
     if compose.hashes_dependencies {
         plan.foresee_dependents(&meant);
     }
 
     output.table(&report::table(&plan))?;
-    output.lines(&report::notes(&plan, &facts.source.command_line()))?;
-    output.lines(&decisions)?;
+    output.lines(&notes::all(&plan, &facts.source.command_line()))?;
+    for change in &moved {
+        output.lines(&home::report(change, &facts.cluster.instances))?;
+    }
     output.lines(&report::next_steps(&plan, target, files, compose, is_read))?;
     let mut services = project.services.keys();
     if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
@@ -96,7 +100,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     );
     // A script that names its files here names them to Compose too, and this command cannot see that call.
     if files.selection == Selection::Flags {
-        warn([Problem::warning("compose", risk)
+        CONSOLE.warn([Problem::warning("compose", risk)
             .fix(format!("add `-f {path}` to each command of Compose"))]);
         return Ok(Exit::Ok);
     }
@@ -117,7 +121,7 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
     } = source;
     let store = Store::open(docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
-    warn_if_failed(async { store?.clear().await }.await);
+    CONSOLE.warn_if_failed(async { store?.clear().await }.await);
     let Some(choice) = &target.previous else {
         output.lines([match was_stored {
             true => "Removed this host's choice. The project has no file of sidecar compose.",
@@ -131,7 +135,9 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
             let risk = format!(
                 "{name} was left to another host, and would start here with old data or none"
             );
-            warn([Problem::warning("data", risk).fix("if it is to run here, first move its data")]);
+            CONSOLE.warn([
+                Problem::warning("data", risk).fix("if it is to run here, first move its data")
+            ]);
         }
     }
     output.lines(&report::after_removal(target, files, compose))?;

@@ -5,8 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use api::schema::{EngineIdentity, Inventories, StandInDirectory};
+use catalog::HomeReason;
 use compose::{
+    console::Console,
     data::guards,
     deploy::engine::DockerEngine,
     engine::{
@@ -27,19 +28,31 @@ use compose::{
     },
     project::{Project, container::LocalContainer},
 };
-use discovery::SourceName;
-use docker::{DockerClient, EngineKind};
+use docker::DockerClient;
+use documents::{EngineIdentity, HomeChange, Inventories, StandInDirectory};
 use host::files::draft::Draft;
-use problem::{Error, Finding, Problem};
+use problem::{Error, Problem};
 
 use super::invocation::Invocation;
-use crate::{
-    api_client::{address::Connection, agent::Agent},
-    commands::home,
-    terminal::{Output, finding},
-};
+
+/// The cluster, as this host's agent knows it. Services have their names in the cluster.
+#[allow(async_fn_in_trait, reason = "a command runs in one task")]
+pub(in crate::commands) trait Cluster {
+    async fn engine(&self) -> Result<EngineIdentity, Error>;
+    /// With `probes_homes`, the agent also checks which homes still answer.
+    async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error>;
+    async fn inventories(&self, project: &str) -> Result<Inventories, Error>;
+    async fn choose_home(
+        &self,
+        service: &str,
+        host: &str,
+        reason: HomeReason,
+        force: bool,
+    ) -> Result<HomeChange, Error>;
+}
 
 /// The user's project, and the place of its override file.
+#[derive(Debug)]
 pub(in crate::commands) struct Source {
     pub(in crate::commands) docker: DockerClient,
     pub(in crate::commands) compose: Compose,
@@ -51,15 +64,17 @@ pub(in crate::commands) struct Source {
 }
 
 /// What speaks against a plan.
+#[derive(Debug)]
 pub(in crate::commands) struct Review {
     pub(in crate::commands) objections: Vec<Objection>,
     pub(in crate::commands) warnings: Vec<Problem>,
 }
 
 /// All that a plan is made of.
+#[derive(Debug)]
 pub(in crate::commands) struct Facts {
     pub(in crate::commands) source: Source,
-    pub(in crate::commands) agent: Agent,
+    pub(in crate::commands) console: Console,
     pub(in crate::commands) cluster: ClusterFacts,
     /// The engine's path of the directory for stand-ins.
     directory: String,
@@ -171,7 +186,8 @@ impl Facts {
     pub(in crate::commands) async fn gather(
         mut source: Source,
         invocation: &Invocation,
-        connection: &Connection,
+        agent: &impl Cluster,
+        console: Console,
     ) -> Result<Self, Error> {
         let Source {
             docker,
@@ -181,7 +197,7 @@ impl Facts {
             target,
             ..
         } = &mut source;
-        require_own_engine(docker, connection).await?;
+        require_own_engine(docker, agent).await?;
         // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
         let ask_engine = async {
             let containers = engine::containers(docker, &project.name).await?;
@@ -199,11 +215,11 @@ impl Facts {
         };
         let last = previous.as_ref();
         let (services, http) = (
-            invocation.chosen(project, last)?,
+            invocation.chosen(project, last, console)?,
             invocation.http(project, last)?,
         );
-        let agent = Agent::of(connection)?;
-        let (mut cluster, directory) = ask_agent(&agent, invocation.options.force).await?;
+        // The meaning of `--force` depends on whether the home still works.
+        let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
         let (containers, store) = engine?;
         // A filter in front of the socket may refuse this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
@@ -221,18 +237,18 @@ impl Facts {
                 && !has_instance(name)
         });
         if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
-            cluster.inventories = agent.inventories(&project.name).await?.unwrap_or_default();
+            cluster.inventories = agent.inventories(&project.name).await?;
         }
         engine::describe_networks(docker, project).await;
         let directory = engine::host_path(docker, &directory).await?;
-        warn(volumes::find_data(docker, project, &services, last, &containers).await?);
+        console.warn(volumes::find_data(docker, project, &services, last, &containers).await?);
         let profiles = invocation.profiles(last);
         compose.profiles.clone_from(&profiles);
         let active = compose.active(project, files, &profiles).await;
         let kept_tools = coverage::switch_on(project, &active, &services, last, &containers);
         Ok(Self {
             source,
-            agent,
+            console,
             cluster,
             directory,
             containers,
@@ -243,6 +259,17 @@ impl Facts {
             profiles,
             kept_tools,
         })
+    }
+
+    /// A guest has no instances, so it needs nothing of the agent.
+    pub(in crate::commands) fn require_locks(&self) -> Result<(), Error> {
+        if self.cluster.has_locks || self.cluster.is_guest {
+            return Ok(());
+        }
+        let problem = Problem::failed("agent", "the agent cannot follow a deploy")
+            .because("it is older than this command, or does not watch Docker")
+            .fix("restart it with this version, and with `docker` in SIDECAR_DISCOVERY");
+        Err(problem.into())
     }
 
     /// Gives each service its role. Fails if that would lose or split data.
@@ -264,12 +291,13 @@ impl Facts {
             objections.retain(|objection| {
                 !is_passing(objection) && !stage.moving.contains(&objection.problem.subject)
             });
-            weigh_objections(&mut plan, objections, invocation)?;
+            weigh_objections(&mut plan, objections, invocation, self.console)?;
         } else {
-            warn(plan.previous.change_of_files(&plan.choice.files));
-            warn(warnings);
-            weigh_objections(&mut plan, objections, invocation)?;
-            warn(plan.doubts());
+            self.console
+                .warn(plan.previous.change_of_files(&plan.choice.files));
+            self.console.warn(warnings);
+            weigh_objections(&mut plan, objections, invocation, self.console)?;
+            self.console.warn(plan.doubts());
         }
         plan.remember_usages();
         plan.renew_stand_ins(invocation.options.renew_stand_ins);
@@ -350,7 +378,7 @@ impl Facts {
         if !self.containers.is_empty() {
             let hashes = self.source.compose.hashes(&checked.1).await;
             plan.foresee(hashes.as_ref().unwrap_or(&BTreeMap::new()));
-            warn_if_failed(hashes.map(drop));
+            self.console.warn_if_failed(hashes.map(drop));
         }
         Addresses::of(plan).check()?;
         let text = override_file::render(plan, &self.directory);
@@ -375,47 +403,38 @@ impl Facts {
         Ok((draft, validated))
     }
 
-    /// Records the plan in the cluster, the file and the engine. Returns the report on moved homes.
+    /// Records the plan in the cluster, the file and the engine. Returns the homes that have moved to this host.
     pub(in crate::commands) async fn commit(
         &self,
         plan: &Plan<'_>,
         draft: Draft,
-    ) -> Result<Vec<String>, Error> {
+        agent: &impl Cluster,
+    ) -> Result<Vec<HomeChange>, Error> {
         // Before the file: with the service in it, a repetition would no longer move the home.
-        let decisions = move_homes(&self.agent, plan).await?;
+        let mut moved = Vec::new();
+        for (name, reason) in plan.new_homes() {
+            let (service, host) = (plan.project.qualified(name), &self.cluster.hostname);
+            moved.push(agent.choose_home(&service, host, reason, false).await?);
+        }
         if let Some(mut sent) = self.source.sent.clone() {
             sent.adopt_copies(&plan.choice.services)?;
         }
         self.source.target.replace_with(draft)?;
-        warn_if_failed(self.store.save(plan, &self.source.files.of_user[0]).await);
-        Ok(decisions)
+        self.console
+            .warn_if_failed(self.store.save(plan, &self.source.files.of_user[0]).await);
+        Ok(moved)
     }
 }
 
 /// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.
 pub(super) async fn require_own_engine(
     docker: &DockerClient,
-    connection: &Connection,
+    agent: &impl Cluster,
 ) -> Result<(), Error> {
-    if let Ok(agent) = Agent::of(connection)
-        && let Ok(EngineIdentity { identity }) = agent.engine().await
-    {
+    if let Ok(EngineIdentity { identity }) = agent.engine().await {
         engine::require_engine(docker, &identity).await?;
     }
     Ok(())
-}
-
-/// Write errors are ignored: the work must not end with success before it is done.
-pub(in crate::commands) fn warn(problems: impl IntoIterator<Item = Problem>) {
-    let mut errors = Output::stderr();
-    for problem in problems {
-        let _ = errors.lines(&[finding::line(&problem.demoted().into(), &errors)]);
-    }
-}
-
-/// For a step without which the result is still right.
-pub(in crate::commands) fn warn_if_failed(outcome: Result<(), Error>) {
-    warn(outcome.err().map(|failure| *failure.problem));
 }
 
 /// Prints the new objections. They end the command, unless the user insists.
@@ -423,6 +442,7 @@ fn weigh_objections(
     plan: &mut Plan<'_>,
     objections: Vec<Objection>,
     invocation: &Invocation,
+    console: Console,
 ) -> Result<(), Error> {
     let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
     let new = Vec::from_iter(objections.iter().filter(is_new));
@@ -438,18 +458,12 @@ fn weigh_objections(
         .filter(|_| !is_forced || invocation.stage().is_none())
     {
         let problem = objection.problem.clone();
-        let finding = if is_forced {
-            // The user has decided, and a remedy would read like a refusal.
-            Finding {
-                fix: None,
-                command: None,
-                ..problem.demoted().into()
-            }
+        // The user has decided, and a remedy would read like a refusal.
+        (console.problem)(if is_forced {
+            problem.demoted().fix("").run("")
         } else {
-            problem.into()
-        };
-        let mut errors = Output::stderr();
-        errors.lines(&[finding::line(&finding, &errors)])?;
+            problem
+        });
     }
     if would_leave_data {
         return Err(Error::msg(
@@ -464,55 +478,4 @@ fn weigh_objections(
     }
     plan.accept_copies();
     Ok(())
-}
-
-/// Makes this host the home of the services that move here. Returns the report.
-async fn move_homes(agent: &Agent, plan: &Plan<'_>) -> Result<Vec<String>, Error> {
-    let (cluster, mut lines) = (plan.cluster, Vec::new());
-    for (name, reason) in plan.new_homes() {
-        let service = plan.project.qualified(name);
-        let change = agent
-            .choose_home(&service, &cluster.hostname, reason, false)
-            .await?;
-        lines.extend(home::report(&change.read()?, &cluster.instances));
-    }
-    Ok(lines)
-}
-
-async fn ask_agent(
-    agent: &Agent,
-    is_forced: bool,
-) -> Result<(ClusterFacts, StandInDirectory), Error> {
-    let overview = agent.overview().await?;
-    let Some(directory) = overview.proxy.stand_ins else {
-        let problem = match overview.guest {
-            Some(_) => Problem::failed("guest", "this guest cannot serve stand-ins")
-                .because(
-                    "another `sidecar connect` has its state directory, or that is not writable",
-                )
-                .fix("restart it alone, or with another SIDECAR_STATE_DIR"),
-            None => Problem::failed("agent", "the agent cannot serve stand-ins")
-                .because("it has no state directory, or is older than this command")
-                .fix("restart it with this version and a writable SIDECAR_STATE_DIR"),
-        };
-        return Err(problem.into());
-    };
-    let all = agent.instances().await?;
-    // The agent sees the end of a job only in Docker.
-    let has_locks = directory.locks && {
-        let local = agent.local().await?;
-        local.sources.contains_key(SourceName::Docker.as_str())
-    };
-    let cluster = ClusterFacts {
-        has_locks,
-        engine: EngineKind::default(),
-        hostname: overview.hostname,
-        is_guest: overview.guest.is_some(),
-        status: overview.status,
-        instances: all.instances,
-        inventories: Inventories::default(),
-        // The meaning of `--force` depends on whether the home still works.
-        homes: agent.homes(is_forced).await?,
-    };
-    Ok((cluster, directory))
 }

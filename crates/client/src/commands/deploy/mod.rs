@@ -7,7 +7,7 @@ mod local_agent;
 pub(super) mod lock;
 mod part;
 mod phases;
-mod progress;
+pub(crate) mod progress;
 mod report;
 mod signals;
 

@@ -8,7 +8,7 @@ use std::{
 use compose::{
     deploy::{
         changes::Changes,
-        effects::{Ending, Progress as _},
+        effects::{Ending, ONLY_TASK, Progress as _},
         engine::DockerEngine,
         images,
         release::{Release, Step},
@@ -21,25 +21,22 @@ use compose::{
     options::DeployOptions,
 };
 use host::text::some_of;
-use problem::{Error, Exit, Problem};
+use problem::{Error, Exit};
 use tokio::time::sleep;
 
-use super::{
-    local_agent::LocalAgent,
-    lock,
-    progress::{ONLY_TASK, Printer},
-    report,
-    signals::Interruption,
-};
+use super::{local_agent::LocalAgent, lock, progress::Printer, report, signals::Interruption};
 use crate::{
-    api_client::address::Connection,
+    api_client::{address::Connection, agent::Agent},
     commands::{
-        commit,
         compose::{
             invocation::Invocation,
-            preparation::{Facts, Source, warn, warn_if_failed},
+            notes,
+            preparation::{Facts, Source},
             report as choice_report,
         },
+        home,
+        local_host::CONSOLE,
+        session::member::Member as _,
     },
 };
 
@@ -51,9 +48,9 @@ pub(super) async fn deploy(
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
     let (source, _lock) = lock_project(invocation, progress).await?;
-    let facts = Facts::gather(source, invocation, connection).await?;
+    let facts = Facts::gather(source, invocation, connection, CONSOLE).await?;
     let (source, stage) = (&facts.source, invocation.stage());
-    require_locks(&facts)?;
+    facts.require_locks()?;
     // The commit of a host's checkout says nothing about files that were sent into it.
     let commit = source
         .sent
@@ -78,7 +75,7 @@ pub(super) async fn deploy(
     // For a part, `sidecar up` has done this on all hosts, and has printed the warnings.
     if stage.is_none() {
         check_services(&release, options)?;
-        provide_images(&engine, &release, &facts, options, progress).await?;
+        images::provide(&engine, &release, options, progress, CONSOLE).await?;
     }
     let mut changes = survey::changes(&engine, &release, options).await?;
     changes
@@ -97,7 +94,9 @@ pub(super) async fn deploy(
         progress.lines(&report::plan(&release, &steps, &built, &pulled));
         return Ok(Exit::Ok);
     }
-    progress.lines(&facts.commit(&plan, draft).await?);
+    for change in facts.commit(&plan, draft, connection).await? {
+        progress.lines(&home::report(&change, &facts.cluster.instances));
+    }
     if source.target.previous.is_none() && source.files.needs_flag(&source.target) {
         progress.lines(&[report::unread_file(&source.target)]);
     }
@@ -107,7 +106,7 @@ pub(super) async fn deploy(
         release,
         engine: &source.engine(&source.target.path),
         agent: &LocalAgent {
-            api: &facts.agent,
+            api: &Agent::of(connection)?,
             hostname: &facts.cluster.hostname,
         },
         progress,
@@ -119,7 +118,9 @@ pub(super) async fn deploy(
     };
     let exit = roll_out(&rollout, &steps, &facts, progress).await?;
     if let Some(commit) = commit {
-        commit::note(&facts.agent, &source.project.name, commit.as_deref()).await;
+        connection
+            .note_deploy(&source.project.name, commit.as_deref())
+            .await;
     }
     Ok(exit)
 }
@@ -131,8 +132,8 @@ fn announce(
     invocation: &Invocation,
     progress: &Printer<'_>,
 ) {
-    warn(report::warnings(release, changes));
-    warn(report::unplaced(
+    CONSOLE.warn(notes::deploy_warnings(release, changes));
+    CONSOLE.warn(report::unplaced(
         release,
         &source
             .compose
@@ -140,9 +141,9 @@ fn announce(
     ));
     if invocation.options.dry_run || !invocation.is_repetition() {
         progress.table(&choice_report::table(release.plan));
-        progress.lines(&choice_report::notes(release.plan, &source.command_line()));
+        progress.lines(&notes::all(release.plan, &source.command_line()));
     } else {
-        progress.lines(&choice_report::cautions(release.plan));
+        progress.lines(&notes::cautions(release.plan));
     }
 }
 
@@ -157,8 +158,8 @@ async fn roll_out(
     let outcome = rollout.run(steps).await;
     if !steps.is_empty() {
         // The user's own build may come before the next run.
-        warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
-        warn_if_failed(snapshots::release_images(docker).await);
+        CONSOLE.warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
+        CONSOLE.warn_if_failed(snapshots::release_images(docker).await);
     }
     let is_whole = rollout.changes.borrow().stage.is_none();
     let Err(failure) = outcome else {
@@ -172,13 +173,14 @@ async fn roll_out(
         });
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
-        let instances = facts
+        let instances = rollout
             .agent
+            .api
             .instances()
             .await
             .map(|all| all.instances)
             .unwrap_or_default();
-        warn(report::direct_callers(release, &containers));
+        CONSOLE.warn(report::direct_callers(release, &containers));
         progress.table(&report::versions(
             release,
             &containers,
@@ -239,41 +241,4 @@ async fn lock_project(
     progress.end(ONLY_TASK, Ending::Done);
     // The other one has written the override file.
     Ok((Source::find(invocation).await?, lock))
-}
-
-/// A guest has no instances, so it needs nothing of the agent.
-pub(super) fn require_locks(facts: &Facts) -> Result<(), Error> {
-    if facts.cluster.has_locks || facts.cluster.is_guest {
-        return Ok(());
-    }
-    let problem = Problem::failed("agent", "the agent cannot follow a deploy")
-        .because("it is older than this command, or does not watch Docker")
-        .fix("restart it with this version, and with `docker` in SIDECAR_DISCOVERY");
-    Err(problem.into())
-}
-
-pub(super) async fn provide_images(
-    engine: &DockerEngine,
-    release: &Release<'_>,
-    facts: &Facts,
-    options: &DeployOptions,
-    progress: &Printer<'_>,
-) -> Result<(), Error> {
-    if options.dry_run {
-        return Ok(());
-    }
-    warn_if_failed(snapshots::keep_images(&facts.source.docker, &release.project.name).await);
-    let provide = async |action: &[&str], services: &[&str]| {
-        if !services.is_empty() {
-            progress.begin_with_output(&services.join(", "), action[0]);
-            images::provide(engine, action, services).await?;
-            progress.end(ONLY_TASK, Ending::Done);
-        }
-        Ok::<_, Error>(())
-    };
-    provide(&["build"], &images::built(release, options)).await?;
-    // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
-    let mut pull = vec!["pull"];
-    pull.extend(options.pull.then_some("--policy=always"));
-    provide(&pull, &images::pulled(engine, release, options).await).await
 }

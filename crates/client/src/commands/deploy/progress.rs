@@ -4,7 +4,7 @@
 
 use std::{cell::RefCell, convert::Infallible, time::Duration};
 
-use compose::deploy::effects::{Ending, Progress};
+use compose::deploy::effects::{Ending, ONLY_TASK, Progress};
 use tokio::time::{Instant, sleep};
 
 use crate::terminal::{
@@ -19,10 +19,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const REMINDER_AFTER: Duration = Duration::from_secs(8);
 /// Moves to the beginning of the line, and erases it.
 const ERASE_LINE: &str = "\r\u{1b}[K";
-/// The number of the task while there is only one.
-pub(super) const ONLY_TASK: usize = 0;
 
-pub(super) struct Printer<'a> {
+pub(crate) struct Printer<'a> {
     output: RefCell<&'a mut Output>,
     /// The present actions, the oldest first.
     actions: RefCell<Vec<Action>>,
@@ -54,6 +52,14 @@ impl Progress for Printer<'_> {
             is_live: is_terminal && !is_dumb,
             reminder: (String::new(), Instant::now()),
         });
+    }
+
+    fn begin_with_output(&self, subject: &str, action: &str) {
+        self.begin(ONLY_TASK, subject, action);
+        if let Some(action) = self.actions.borrow_mut().last_mut() {
+            action.is_live = false;
+            action.reminder.0.clone_from(&action.text);
+        }
     }
 
     fn detail(&self, task: usize, detail: &str) {
@@ -102,15 +108,6 @@ impl<'a> Printer<'a> {
             output: RefCell::new(output),
             actions: RefCell::default(),
             began: Instant::now(),
-        }
-    }
-
-    /// Begins an action in which another program writes to the terminal.
-    pub(super) fn begin_with_output(&self, subject: &str, action: &str) {
-        self.begin(ONLY_TASK, subject, action);
-        if let Some(action) = self.actions.borrow_mut().last_mut() {
-            action.is_live = false;
-            action.reminder.0.clone_from(&action.text);
         }
     }
 

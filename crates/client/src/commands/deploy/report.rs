@@ -4,10 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Instance;
 use compose::{
-    deploy::{
-        changes::Changes,
-        release::{Release, Replacement, Step, Way, services_of},
-    },
+    deploy::release::{Release, Replacement, Step, Way, services_of},
     programs::files::OverrideFile,
     project::container::LocalContainer,
 };
@@ -19,34 +16,6 @@ use crate::terminal::{table::Table, text::printable_message};
 /// The files and the built images are those of the release, whatever runs.
 pub(super) const UP_INSTALLS_IT: &str =
     "A plain `docker compose up` would install the failed release.";
-
-/// The promises that this run cannot keep.
-pub(super) fn warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem> {
-    let mut warnings = Vec::new();
-    let orphans = Vec::from_iter(release.orphans().cloned());
-    if !orphans.is_empty() && !changes.removes_orphans {
-        let what = format!(
-            "the project no longer has {}, whose containers stay",
-            services_of(&orphans)
-        );
-        warnings.push(Problem::warning("compose", what).fix("add --remove-orphans"));
-    }
-    let mut uncovered = release.plan.containers.to_vec();
-    uncovered.retain(|container| {
-        container.is_up() && container.is_uncovered() && changes.outdated.contains(&container.id)
-    });
-    if !uncovered.is_empty() {
-        let what = format!(
-            "calls to {} may fail in this one deploy",
-            services_of(&uncovered)
-        );
-        warnings.push(
-            Problem::warning("compose", what)
-                .because("Compose has started their callers without stand-ins"),
-        );
-    }
-    warnings
-}
 
 /// `command` is this one with its flags.
 pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> {

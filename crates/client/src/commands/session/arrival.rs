@@ -1,22 +1,11 @@
 //! The services of a failed move on their new host. A rollback must not lose a write that they have acknowledged.
 
-use std::time::Duration;
-
-use catalog::Status;
 use compose::project::container::LocalContainer;
 use docker::DockerClient;
 use fleet::session::containers;
-use history::Incident;
 use problem::Error;
 
-use super::{
-    data::{self, Received},
-    description::agent,
-    parts::Parts,
-};
-
-/// All that the agents keep. The containers are new, so each of their events belongs to this move.
-const HISTORY: Duration = Duration::from_secs(24 * 3600);
+use super::{data, data::Received, member::Member, parts::Parts};
 
 /// Stops the services, unless clients may have changed their data. Returns whether it did.
 pub(super) async fn abort(
@@ -24,7 +13,7 @@ pub(super) async fn abort(
     parts: &mut Parts,
     received: &[Received],
     project: &str,
-    hostname: &str,
+    agent: &impl Member,
     names: &[String],
 ) -> Result<bool, Error> {
     let received: Vec<_> = received
@@ -43,7 +32,7 @@ pub(super) async fn abort(
                 .iter()
                 .filter(|container| container.service == service.name)
             {
-                if may_have_served(hostname, &service.qualified, container)
+                if may_have_served(agent, &service.qualified, container)
                     .await
                     .unwrap_or(true)
                 {
@@ -71,23 +60,13 @@ pub(super) async fn abort(
 
 /// Health alone does not tell: while no instance passes its `healthcheck`, calls go to those that accept connections.
 async fn may_have_served(
-    hostname: &str,
+    agent: &impl Member,
     service: &str,
     container: &LocalContainer,
 ) -> Result<bool, Error> {
-    let agent = agent()?;
-    let history = agent.history(HISTORY, Some(service)).await?.read()?;
-    let was_healthy = containers::has_real_check(container) && history.events.iter().any(|entry| {
-        matches!(&entry.event.incident, Incident::Instance { id, status: Status::Alive, .. } if *id == container.id)
-    });
-    // The traffic covers the last minute, and the ports the whole life of a container that still runs.
-    let traffic = agent.recent_traffic(service).await?.services;
-    let mut instances = traffic.iter().flat_map(|service| &service.instances);
-    let has_answered =
-        instances.any(|calls| calls.id == container.id && calls.total > calls.errors);
-    let was_called = match agent.instance(hostname, &container.id).await {
-        Err(failure) if failure.is_not_found() => false,
-        detail => !detail?.called_ports.is_empty(),
-    };
-    Ok(was_healthy || has_answered || was_called || containers::serves_directly(container))
+    let was_healthy =
+        containers::has_real_check(container) && agent.was_healthy(service, &container.id).await?;
+    Ok(was_healthy
+        || agent.was_called(service, &container.id).await?
+        || containers::serves_directly(container))
 }

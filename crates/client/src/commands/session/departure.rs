@@ -4,17 +4,14 @@
 
 use std::time::Duration;
 
-use api::schema::WaitOutcome;
 use catalog::HomeReason;
-use compose::project::container::LocalContainer;
+use compose::{console::Console, project::container::LocalContainer};
 use docker::DockerClient;
+use documents::WaitOutcome;
 use fleet::session::containers;
-use problem::{Error, Exit};
+use problem::{Error, Exit, Problem};
 
-use super::{description::agent, parts::Parts};
-use crate::{
-    api_client::queries::Goal, commands::compose::preparation::warn, terminal::output::tell,
-};
+use super::{member::Member, parts::Parts};
 
 /// Time for a container to become healthy after a rollback.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,13 +38,14 @@ enum Home {
 }
 
 impl Departures {
+    /// Returns warnings.
     pub(super) async fn stop(
         &mut self,
         docker: &DockerClient,
         parts: &Parts,
         project: &str,
         names: &[String],
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<Problem>, Error> {
         let mut running = containers::of_services(docker, project, names).await?;
         running.retain(|container| container.is_running);
         for service in parts
@@ -65,12 +63,11 @@ impl Departures {
                 home: Home::ThisHost,
             });
         }
-        warn(containers::stop(docker, &running).await?);
-        Ok(())
+        containers::stop(docker, &running).await
     }
 
-    pub(super) async fn move_home(&mut self, host: &str) -> Result<(), Error> {
-        let (agent, mut is_confirmed) = (agent()?, true);
+    pub(super) async fn move_home(&mut self, host: &str, agent: &impl Member) -> Result<(), Error> {
+        let mut is_confirmed = true;
         for service in self
             .0
             .iter_mut()
@@ -79,8 +76,7 @@ impl Departures {
             service.home = Home::Requested(host.to_owned());
             let change = agent
                 .choose_home(&service.qualified, host, HomeReason::Move, true)
-                .await?
-                .read()?;
+                .await?;
             service.home = Home::Moved;
             is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
         }
@@ -99,9 +95,10 @@ impl Departures {
         docker: &DockerClient,
         project: &str,
         hostname: &str,
+        agent: &impl Member,
         names: &[String],
     ) -> Result<Vec<String>, Error> {
-        let (agent, mut old) = (agent()?, Vec::new());
+        let mut old = Vec::new();
         for service in self
             .0
             .extract_if(.., |service| names.contains(&service.name))
@@ -119,10 +116,7 @@ impl Departures {
         containers::start(docker, &old).await?;
         // The agent does not know the containers of plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
-            let waited = agent
-                .wait(id, Goal::default(), RESTART_TIMEOUT)
-                .await?
-                .read()?;
+            let waited = agent.wait(id, RESTART_TIMEOUT).await?;
             if !matches!(
                 waited.outcome,
                 WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
@@ -136,13 +130,18 @@ impl Departures {
     }
 
     /// At the end of a session, starts the services whose home has not moved.
-    pub(super) async fn resume(self, docker: &DockerClient) -> Result<(), Error> {
+    pub(super) async fn resume(
+        self,
+        docker: &DockerClient,
+        agent: &impl Member,
+        console: Console,
+    ) -> Result<(), Error> {
         let mut staying = Vec::new();
         for service in self.0 {
             let has_moved = match service.home {
                 Home::ThisHost => false,
                 Home::Requested(host) => {
-                    let homes = agent()?.homes(false).await?.unwrap_or_default();
+                    let homes = agent.homes().await?;
                     homes
                         .of(&service.qualified)
                         .is_some_and(|home| home.host == host)
@@ -155,7 +154,7 @@ impl Departures {
         }
         containers::start(docker, &staying).await?;
         for LocalContainer { name, .. } in staying {
-            tell(&format!(
+            (console.line)(&format!(
                 "! {name} runs here again, since its data has not moved"
             ));
         }

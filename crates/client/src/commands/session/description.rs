@@ -3,10 +3,8 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    time::Duration,
 };
 
-use api::schema::HostState;
 use compose::{
     engine::{self, store::Store},
     files::{git, manifest::Manifest, parent::Parent},
@@ -19,24 +17,15 @@ use docker::DockerClient;
 use fleet::messages::{Container, Description, Opening, Revision};
 use problem::{Error, Exit, Problem};
 
-use crate::api_client::{address::Connection, agent::Agent, retry::Retry};
+use super::member::Member;
 
 /// Below the user's home: the place of the projects that do not run anywhere else on the host.
 pub(super) const PROJECTS: &str = "sidecar-projects";
 
-/// The wait for an agent that has just started.
-const START: Retry = Retry {
-    within: Duration::from_secs(10),
-    interval: Duration::from_millis(100),
-};
-
-pub(super) fn agent() -> Result<Agent, Error> {
-    Agent::of(&Connection::default())
-}
-
 pub(super) async fn describe(
     opening: &Opening,
     docker: &DockerClient,
+    agent: &impl Member,
 ) -> Result<Description, Error> {
     let mut listed = engine::list_all(docker).await?;
 
@@ -51,7 +40,7 @@ pub(super) async fn describe(
         ..Description::default()
     };
     // Logs and commands are needed most when the agent is away.
-    let _ = mark_outdated_copies(&mut host.containers, &listed).await;
+    let _ = mark_outdated_copies(&mut host.containers, &listed, agent).await;
     if !opening.writes_files {
         return Ok(host);
     }
@@ -79,7 +68,7 @@ pub(super) async fn describe(
     )?
     .display()
     .to_string();
-    match add_cluster(&mut host).await {
+    match agent.describe(&mut host).await {
         Err(failure) if opening.is_agent_optional && failure.exit == Exit::Unreachable => {
             host.name = rustix::system::uname()
                 .nodename()
@@ -181,12 +170,9 @@ pub(super) async fn check_root(
 async fn mark_outdated_copies(
     containers: &mut [Container],
     listed: &[docker::Container],
+    agent: &impl Member,
 ) -> Result<(), Error> {
-    let agent = agent()?;
-    let (own, homes) = (
-        agent.overview().await?.hostname,
-        agent.homes(false).await?.unwrap_or_default(),
-    );
+    let (own, homes) = (agent.hostname().await?, agent.homes().await?);
     let other_home = |name: &str| {
         let container = listed
             .iter()
@@ -200,40 +186,6 @@ async fn mark_outdated_copies(
     };
     for container in containers {
         container.other_home = other_home(&container.name);
-    }
-    Ok(())
-}
-
-async fn add_cluster(host: &mut Description) -> Result<(), Error> {
-    let agent = agent()?;
-    let ready = async || match agent.overview().await {
-        Ok(overview) if overview.status.ready => Ok(overview),
-        other => Err(Box::new(other)),
-    };
-    // The check says what an agent still waits for.
-    let overview = START
-        .run(ready, |answer| answer.is_ok())
-        .await
-        .or_else(|answer| *answer)?;
-    if overview.guest.is_some() {
-        return Err(Error::msg(
-            "it is a guest, whose services no other host can call",
-        ));
-    }
-    host.name = overview.hostname;
-    host.has_key = overview.status.encrypted != Some(false);
-    for member in agent
-        .hosts()
-        .await?
-        .hosts
-        .into_iter()
-        .filter(|member| member.own || member.state != HostState::Left)
-    {
-        let position = if member.own { 0 } else { host.members.len() };
-        host.members.insert(
-            position,
-            format!("{} at {}", member.name, member.address.unwrap_or_default()),
-        );
     }
     Ok(())
 }

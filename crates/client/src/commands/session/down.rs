@@ -1,8 +1,10 @@
 //! This host's part of `sidecar down`.
 
-use std::{env, path::Path, time::Duration};
+use std::{env, path::Path};
 
-use compose::{deploy::snapshots, engine::store::Store, files::tree::OWN_DIRECTORY};
+use compose::{
+    console::Console, deploy::snapshots, engine::store::Store, files::tree::OWN_DIRECTORY,
+};
 use docker::DockerClient;
 use fleet::{
     messages::{Description, Opening, Teardown},
@@ -10,23 +12,11 @@ use fleet::{
 };
 use problem::{Error, Problem};
 
-use super::description::{agent, default_directory};
-use crate::{
-    api_client::retry::Retry,
-    commands::compose::{
-        invocation::Invocation,
-        preparation::{Source, warn, warn_if_failed},
-    },
-};
-
-/// The agent refuses to forget a home until it has noticed that the service is gone.
-const FORGET: Retry = Retry {
-    within: Duration::from_secs(10),
-    interval: Duration::from_millis(200),
-};
+use super::{description::default_directory, member::Member};
+use crate::commands::compose::{invocation::Invocation, preparation::Source};
 
 pub(super) struct Down {
-    removal: Removal,
+    pub(super) removal: Removal,
     /// `None` if the deployed files are gone or unreadable.
     source: Option<Source>,
     removes_volumes: bool,
@@ -38,6 +28,7 @@ impl Down {
         opening: &Opening,
         host: &Description,
         removes_volumes: bool,
+        agent: &impl Member,
     ) -> Result<Self, Error> {
         let mut source = deployed_source(opening, host).await;
         let project = source
@@ -69,10 +60,8 @@ impl Down {
                     .split_once('/')
                     .is_some_and(|(project, _)| project == opening.project)
         };
-        let agent = agent()?;
         if let Ok(all) = agent.instances().await {
             let running = all
-                .instances
                 .into_iter()
                 .filter(|instance| is_own(&instance.name) && !instance.is_gone());
             teardown
@@ -80,7 +69,7 @@ impl Down {
                 .extend(running.map(|instance| instance.hostname));
         }
         if removes_volumes {
-            let homes = agent.homes(false).await?.unwrap_or_default().homes;
+            let homes = agent.homes().await?.homes;
             for home in homes.into_iter().filter(|home| is_own(&home.service)) {
                 // The home on a skipped host stays, like its data.
                 teardown
@@ -100,29 +89,20 @@ impl Down {
         &self.removal.teardown
     }
 
-    pub(super) async fn remove_services(&self, names: &[String]) -> Result<(), Error> {
-        warn(self.removal.remove_services(names).await?);
-        Ok(())
-    }
-
     pub(super) async fn finish(
         &self,
+        agent: &impl Member,
+        console: Console,
         docker: &DockerClient,
         opening: &Opening,
     ) -> Result<(), Error> {
         self.removal.finish().await?;
-        warn_if_failed(snapshots::release_images(docker).await);
+        console.warn_if_failed(snapshots::release_images(docker).await);
         if self.removes_volumes {
             self.reset_placement(docker, opening).await?;
         }
-        let agent = agent()?;
         for service in &self.teardown().homes {
-            FORGET
-                .run(
-                    async || agent.forget_home(service).await,
-                    |failure| !failure.is_not_found(),
-                )
-                .await?;
+            agent.forget_home(service).await?;
         }
         Ok(())
     }

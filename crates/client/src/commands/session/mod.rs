@@ -8,7 +8,9 @@ mod data;
 mod departure;
 mod description;
 mod down;
+pub(super) mod member;
 mod parts;
+pub(super) mod preflight;
 mod privileges;
 mod programs;
 
@@ -19,7 +21,7 @@ use std::{
     thread,
 };
 
-use clap::Args;
+use compose::console::Console;
 use docker::DockerClient;
 use fleet::{
     data::Probe,
@@ -31,19 +33,14 @@ use fleet::{
 };
 use problem::{Error, Exit, Problem};
 
-use self::{data::Received, departure::Departures, down::Down, parts::Parts};
+use self::{data::Received, departure::Departures, down::Down, member::Member, parts::Parts};
 use super::deploy::lock;
-
-/// Command line options.
-#[derive(Debug, Args)]
-pub struct Options {
-    opening: String,
-}
 
 /// The fields end in this order, so the scratch directory is gone before the next run begins.
 struct Session {
     opening: Opening,
     docker: DockerClient,
+    console: Console,
     inbox: Inbox,
     description: Description,
     parts: Option<Parts>,
@@ -54,10 +51,15 @@ struct Session {
     lock: Option<UnixDatagram>,
 }
 
-pub(super) async fn run(options: &Options) -> Result<Exit, Error> {
-    let mut opening = Opening::decode(&options.opening)?;
+/// Answers requests until the connection ends. `opening` is the argument of the command.
+pub(super) async fn run(
+    opening: &str,
+    agent: &impl Member,
+    console: Console,
+) -> Result<Exit, Error> {
+    let mut opening = Opening::decode(opening)?;
     let docker = compose::engine::docker();
-    let opened = privileges::describe_with_access(&mut opening, &docker).await;
+    let opened = privileges::describe_with_access(&mut opening, &docker, agent).await;
     if !opening.docker.is_empty() {
         opened?;
         return Err(Error::msg(format!(
@@ -73,6 +75,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Error> {
     let mut session = Session {
         opening,
         docker,
+        console,
         inbox: Inbox::of_stdin(),
         description,
         parts: None,
@@ -85,12 +88,15 @@ pub(super) async fn run(options: &Options) -> Result<Exit, Error> {
     // The rest of a stream that has failed is no request, and ends the session.
     while let Some(frame @ Frame::Message(_)) = session.inbox.next() {
         let answer = match frame.message() {
-            Ok(request) => session.answer(request).await,
+            Ok(request) => session.answer(request, agent).await,
             Err(unknown) => Err(unknown),
         };
         reply(&answer.unwrap_or_else(|fault| Frame::of_error(&fault)));
     }
-    session.departures.resume(&session.docker).await?;
+    session
+        .departures
+        .resume(&session.docker, agent, console)
+        .await?;
     Ok(Exit::Ok)
 }
 
@@ -100,10 +106,11 @@ fn reply(frame: &Frame) {
 }
 
 impl Session {
-    async fn answer(&mut self, request: Request) -> Result<Frame, Error> {
+    async fn answer(&mut self, request: Request, agent: &impl Member) -> Result<Frame, Error> {
         let (inbox, project) = (&self.inbox, &self.opening.project);
         let (docker, hostname) = (&self.docker, &self.description.name);
         let path_of = async |place: &Place| data::path_of(docker, place).await;
+        let console = self.console;
         let done = |()| Frame::of(&());
         let parts = self
             .parts
@@ -115,7 +122,7 @@ impl Session {
             .ok_or_else(|| Problem::failed("down", "the teardown is not planned"));
         Ok(match request {
             Request::Describe => {
-                self.description = description::describe(&self.opening, &self.docker).await?;
+                self.description = description::describe(&self.opening, docker, agent).await?;
                 Frame::of(&self.description)
             }
             Request::Lock => Frame::of(&self.take_turn()),
@@ -136,17 +143,23 @@ impl Session {
             Request::Prepare => Frame::of(&parts?.prepare(inbox)?),
             Request::RequireRoot => privileges::require_sudo("to join the hosts").map(done)?,
             Request::Invite => Frame::of(&programs::invite(&mut privileges::as_root()?)?),
-            Request::Join(line) => programs::join(&mut privileges::as_root()?, &line).map(done)?,
+            Request::Join(line) => {
+                programs::join(&mut privileges::as_root()?, &line, console).map(done)?
+            }
             Request::Release(request) => parts?.release(&request, inbox).map(done)?,
-            Request::Finish(request) => parts?.finish(project, &request, inbox).await.map(done)?,
+            Request::Finish(request) => {
+                parts?.finish(&request, inbox)?;
+                agent.note_deploy(project, request.commit.as_deref()).await;
+                done(())
+            }
             Request::Measure(place) => {
                 Frame::of(&data::measure(parts?, &place, &path_of(&place).await?)?)
             }
-            Request::Stop(services) => self
-                .departures
-                .stop(docker, parts?, project, &services)
-                .await
-                .map(done)?,
+            Request::Stop(services) => {
+                let stop = self.departures.stop(docker, parts?, project, &services);
+                console.warn(stop.await?);
+                done(())
+            }
             Request::Send(place) => Frame::of(&fleet::data::send(&path_of(&place).await?, inbox)?),
             Request::Receive(place) => {
                 let received = data::receive(docker, parts?, place, inbox).await?;
@@ -154,7 +167,7 @@ impl Session {
                 self.received.push(received);
                 answer
             }
-            Request::MoveHome(host) => self.departures.move_home(&host).await.map(done)?,
+            Request::MoveHome(host) => self.departures.move_home(&host, agent).await.map(done)?,
             Request::CreateProbe(place) => Frame::of(
                 &self
                     .probe
@@ -169,24 +182,33 @@ impl Session {
                 done(())
             }
             Request::AbortMove(services) => Frame::of(
-                &arrival::abort(docker, parts?, &self.received, project, hostname, &services)
-                    .await?,
+                &arrival::abort(docker, parts?, &self.received, project, agent, &services).await?,
             ),
             Request::RevertMove(services) => Frame::of(
                 &self
                     .departures
-                    .revert(docker, project, hostname, &services)
+                    .revert(docker, project, hostname, agent, &services)
                     .await?,
             ),
             Request::PlanTeardown { removes_volumes } => {
-                let down =
-                    Down::plan(docker, &self.opening, &self.description, removes_volumes).await?;
+                let down = Down::plan(
+                    docker,
+                    &self.opening,
+                    &self.description,
+                    removes_volumes,
+                    agent,
+                )
+                .await?;
                 Frame::of(self.down.insert(down).teardown())
             }
             Request::RemoveServices(services) => {
-                down?.remove_services(&services).await.map(done)?
+                console.warn(down?.removal.remove_services(&services).await?);
+                done(())
             }
-            Request::FinishTeardown => down?.finish(docker, &self.opening).await.map(done)?,
+            Request::FinishTeardown => down?
+                .finish(agent, console, docker, &self.opening)
+                .await
+                .map(done)?,
             Request::Logs(flags, services) => programs::logs(project, &flags, &services, inbox)
                 .await
                 .map(done)?,
@@ -202,7 +224,7 @@ impl Session {
                 break;
             }
             if !has_waited {
-                crate::terminal::output::tell("… wait for another `sidecar up` of this project");
+                (self.console.line)("… wait for another `sidecar up` of this project");
             }
             has_waited = true;
             thread::sleep(lock::INTERVAL);

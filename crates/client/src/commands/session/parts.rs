@@ -26,8 +26,7 @@ use fleet::{
 };
 use problem::{Error, Problem};
 
-use super::description::{PROJECTS, agent};
-use crate::commands::commit;
+use super::description::PROJECTS;
 
 pub(super) struct Parts {
     /// The process of the check, which goes on with the build.
@@ -202,12 +201,7 @@ impl Parts {
         answer?.message()
     }
 
-    pub(super) async fn finish(
-        &mut self,
-        project: &str,
-        request: &StageRequest,
-        inbox: &Inbox,
-    ) -> Result<(), Error> {
+    pub(super) fn finish(&mut self, request: &StageRequest, inbox: &Inbox) -> Result<(), Error> {
         // The override file has to fit the new files.
         if self.upload.is_due() || self.is_override_outdated {
             let mut last = request.clone();
@@ -215,7 +209,6 @@ impl Parts {
             self.release(&last, inbox)?;
         }
         self.install()?.follow(Event::Success, None)?;
-        commit::note(&agent()?, project, request.commit.as_deref()).await;
         Ok(())
     }
 }

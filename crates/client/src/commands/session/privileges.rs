@@ -13,7 +13,7 @@ use rustix::{
     process::geteuid,
 };
 
-use super::description::describe;
+use super::{description::describe, member::Member};
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
@@ -21,6 +21,7 @@ const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 pub(super) async fn describe_with_access(
     opening: &mut Opening,
     docker: &DockerClient,
+    agent: &impl Member,
 ) -> Result<Description, Error> {
     if opening.home.is_empty() {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
@@ -29,7 +30,7 @@ pub(super) async fn describe_with_access(
             .display()
             .to_string();
     }
-    let described = describe(opening, docker).await;
+    let described = describe(opening, docker, agent).await;
     let purpose = match &described {
         _ if geteuid().is_root() => return described,
         _ if opening.needs_root => "to move data",

@@ -5,20 +5,18 @@ use std::{
     process::{Command, Stdio},
 };
 
-use compose::programs::Compose;
+use compose::{console::Console, programs::Compose};
 use fleet::transport::inbox::Inbox;
 use host::programs::program_output::run_blocking;
 use problem::Error;
 
-use crate::terminal::output::tell;
-
 /// The line goes to the standard input, where no other user sees it.
-pub(super) fn join(sidecar: &mut Command, line: &str) -> io::Result<()> {
+pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {
     let messages = run_blocking(sidecar.arg("join"), line)?.stderr;
     String::from_utf8_lossy(&messages)
         .trim()
         .lines()
-        .for_each(tell);
+        .for_each(console.line);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use fleet::{
     project::{checkout::Checkout, references::NameSource},
     transport::{
         frames::{next_chunk, stream},
-        ssh::Session,
+        session::Session,
     },
 };
 use problem::{Error, Problem, Severity};
@@ -110,15 +110,16 @@ pub(super) fn after_join(
 /// Has the hosts with at least this revision check their part of the deploy.
 fn survey(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     let request = |host: &Host| {
-        (host.description.revision >= revision).then(|| {
-            Request::Check(options.request(Stage {
-                services: host.choice.clone(),
-                subjects: options.services.clone(),
-                ..Stage::default()
-            }))
-        })
+        Request::Check(options.request(Stage {
+            services: host.choice.clone(),
+            subjects: options.services.clone(),
+            ..Stage::default()
+        }))
     };
-    hosts.ask_some(&request, &mut |host, survey| host.survey = survey);
+    let is_recent = |host: &Host| host.description.revision >= revision;
+    hosts.ask_some(&is_recent, &request, &mut |host, survey| {
+        host.survey = survey;
+    });
 }
 
 /// Plans the moves, and prints all problems. An error begins with `state`.

@@ -1,27 +1,13 @@
 //! `sidecar down`: removes a project from all hosts.
 
-use std::{
-    collections::BTreeSet,
-    io::{self, IsTerminal as _},
-    time::Instant,
-};
+use std::{io, io::IsTerminal as _};
 
 use clap::Args;
-use fleet::{
-    messages::{Opening, Request, Teardown},
-    name,
-    plan::{Host, schedule},
-    project::checkout::Checkout,
-};
+use fleet::{messages::Opening, plan::Host};
 use host::text::counted;
-use problem::{Error, Exit, Problem};
+use problem::{Error, Exit};
 
-use super::{
-    hosts::{self, Hosts, UNCHANGED},
-    options::Target,
-    release::together,
-    report,
-};
+use super::{hosts, hosts::UNCHANGED, options::Target, report, teardown};
 use crate::terminal::{Output, table::Table};
 
 /// Command line options.
@@ -40,13 +26,6 @@ pub struct Options {
     dry_run: bool,
 }
 
-/// Requests that run at the same time, and their descriptions. Hosts are known by their positions.
-#[derive(Default)]
-struct Step {
-    requests: Vec<(usize, Request)>,
-    actions: Vec<(usize, String)>,
-}
-
 pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let project = &checkout.references.name;
@@ -55,11 +34,10 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
         is_agent_optional: !options.volumes,
         ..hosts::opening(&checkout)
     };
-    let mut hosts = Hosts::open(&checkout, &options.target, &opening, report::print_progress)?;
-    hosts.problems.extend(name::conflict_with_shell(&checkout));
-    plan(&mut hosts, &checkout, options.volumes)?;
-
-    let steps = steps(&hosts.facts);
+    let mut hosts = options
+        .target
+        .connect(&checkout, &opening, report::print_progress)?;
+    let steps = teardown::plan(&mut hosts, &checkout, options.volumes)?;
     if options.dry_run {
         output.table(&report::numbered(
             &hosts.facts,
@@ -69,14 +47,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
         return Ok(Exit::Ok);
     }
     let volumes = confirm_volumes(&hosts.facts, project, options, output)?;
-    for step in &steps {
-        let began = Instant::now();
-        together(&mut hosts, &step.requests)?;
-        for (host, action) in &step.actions {
-            report::print_done(&hosts.facts[*host].destination, began, action);
-        }
-    }
-    hosts.close();
+    teardown::run(&mut hosts, &steps)?;
     let count = counted(hosts.facts.len(), "host");
     let summary = if steps.iter().all(|step| step.actions.is_empty()) {
         format!("{project} has nothing to remove on {count}.")
@@ -90,102 +61,6 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
     };
     output.lines([&report::with_skipped(summary, &options.target.skip)])?;
     Ok(Exit::Ok)
-}
-
-/// Asks each host what it would remove, and prints the problems.
-fn plan(hosts: &mut Hosts, checkout: &Checkout, removes_volumes: bool) -> Result<(), Error> {
-    let project = &checkout.references.name;
-    let outdated = hosts
-        .facts
-        .iter()
-        .filter_map(|host| host.require_v0_7("`sidecar down`"));
-    hosts.problems.extend(outdated);
-    hosts.conclude(UNCHANGED)?;
-    hosts.lock()?;
-    hosts.ask_all(
-        &|_| Request::PlanTeardown { removes_volumes },
-        &mut |host, teardown| host.teardown = teardown,
-    );
-    hosts
-        .problems
-        .extend(name::conflict_with_hosts(checkout, &hosts.facts));
-    let mut unreached: BTreeSet<_> = hosts
-        .facts
-        .iter()
-        .flat_map(|host| &host.teardown.members)
-        .collect();
-    for host in &hosts.facts {
-        unreached.remove(&host.description.name);
-        hosts.problems.extend(
-            host.teardown
-                .warnings
-                .iter()
-                .map(|warning| host.own(warning)),
-        );
-    }
-    hosts.problems.extend(unreached.into_iter().map(|member| {
-        Problem::warning(
-            "hosts",
-            format!("{project} keeps its containers and data on {member}"),
-        )
-        .because("that host is skipped, or missing in sidecar.yaml")
-    }));
-    hosts.conclude(UNCHANGED)
-}
-
-fn steps(hosts: &[Host]) -> Vec<Step> {
-    let mut steps = Vec::new();
-    for group in schedule::teardown(hosts) {
-        let mut step = Step::default();
-        for (index, host) in hosts.iter().enumerate() {
-            let mut services = group.clone();
-            services.retain(|name| host.teardown.services.contains(name));
-            if !services.is_empty() {
-                step.actions
-                    .push((index, format!("take down {}", services.join(", "))));
-                step.requests
-                    .push((index, Request::RemoveServices(services)));
-            }
-        }
-        steps.push(step);
-    }
-    let mut last = Step::default();
-    for (index, host) in hosts.iter().enumerate() {
-        last.requests.push((index, Request::FinishTeardown));
-        last.actions
-            .extend(final_actions(&host.teardown).map(|action| (index, action)));
-    }
-    steps.push(last);
-    steps
-}
-
-fn final_actions(
-    Teardown {
-        stand_ins,
-        networks,
-        volumes,
-        homes,
-        ..
-    }: &Teardown,
-) -> impl Iterator<Item = String> {
-    let stand_ins = (*stand_ins > 0).then(|| format!("remove {}", counted(stand_ins, "stand-in")));
-    stand_ins
-        .into_iter()
-        .chain(
-            networks
-                .iter()
-                .map(|name| format!("remove the network {name}")),
-        )
-        .chain(
-            volumes
-                .iter()
-                .map(|name| format!("delete the volume {name}")),
-        )
-        .chain(
-            homes
-                .iter()
-                .map(|name| format!("forget the home of {name}")),
-        )
 }
 
 /// Lists the volumes to delete, and fails unless the user agrees. Returns their number.

@@ -1,23 +1,34 @@
 //! The sessions on all hosts, with their answers and the problems so far.
 
+use std::time::Instant;
+
 use fleet::{
     messages::{Opening, Request},
     plan::{Host, membership},
     project::{checkout::Checkout, settings::unknown},
-    transport::{
-        ssh,
-        ssh::{Printer, Session},
-    },
+    transport::{session::Session, ssh::Printer},
 };
 use problem::{Error, Problem, Severity};
 use serde::de::DeserializeOwned;
 
-use super::{options::Target, report};
-
 pub(super) const UNCHANGED: &str = "nothing was changed";
 
+/// The output of a run, which the client prints.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reporter {
+    pub(super) line: Printer,
+    pub(super) problems: fn(&[Problem]),
+}
+
+impl Reporter {
+    pub(super) fn done(self, host: &str, began: Instant, action: &str) {
+        let seconds = began.elapsed().as_secs_f64();
+        (self.line)(host, &format!("✓ {seconds:5.1} s  {action}"));
+    }
+}
+
 /// A host that fails a question to all is dropped, so that the others can still report their faults.
-#[derive(Default)]
+#[derive(Debug)]
 pub(super) struct Hosts {
     pub(super) facts: Vec<Host>,
     /// In the same order.
@@ -25,6 +36,7 @@ pub(super) struct Hosts {
     pub(super) problems: Vec<Problem>,
     /// The check after a join does not repeat these warnings.
     printed: Vec<Problem>,
+    pub(super) reporter: Reporter,
 }
 
 pub(super) fn opening(checkout: &Checkout) -> Opening {
@@ -54,17 +66,22 @@ pub(super) fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, E
 impl Hosts {
     pub(super) fn open(
         checkout: &Checkout,
-        target: &Target,
-        opening: &Opening,
-        print: Printer,
+        skip: &[String],
+        reporter: Reporter,
+        connect: impl FnOnce(&[&str]) -> Vec<Result<Session, Error>>,
     ) -> Result<Self, Error> {
-        let mut hosts = Self::default();
-        hosts.problems.clone_from(&checkout.settings.faults);
-        if checkout.settings.hosts.is_empty() || opening.project.is_empty() {
+        let mut hosts = Self {
+            facts: Vec::new(),
+            sessions: Vec::new(),
+            problems: checkout.settings.faults.clone(),
+            printed: Vec::new(),
+            reporter,
+        };
+        if checkout.settings.hosts.is_empty() || checkout.references.name.is_empty() {
             hosts.conclude(UNCHANGED)?;
         }
         let mut listed = checkout.settings.hosts.clone();
-        for word in &target.skip {
+        for word in skip {
             let skipped = named(checkout, word)?;
             listed.retain(|(destination, _)| destination != skipped);
         }
@@ -75,10 +92,7 @@ impl Hosts {
             .iter()
             .map(|(destination, _)| destination.as_str())
             .collect();
-        for (session, (destination, listed)) in ssh::open_all(&destinations, opening, print)
-            .into_iter()
-            .zip(listed)
-        {
+        for (session, (destination, listed)) in connect(&destinations).into_iter().zip(listed) {
             match session {
                 Ok(session) => {
                     hosts.sessions.push(session);
@@ -103,21 +117,22 @@ impl Hosts {
         request: &dyn Fn(&Host) -> Request,
         keep: &mut dyn FnMut(&mut Host, T),
     ) {
-        self.ask_some(&|host| Some(request(host)), keep);
+        self.ask_some(&|_| true, request, keep);
     }
 
-    /// Like [`Hosts::ask_all`], without the hosts that get no request.
+    /// Like [`Hosts::ask_all`], for the hosts that are `selected`.
     pub(super) fn ask_some<T: DeserializeOwned>(
         &mut self,
-        request: &dyn Fn(&Host) -> Option<Request>,
+        selected: &dyn Fn(&Host) -> bool,
+        request: &dyn Fn(&Host) -> Request,
         keep: &mut dyn FnMut(&mut Host, T),
     ) {
         for (host, session) in self.facts.iter().zip(&self.sessions) {
-            if let Some(request) = request(host) {
-                session.request(&request);
+            if selected(host) {
+                session.request(&request(host));
             }
         }
-        self.collect(&|host| request(host).is_some(), keep);
+        self.collect(selected, keep);
     }
 
     fn collect<T: DeserializeOwned>(
@@ -185,20 +200,13 @@ impl Hosts {
         self.sessions.clear();
     }
 
-    pub(super) fn add_warnings_of_work(&mut self) {
-        for host in &self.facts {
-            self.problems
-                .extend(host.work.warnings.iter().map(|warning| host.own(warning)));
-        }
-    }
-
     /// Prints the problems, and fails with this text unless all are warnings.
     pub(super) fn conclude(&mut self, text: &str) -> Result<(), Error> {
         let mut problems = std::mem::take(&mut self.problems);
         problems.retain(|problem| {
             problem.severity == Severity::Failed || !self.printed.contains(problem)
         });
-        report::print_problems(&problems);
+        (self.reporter.problems)(&problems);
         self.printed.extend_from_slice(&problems);
         if problems
             .iter()

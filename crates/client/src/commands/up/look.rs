@@ -78,7 +78,7 @@ fn open(
     target: &Target,
     services: &[String],
 ) -> Result<(Hosts, Result<(), Error>), Error> {
-    let mut hosts = Hosts::open(checkout, target, &hosts::opening(checkout), print_log)?;
+    let mut hosts = target.connect(checkout, &hosts::opening(checkout), print_log)?;
     hosts
         .problems
         .extend(name::conflict_with_shell(checkout).map(Problem::demoted));

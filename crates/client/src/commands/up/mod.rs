@@ -10,17 +10,13 @@ pub(super) mod look;
 mod moves;
 mod options;
 mod release;
-mod report;
+pub(crate) mod report;
+mod teardown;
 
 use std::time::Instant;
 
-use fleet::{
-    messages::Request,
-    plan::{moves::image_warnings, schedule},
-};
 use problem::{Error, Exit};
 
-use self::hosts::Hosts;
 pub(super) use self::options::Options;
 use crate::terminal::Output;
 
@@ -39,32 +35,21 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         needs_root: options.deploy.move_data,
         ..hosts::opening(&checkout)
     };
-    let mut hosts = Hosts::open(&checkout, &args.target, &opening, report::print_progress)?;
-    let checked = check::all(&mut hosts, &checkout, options)?;
-
-    hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
-    hosts.add_warnings_of_work();
-    hosts.conclude("no container was changed")?;
-    for planned in checked.moves.iter().filter(|_| options.deploy.move_data) {
-        report::print_problems(&image_warnings(planned, &hosts.facts));
-    }
-    let mut steps = schedule::steps(&hosts.facts, &checked.moves, options);
+    let mut hosts = args
+        .target
+        .connect(&checkout, &opening, report::print_progress)?;
+    let schedule = release::prepare(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
         output.table(&report::plan(
             &hosts.facts,
-            &checked.joining,
-            &steps,
+            &schedule,
             !options.deploy.no_build,
         ))?;
         output.lines(["Nothing was changed."])?;
         return Ok(Exit::Ok);
     }
 
-    release::join(&mut hosts, &checked.joining)?;
-    if !checked.joining.joiners.is_empty() {
-        let moves = check::after_join(&mut hosts, project, options)?;
-        steps = schedule::steps(&hosts.facts, &moves, options);
-    }
+    let steps = release::join(&mut hosts, schedule, project, options)?;
     let outcome = release::run(&mut hosts, &steps, options);
     hosts.describe_and_close();
     // The exit code is that of the release, also if the reader of the output has gone.

@@ -10,14 +10,11 @@ use fleet::{
         moves::{Location, Move, Storage, Transfer, size},
         rollback::FailedRun,
     },
-    transport::{frames::stream, ssh::Session},
+    transport::{frames::stream, session::Session, ssh::Printer},
 };
 use problem::{Error, Problem};
 
-use super::{
-    hosts::Hosts,
-    report::{print_done, print_problems, print_progress},
-};
+use super::hosts::Hosts;
 
 /// Time between two lines about a copy.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -69,14 +66,16 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
     );
     let (old_host, mut began) = (from.destination.clone(), Instant::now());
     let mut done = |action: &str| {
-        print_done(&old_host, began, &format!("{services}: {action}"));
+        hosts
+            .reporter
+            .done(&old_host, began, &format!("{services}: {action}"));
         began = Instant::now();
     };
     let mut steps = || {
         from.ask::<()>(&Request::Stop(planned.services.clone()))?;
         done("stop for the move");
         for transfer in &planned.transfers {
-            copy(from, to, transfer)?;
+            copy(from, to, transfer, hosts.reporter.line)?;
             done(&format!(
                 "copy {} ({}) to {}, and compare the checksums",
                 transfer.source.source,
@@ -100,11 +99,12 @@ fn copy(
         target,
         bytes: total,
     }: &Transfer,
+    print: Printer,
 ) -> Result<(), Error> {
     from.request(&Request::Send(source.clone()));
     to.request(&Request::Receive(target.clone()));
     let (name, old_host) = (&source.source, from.destination.clone());
-    print_progress(
+    print(
         &old_host,
         &format!("… {name}: copying {} to {}", size(*total), to.destination),
     );
@@ -114,7 +114,7 @@ fn copy(
             // The archive can be larger than the files on disk.
             let total = copied.max(*total).max(1);
             let rate = size(copied / began.elapsed().as_secs());
-            print_progress(
+            print(
                 &old_host,
                 &format!(
                     "… {name}: {} of {} copied ({}%, {rate}/s)",
@@ -129,7 +129,7 @@ fn copy(
     };
     stream(&mut next, &mut |frame| to.send(frame))?;
     if began.elapsed() >= PROGRESS_INTERVAL {
-        print_progress(&old_host, &format!("… {name}: verifying the copy"));
+        print(&old_host, &format!("… {name}: verifying the copy"));
     }
     if from.answer::<String>()? != to.answer::<String>()? {
         let problem = Problem::failed(
@@ -176,7 +176,7 @@ pub(super) fn roll_back(
             .cloned()
             .collect();
         if let Err(fault) = session.ask::<()>(&Request::Release(options.request(stage.clone()))) {
-            print_problems(&[*fault.problem]);
+            (hosts.reporter.problems)(&[*fault.problem]);
             still_down.extend(stage.subjects);
         }
     }
@@ -218,7 +218,7 @@ fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     let without_container = old
         .ask(&Request::RevertMove(services.clone()))
         .map_err(failed)?;
-    print_done(
+    hosts.reporter.done(
         &old.destination,
         began,
         &format!("{}: roll back the move", services.join(", ")),

@@ -5,11 +5,17 @@ use std::{env, path::PathBuf};
 use clap::Args;
 use compose::{files::git, options::DeployOptions};
 use fleet::{
+    messages::Opening,
     plan::UpOptions,
     project::{checkout::Checkout, references::References, settings::Settings},
+    transport::ssh,
 };
 use problem::Error;
 
+use super::{
+    hosts::{Hosts, Reporter},
+    report::print_problems,
+};
 use crate::commands::release_options::ReleaseOptions;
 
 const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
@@ -72,6 +78,22 @@ impl Target {
     pub(super) fn checkout(&self) -> Result<Checkout, Error> {
         let file = self.file().ok_or_else(|| Error::msg("there is no sidecar.yaml; run `sidecar up` beside the Compose file, which prints one"))?;
         Ok(Checkout::open(&file)?)
+    }
+
+    /// Logs in to the hosts. `line` prints their output.
+    pub(super) fn connect(
+        &self,
+        checkout: &Checkout,
+        opening: &Opening,
+        line: ssh::Printer,
+    ) -> Result<Hosts, Error> {
+        let reporter = Reporter {
+            line,
+            problems: print_problems,
+        };
+        Hosts::open(checkout, &self.skip, reporter, |hosts| {
+            ssh::open_all(hosts, opening, line)
+        })
     }
 
     /// A file to start from, if there is only a Compose file.

@@ -1,17 +1,54 @@
-//! The changes: joins, and the steps of a deploy.
+//! `sidecar up` in its three phases: [`prepare`], [`join`] and [`run`].
 
 use compose::options::Stage;
 use fleet::{
     messages::Request,
-    plan::{UpOptions, membership::Joining, rollback::FailedRun, schedule::Step},
+    plan::{
+        UpOptions, membership::Joining, moves::image_warnings, rollback::FailedRun, schedule,
+        schedule::Step,
+    },
+    project::checkout::Checkout,
 };
 use problem::Error;
 
-use super::{hosts::Hosts, moves, report::print_problems};
+use super::{check, check::Checked, hosts::Hosts, moves};
 
-pub(super) fn join(hosts: &mut Hosts, joining: &Joining) -> Result<(), Error> {
+/// The changes of a run.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    pub(super) joining: Joining,
+    pub(super) steps: Vec<Step>,
+}
+
+/// Runs the preflight checks, and has the images built. It changes no container.
+pub(super) fn prepare(
+    hosts: &mut Hosts,
+    checkout: &Checkout,
+    options: &UpOptions,
+) -> Result<Schedule, Error> {
+    let Checked { joining, moves } = check::all(hosts, checkout, options)?;
+    hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
+    for host in &hosts.facts {
+        let warnings = host.work.warnings.iter().map(|warning| host.own(warning));
+        hosts.problems.extend(warnings);
+    }
+    hosts.conclude("no container was changed")?;
+    for planned in moves.iter().filter(|_| options.deploy.move_data) {
+        (hosts.reporter.problems)(&image_warnings(planned, &hosts.facts));
+    }
+    let steps = schedule::steps(&hosts.facts, &moves, options);
+    Ok(Schedule { joining, steps })
+}
+
+/// Joins the hosts to one cluster. Returns the steps, which may change with what the new members learn.
+pub(super) fn join(
+    hosts: &mut Hosts,
+    Schedule { joining, steps }: Schedule,
+    project: &str,
+    options: &UpOptions,
+) -> Result<Vec<Step>, Error> {
     let Some(inviter) = joining.inviter else {
-        return Ok(());
+        return Ok(steps);
     };
     // A single host needs an invitation too, which gives it a key.
     for number in 0..joining.joiners.len().max(1) {
@@ -26,9 +63,15 @@ pub(super) fn join(hosts: &mut Hosts, joining: &Joining) -> Result<(), Error> {
     }
     // A host answers once its restarted agent is ready.
     hosts.describe();
-    hosts.conclude("no container was changed")
+    hosts.conclude("no container was changed")?;
+    if joining.joiners.is_empty() {
+        return Ok(steps);
+    }
+    let moves = check::after_join(hosts, project, options)?;
+    Ok(schedule::steps(&hosts.facts, &moves, options))
 }
 
+/// Runs the steps. If one fails, its host rolls it back, and this function rolls back the unconfirmed moves.
 pub(super) fn run(hosts: &mut Hosts, steps: &[Step], options: &UpOptions) -> Result<(), Error> {
     for (position, step) in steps.iter().enumerate() {
         let outcome = match step {
@@ -73,7 +116,7 @@ pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Resu
         .iter()
         .filter_map(|(host, _)| hosts.sessions[*host].answer::<()>().err());
     let first = faults.next();
-    print_problems(&faults.map(|fault| *fault.problem).collect::<Vec<_>>());
+    (hosts.reporter.problems)(&faults.map(|fault| *fault.problem).collect::<Vec<_>>());
     first.map_or(Ok(()), |fault| Err(with_host(fault)))
 }
 

@@ -1,18 +1,16 @@
 //! The output of the commands.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use compose::options::StageKind;
 use fleet::{
     messages::Action,
-    plan::{Host, facts::UpOptions, membership::Joining, moves::size, schedule::Step},
+    plan::{Host, facts::UpOptions, moves::size, schedule::Step},
 };
 use host::text::counted;
-use problem::{Problem, Severity};
+use problem::Problem;
 
+use super::release::Schedule;
 use crate::terminal::{
     Output, finding,
     table::Table,
@@ -24,13 +22,6 @@ pub(super) fn print_progress(host: &str, line: &str) {
     if !line.is_empty() {
         let _ = Output::stdout().write(&format!("{host}  {}\n", printable_log(line)));
     }
-}
-
-pub(super) fn print_done(host: &str, began: Instant, action: &str) {
-    print_progress(
-        host,
-        &format!("✓ {:5.1} s  {action}", began.elapsed().as_secs_f64()),
-    );
 }
 
 /// Prints warnings first, and a problem of several hosts once.
@@ -45,16 +36,12 @@ pub(super) fn print_problems(problems: &[Problem]) {
             None => merged.push(problem.clone()),
         }
     }
-    let mut errors = Output::stderr();
-    for severity in [Severity::Warning, Severity::Failed] {
-        for problem in merged.iter().filter(|problem| problem.severity == severity) {
-            let _ = errors.lines(&[finding::line(&problem.clone().into(), &errors)]);
-        }
-    }
+    merged.sort_by_key(|problem| problem.severity);
+    merged.into_iter().for_each(finding::print);
 }
 
 /// The output of `--dry-run`.
-pub(super) fn plan(hosts: &[Host], joining: &Joining, steps: &[Step], builds: bool) -> Table {
+pub(super) fn plan(hosts: &[Host], Schedule { joining, steps }: &Schedule, builds: bool) -> Table {
     let build = |host: &Host| {
         let built = host
             .survey
@@ -159,7 +146,7 @@ pub(super) fn services<'a>(hosts: &'a [Host], project: &'a str) -> BTreeSet<&'a 
 }
 
 /// What runs where, and what the file has but no container. Without `names`, it shows all services.
-pub(super) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Table {
+pub(crate) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Table {
     let mut table = Table::new(["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS"]);
     let mut all = services(hosts, project);
     all.extend(

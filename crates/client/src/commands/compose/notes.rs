@@ -1,0 +1,399 @@
+//! The notes and warnings that accompany a plan. They refuse nothing. Pure.
+
+use std::{collections::BTreeSet, fmt};
+
+use compose::{
+    deploy::{
+        changes::Changes,
+        release::{Release, services_of},
+    },
+    engine::image,
+    override_file::coverage,
+    plan::{Drawback, Plan, differences},
+};
+use documents::Mode;
+use host::text::some_of;
+use problem::{Problem, printable};
+
+enum Note {
+    Info(String),
+    Warning(String),
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Info(text) => f.write_str(text),
+            Self::Warning(text) => write!(f, "Warning: {text}"),
+        }
+    }
+}
+
+/// Names the effects that a user would not expect. `compose` is the beginning of a command of Compose.
+pub(in crate::commands) fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
+    let mut notes = vec![String::new()];
+    for name in plan.local.iter().filter(|name| plan.is_active(name)) {
+        notes.extend(notes_on_local(plan, name, compose));
+    }
+    for name in plan
+        .project
+        .services
+        .keys()
+        .filter(|name| plan.is_skipped_job(name))
+    {
+        notes.push(format!(
+            "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
+        ));
+    }
+    let is_leaving = |name: &&String| {
+        plan.project.services.contains_key(*name) && !plan.local.contains(name.as_str())
+    };
+    let leaving = Vec::from_iter(plan.previous.services.iter().filter(is_leaving));
+    if !leaving.is_empty() {
+        notes.push(format!(
+            "This host no longer runs {}, which the arguments leave out.",
+            some_of(leaving)
+        ));
+    }
+    notes.extend(notes_on_profiles(plan));
+    notes.extend(notes_on_sources(plan));
+    notes.extend(differences::notes(plan));
+    if plan.keeps_earlier_image() {
+        notes.push(format!(
+            "New stand-ins and jobs need the image {}, which `docker system prune -a` may remove. Repeat this command after that.",
+            image::NAME
+        ));
+    }
+    for name in &plan.choice.kept_tools {
+        notes.push(format!(
+            "{name} runs here without being named, as before the upgrade. Name it once; a later call can then leave it out."
+        ));
+    }
+    let mut awaited = Vec::new();
+    for (name, stand_in) in &plan.choice.stand_ins {
+        let service = &plan.project.services[name];
+        let is_missing = plan.elsewhere(name).next().is_none();
+        if let Some(note) = note_on_hidden(plan, name) {
+            notes.push(note);
+        } else if !stand_in.is_active {
+            notes.push(format!("{name} is in a profile. Name it to run it here, or repeat this command once another host runs it."));
+        } else if is_missing && stand_in.has_check {
+            awaited.push(name);
+        }
+        if service.has_proxy_settings()
+            && stand_in.image_ports.is_empty()
+            && plan.project.ports(name).is_empty()
+        {
+            notes.push(format!("A reverse proxy here will not find the port of {name}. Repeat this command once another host runs it."));
+        }
+    }
+    // The warning about another project stands in its place, since this note invites a second database.
+    if !awaited.is_empty() && coverage::other_projects(plan).is_empty() {
+        let awaited = some_of(awaited);
+        let unseen = if plan.cluster.is_guest {
+            ", as far as this guest sees"
+        } else {
+            ""
+        };
+        notes.push(format!("No host runs {awaited} yet{unseen}. Until one does, `up --wait` and `condition: service_healthy` wait."));
+    }
+    let notes = notes.iter().map(|note| printable::message(note));
+    notes.chain(cautions(plan)).collect()
+}
+
+/// The notes that can begin to apply while the choice stays the same.
+pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
+    let modes = plan
+        .local
+        .iter()
+        .filter_map(|name| note_on_mode(plan, name));
+    let notes = modes
+        .chain(notes_on_new_labels(plan))
+        .chain(note_on_outdated_stand_ins(plan))
+        .map(Note::Info)
+        .chain(notes_on_homes(plan))
+        .chain(notes_on_recreation(plan));
+    notes
+        .map(|note| printable::message(&note.to_string()))
+        .collect()
+}
+
+/// The notes that still hold when `sidecar up` has deployed to all hosts.
+pub(in crate::commands) fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
+    let mut notes = notes_on_new_labels(plan);
+    notes.extend(note_on_outdated_stand_ins(plan));
+    let empty_homes = plan
+        .local
+        .iter()
+        .filter_map(|name| note_on_empty_home(plan, name));
+    let on_data = notes_on_recreation(plan).into_iter().chain(empty_homes);
+    notes.extend(on_data.map(|(Note::Info(text) | Note::Warning(text))| text));
+    if plan.choice.services != plan.previous.services {
+        notes.extend(notes_on_sources(plan));
+        notes.extend(differences::notes(plan));
+        notes.extend(
+            plan.choice
+                .stand_ins
+                .keys()
+                .filter_map(|name| note_on_hidden(plan, name)),
+        );
+    }
+    let warning = |note| Problem::warning("compose", note);
+    notes.into_iter().map(warning).collect()
+}
+
+/// The effects of the labels that begin to apply on this host.
+fn notes_on_new_labels(plan: &Plan<'_>) -> Vec<String> {
+    let mut notes = Vec::new();
+    for name in &plan.local {
+        if gets_ingress(plan, name) {
+            notes.extend(plan.note_on_ingress(name));
+        }
+        notes.extend(plan.note_on_direct(name));
+    }
+    notes
+}
+
+fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
+    plan.project.services[name].is_hidden().then(|| {
+        format!("{name} has the label SidecarDiscover=false, so no other host reaches it.")
+    })
+}
+
+fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
+    plan.home(name)
+        .filter(|home| home.host == plan.cluster.hostname)?;
+    let mount = plan.empty_mount(name)?.title();
+    let effect = if plan.has_files(name) {
+        ""
+    } else {
+        " It starts empty."
+    };
+    Some(Note::Warning(format!(
+        "this host is the home of {name}, but {mount} has no data.{effect}"
+    )))
+}
+
+fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
+    let outdated = plan.outdated_stand_ins();
+    let running = outdated.iter().filter(|stand_in| stand_in.is_running);
+    let names: Vec<_> = running.map(|stand_in| &stand_in.service).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "These stand-ins are outdated, and may end before their callers in a shutdown: {}. `--renew-stand-ins` replaces them, which ends their open connections.",
+            some_of(names)
+        )
+    })
+}
+
+fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {
+    plan.has_ingress(name) && !plan.has_ingress_container(name)
+}
+
+/// Each host has its own `--http`.
+fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
+    let is_http = plan.choice.http.contains(name);
+    let others = plan
+        .elsewhere(name)
+        .filter(|other| !other.down && (other.mode == Mode::Http) != is_http);
+    let hosts = BTreeSet::from_iter(others.map(|other| &other.hostname));
+    let is_labelled = plan.project.services[name].label("ProxyMode").is_some();
+    if hosts.is_empty() || is_labelled || plan.cluster.is_guest {
+        return None;
+    }
+    let (hosts, lacking) = (some_of(hosts), if is_http { "there" } else { "here" });
+    Some(format!(
+        "{name} has another mode on {hosts}, so its calls use tcp. For http, add `--http {name}` {lacking}."
+    ))
+}
+
+fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
+    let explained = |drawback: &Drawback| match drawback {
+        Drawback::WrongLink(host) => format!("the name {host} has another meaning now"),
+        Drawback::NewAddress(callee) => format!("{callee} may get another address"),
+        Drawback::NoLink(callee) => {
+            format!("it would call only this host's {callee}, without the stand-in")
+        }
+        Drawback::Detour(callee) => {
+            format!("its calls to {callee} pass a stand-in, in spite of the label SidecarDirect")
+        }
+        Drawback::Dependency(other) => format!("{other} changes, and Compose is older than 2.29.3"),
+        Drawback::UnknownPort(port) => format!("the cluster does not know its port {port}"),
+    };
+    let mut notes = Vec::new();
+    for (name, drawback) in &plan.recreated {
+        let reason = drawback.as_ref().map(explained);
+        let is_expendable = || plan.project.services[*name].data_label() == Some(false);
+        if plan.relocates(name) {
+            notes.push(Note::Warning(format!("Compose recreates {name} with another place for its data. The old one is not deleted.")));
+        } else if plan.has_data_here(name) && !is_expendable() {
+            let reason = reason.as_deref().unwrap_or("its settings have changed");
+            notes.push(Note::Warning(format!(
+                "Compose recreates {name}, which has data: {reason}. Its volumes stay."
+            )));
+        } else if let Some(reason) = reason {
+            notes.push(Note::Info(format!("Compose recreates {name}: {reason}.")));
+        }
+    }
+    for (name, drawback) in &plan.drawbacks {
+        let remedy = match drawback {
+            Drawback::NewAddress(_) => {
+                "If it caches addresses, as nginx does, restart it after `up`"
+            }
+            _ => {
+                "If that matters, change any of its settings, such as a label, and repeat this command"
+            }
+        };
+        notes.push(Note::Info(format!(
+            "{name} keeps its container, although {}. {remedy}.",
+            explained(drawback)
+        )));
+    }
+    notes
+}
+
+fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
+    let note = |name: &str| {
+        if plan.remote_tools.contains_key(name) {
+            return Some(format!(
+                "{name} needs a host that runs {}.",
+                plan.place_of(name)
+            ));
+        }
+        if plan.tools.contains(name) && plan.has_other_volume(name) {
+            return Some(format!(
+                "{name} has volumes of its own on each host, so always run it on the same one."
+            ));
+        }
+        let successor = plan.successor(name)?;
+        Some(format!(
+            "{successor} has taken over a name of {name}. Repeat this command once a host runs {name} again."
+        ))
+    };
+    let mut notes = Vec::from_iter(plan.project.services.keys().filter_map(|name| note(name)));
+    // Only its image may show that one is a server.
+    if !plan.tools.is_empty() {
+        notes.push(format!(
+            "These services start only with `docker compose run`: {}. If one should keep running, name it on its host, and then repeat this command here.",
+            some_of(&plan.tools)
+        ));
+    }
+    notes
+}
+
+fn notes_on_sources(plan: &Plan<'_>) -> Vec<String> {
+    let (services, mut notes) = (&plan.project.services, Vec::new());
+    for name in plan.local.union(&plan.tools) {
+        for (other, owner) in services {
+            if let Some(mount) = owner.data_in_source_of(&services[*name])
+                && !plan.local.contains(other.as_str())
+                && plan.is_active(other)
+            {
+                notes.push(format!(
+                    "{name} does not share {} with {other}. If it uses those files, run both on one host.",
+                    mount.title()
+                ));
+            }
+        }
+    }
+    notes
+}
+
+fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
+    let (cluster, mut notes) = (plan.cluster, Vec::new());
+    let names = plan.project.services.keys();
+    for (name, home) in names.filter_map(|name| Some((name, plan.home(name)?))) {
+        if home.host != cluster.hostname {
+            continue;
+        }
+        if plan.local.contains(name.as_str()) {
+            notes.extend(note_on_empty_home(plan, name));
+        } else {
+            notes.push(Note::Info(format!("The home of {name} is still this host, so its callers reach no instance. Add it to `sidecar compose` on its new host."
+            )));
+        }
+    }
+    let mut services = plan.project.services.values();
+    let has_data = services.any(|service| service.shows_data());
+    // The report of a move names them, too.
+    if let Some(older) = &cluster.older_agents
+        && has_data
+        && plan.new_homes().is_empty()
+    {
+        notes.push(Note::Warning(format!("{older}.")));
+    }
+    notes
+}
+
+fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
+    let service = &plan.project.services[name];
+    let mut notes = Vec::new();
+    if plan.takes_lock(name) {
+        notes.push(format!(
+            "{name} is a job: it runs on each host that needs it, on one at a time. If it waits or does not start, see `{compose} logs {}`.",
+            plan.lock_of(name)
+        ));
+    } else if plan.project.is_job(name) {
+        let reason = match plan.cluster.is_guest {
+            true => "a guest takes no locks",
+            false => "this agent is older than this command, or does not watch Docker",
+        };
+        notes.push(format!(
+            "{name} is a job, and may run on another host at the same time: {reason}."
+        ));
+    }
+    // A new one is among the cautions.
+    if !gets_ingress(plan, name) {
+        notes.extend(plan.note_on_ingress(name));
+    }
+    if let Some(label) = service.label("ServiceName") {
+        notes.push(format!(
+            "{name} is known as {}, not by its label ServiceName={label}.",
+            plan.project.qualified(name)
+        ));
+    }
+    if plan.choice.copies.contains(name) {
+        notes.push(format!(
+            "Warning: callers of {name} are balanced over its volumes on several hosts. If these may differ, give it the label SidecarData=false."
+        ));
+    } else if let Some(host) = plan
+        .data_host(name)
+        .filter(|_| !plan.previous.services.contains(name))
+    {
+        notes.push(format!(
+            "{name} has had data on {host}. It starts here with the data of this host."
+        ));
+    }
+    notes
+}
+
+/// The promises that this run cannot keep.
+pub(in crate::commands) fn deploy_warnings(
+    release: &Release<'_>,
+    changes: &Changes,
+) -> Vec<Problem> {
+    let mut warnings = Vec::new();
+    let orphans = Vec::from_iter(release.orphans().cloned());
+    if !orphans.is_empty() && !changes.removes_orphans {
+        let what = format!(
+            "the project no longer has {}, whose containers stay",
+            services_of(&orphans)
+        );
+        warnings.push(Problem::warning("compose", what).fix("add --remove-orphans"));
+    }
+    let mut uncovered = release.plan.containers.to_vec();
+    uncovered.retain(|container| {
+        container.is_up() && container.is_uncovered() && changes.outdated.contains(&container.id)
+    });
+    if !uncovered.is_empty() {
+        let what = format!(
+            "calls to {} may fail in this one deploy",
+            services_of(&uncovered)
+        );
+        warnings.push(
+            Problem::warning("compose", what)
+                .because("Compose has started their callers without stand-ins"),
+        );
+    }
+    warnings
+}

@@ -1,0 +1,195 @@
+//! The agent and the terminal of this host, as the crates `compose` and `fleet` use them.
+//!
+//! Each request looks for the agent again, since a session outlives the agent's restart in a join.
+
+use std::time::Duration;
+
+use api::schema::{
+    EngineIdentity, HomeChange, Homes, HostState, Instance, Inventories, StandInDirectory, Waited,
+};
+use catalog::{HomeReason, Status};
+use cluster::data_homes::older_agents_problem;
+use compose::{console::Console, plan::ClusterFacts};
+use discovery::SourceName;
+use docker::EngineKind;
+use fleet::messages::Description;
+use history::Incident;
+use problem::{Error, Problem};
+
+use super::{compose::preparation::Cluster, session::member::Member};
+use crate::{
+    api_client::{address::Connection, agent::Agent, queries::Goal, retry::Retry},
+    terminal::{finding, output::tell},
+};
+
+/// The wait for an agent that has just started.
+const START: Retry = Retry {
+    within: Duration::from_secs(10),
+    interval: Duration::from_millis(100),
+};
+
+/// The agent refuses to forget a home until it has noticed that the service is gone.
+const FORGET: Retry = Retry {
+    within: Duration::from_secs(10),
+    interval: Duration::from_millis(200),
+};
+
+/// How long the agents keep events.
+const HISTORY: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) const CONSOLE: Console = Console {
+    problem: finding::print,
+    line: tell,
+};
+
+impl Cluster for Connection {
+    async fn engine(&self) -> Result<EngineIdentity, Error> {
+        Agent::of(self)?.engine().await
+    }
+
+    async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error> {
+        let agent = Agent::of(self)?;
+        let overview = agent.overview().await?;
+        let Some(directory) = overview.proxy.stand_ins else {
+            let problem = match overview.guest {
+            Some(_) => Problem::failed("guest", "this guest cannot serve stand-ins")
+                .because(
+                    "another `sidecar connect` has its state directory, or that is not writable",
+                )
+                .fix("restart it alone, or with another SIDECAR_STATE_DIR"),
+            None => Problem::failed("agent", "the agent cannot serve stand-ins")
+                .because("it has no state directory, or is older than this command")
+                .fix("restart it with this version and a writable SIDECAR_STATE_DIR"),
+        };
+            return Err(problem.into());
+        };
+        let all = agent.instances().await?;
+        // The agent sees the end of a job only in Docker.
+        let has_locks = directory.locks && {
+            let local = agent.local().await?;
+            local.sources.contains_key(SourceName::Docker.as_str())
+        };
+        let homes = agent.homes(probes_homes).await?;
+        let older = match &homes {
+            Some(homes) => &homes.older_agents[..],
+            None => std::slice::from_ref(&overview.hostname),
+        };
+        let cluster = ClusterFacts {
+            older_agents: (!older.is_empty()).then(|| older_agents_problem(older)),
+            has_locks,
+            engine: EngineKind::default(),
+            hostname: overview.hostname,
+            is_guest: overview.guest.is_some(),
+            status: overview.status,
+            instances: all.instances,
+            inventories: Inventories::default(),
+            homes,
+        };
+        Ok((cluster, directory))
+    }
+
+    async fn inventories(&self, project: &str) -> Result<Inventories, Error> {
+        let inventories = Agent::of(self)?.inventories(project).await?;
+        Ok(inventories.unwrap_or_default())
+    }
+
+    async fn choose_home(
+        &self,
+        service: &str,
+        host: &str,
+        reason: HomeReason,
+        force: bool,
+    ) -> Result<HomeChange, Error> {
+        let agent = Agent::of(self)?;
+        let change = agent.choose_home(service, host, reason, force).await?;
+        change.read()
+    }
+}
+
+impl Member for Connection {
+    async fn hostname(&self) -> Result<String, Error> {
+        Ok(Agent::of(self)?.overview().await?.hostname)
+    }
+
+    async fn describe(&self, host: &mut Description) -> Result<(), Error> {
+        let agent = Agent::of(self)?;
+        let ready = async || match agent.overview().await {
+            Ok(overview) if overview.status.ready => Ok(overview),
+            other => Err(Box::new(other)),
+        };
+        // The check says what an agent still waits for.
+        let overview = START
+            .run(ready, |answer| answer.is_ok())
+            .await
+            .or_else(|answer| *answer)?;
+        if overview.guest.is_some() {
+            return Err(Error::msg(
+                "it is a guest, whose services no other host can call",
+            ));
+        }
+        host.name = overview.hostname;
+        host.has_key = overview.status.encrypted != Some(false);
+        for member in agent
+            .hosts()
+            .await?
+            .hosts
+            .into_iter()
+            .filter(|member| member.own || member.state != HostState::Left)
+        {
+            let position = if member.own { 0 } else { host.members.len() };
+            host.members.insert(
+                position,
+                format!("{} at {}", member.name, member.address.unwrap_or_default()),
+            );
+        }
+        Ok(())
+    }
+
+    async fn instances(&self) -> Result<Vec<Instance>, Error> {
+        Ok(Agent::of(self)?.instances().await?.instances)
+    }
+
+    async fn homes(&self) -> Result<Homes, Error> {
+        Ok(Agent::of(self)?.homes(false).await?.unwrap_or_default())
+    }
+
+    async fn forget_home(&self, service: &str) -> Result<(), Error> {
+        let agent = Agent::of(self)?;
+        let forget = async || agent.forget_home(service).await.map(drop);
+        FORGET.run(forget, |error| !error.is_not_found()).await
+    }
+
+    async fn was_healthy(&self, service: &str, instance: &str) -> Result<bool, Error> {
+        let history = Agent::of(self)?.history(HISTORY, Some(service)).await?;
+        Ok(history.read()?.events.iter().any(|entry| {
+            matches!(&entry.event.incident, Incident::Instance { id, status: Status::Alive, .. } if id == instance)
+        }))
+    }
+
+    async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error> {
+        let agent = Agent::of(self)?;
+        // The traffic covers the last minute, and the ports the whole life of a container that still runs.
+        let traffic = agent.recent_traffic(service).await?.services;
+        let mut instances = traffic.iter().flat_map(|service| &service.instances);
+        let has_answered = instances.any(|calls| calls.id == id && calls.total > calls.errors);
+        match agent.instance(&self.hostname().await?, id).await {
+            Err(error) if error.is_not_found() => Ok(has_answered),
+            detail => Ok(has_answered || !detail?.called_ports.is_empty()),
+        }
+    }
+
+    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
+        let agent = Agent::of(self)?;
+        agent.wait(id, Goal::default(), timeout).await?.read()
+    }
+
+    async fn note_deploy(&self, project: &str, commit: Option<&str>) {
+        let noted = async { Agent::of(self)?.note_deploy(project, commit).await };
+        // An older agent lacks the path.
+        if let Some(error) = noted.await.err().filter(|error| !error.is_not_found()) {
+            tell(&format!(
+                "`sidecar status` will not know the commit of this release: {error}"
+            ));
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! The requests of a session to its host's agent.
+
+use std::time::Duration;
+
+use documents::{Homes, Instance, Waited};
+use fleet::messages::Description;
+use problem::Error;
+
+use crate::commands::compose::preparation::Cluster;
+
+/// This host as a member of the cluster. Services have their names in the cluster.
+#[allow(async_fn_in_trait, reason = "a session runs in one task")]
+pub(in crate::commands) trait Member: Cluster {
+    async fn hostname(&self) -> Result<String, Error>;
+    /// Fills in the host's name, key and members. Waits briefly for an agent that has just started.
+    async fn describe(&self, host: &mut Description) -> Result<(), Error>;
+    async fn instances(&self) -> Result<Vec<Instance>, Error>;
+    async fn homes(&self) -> Result<Homes, Error>;
+    async fn forget_home(&self, service: &str) -> Result<(), Error>;
+    /// Whether an instance has passed a health check within the last day.
+    async fn was_healthy(&self, service: &str, id: &str) -> Result<bool, Error>;
+    /// Whether a proxy has brought calls to a local instance.
+    async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error>;
+    /// Waits until all hosts route to an instance.
+    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
+    /// Records the commit of a finished deploy for `sidecar status`. A failure is only printed.
+    async fn note_deploy(&self, project: &str, commit: Option<&str>);
+}

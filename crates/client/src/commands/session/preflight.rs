@@ -1,0 +1,136 @@
+//! The preflight checks and the build on a host, in a child process of the session that runs in the scratch directory.
+
+use std::{io, path::Path};
+
+use compose::{
+    console::Console,
+    deploy::{effects::Progress, images, release::Release, survey},
+    engine::image,
+    plan::{Plan, objection::Code},
+};
+use fleet::{
+    messages::{Request, Survey},
+    name,
+    session::{containers, outline, preview},
+    transport::frames::Frame,
+};
+use problem::{Error, Exit, Problem};
+
+use crate::commands::compose::{
+    invocation::Invocation,
+    notes,
+    preparation::{Cluster, Facts, Source},
+};
+
+/// Answers with a survey. If the session goes on, it provides the images, and answers with the work.
+pub(in crate::commands) async fn run(
+    scratch: &Path,
+    invocation: &Invocation,
+    agent: &impl Cluster,
+    progress: &dyn Progress,
+    console: Console,
+) -> Result<Exit, Error> {
+    let options = &invocation.options;
+    let mut source = Source::find(invocation).await?;
+    let directory = source
+        .sent
+        .clone()
+        .ok_or_else(|| Error::msg("the Compose file is outside the directory of sidecar.yaml"))?;
+    if !options.no_build {
+        preview::check_contexts(scratch, &directory, &source.project)?;
+    }
+    let reads_override = source.files.is_read_by_default(&source.target);
+    let other_name =
+        name::conflict_on_host(&directory.root, &directory.record.manifest, reads_override);
+    let files = source.files.names();
+    let found = source.files.of_user.iter().chain(&source.files.variables);
+    let found_files = found.map(|path| path.display().to_string()).collect();
+    let mounts = preview::substitute(
+        scratch,
+        &directory,
+        &mut source.project,
+        &mut source.files,
+        &mut source.target,
+    )?;
+    let facts = Facts::gather(source, invocation, agent, console).await?;
+    facts.require_locks()?;
+    let (mut plan, mut survey) = survey(&facts, invocation)?;
+    let other_files = plan.previous.change_of_files(&files);
+
+    survey.problems.extend(other_name);
+    survey.problems.extend(other_files.map(|warning| {
+        warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
+    }));
+    let (draft, meant) = facts.draft(&mut plan).await?;
+    answer(&Frame::of(&Survey {
+        mounts,
+        found_files,
+        ..survey
+    }))?;
+    Frame::read(&mut io::stdin())?.message::<Request>()?;
+
+    let release = Release {
+        plan: &plan,
+        project: &meant,
+    };
+    let engine = facts.source.engine(draft.path());
+    if !options.dry_run {
+        image::provide(&facts.source.docker).await?;
+    }
+    images::provide(&engine, &release, options, progress, console).await?;
+    let mut changes = survey::changes(&engine, &release, options).await?;
+    let mut outdated = changes.outdated.clone();
+    // Each part would apply the flag anew, so the work names these containers too.
+    for container in plan
+        .containers
+        .iter()
+        .filter(|container| options.recreate.contains(&container.service))
+    {
+        outdated.remove(&container.id);
+    }
+    let mut work = outline::work(&release, &release.steps(&mut changes));
+    work.has_more |= facts.source.target.previous.is_none();
+    work.restarted = changes.outdated.difference(&outdated).cloned().collect();
+    work.images = containers::moving_images(&facts.source.docker, &plan).await;
+    work.warnings = notes::deploy_warnings(&release, &changes);
+    if let Some(named) = invocation
+        .stage()
+        .filter(|stage| !stage.subjects.is_empty())
+    {
+        plan.recreated
+            .retain(|name, _| named.subjects.iter().any(|subject| subject == name));
+    }
+    work.warnings.extend(notes::for_up(&plan));
+    answer(&Frame::of(&work))?;
+    Ok(Exit::Ok)
+}
+
+fn survey<'a>(facts: &'a Facts, invocation: &Invocation) -> Result<(Plan<'a>, Survey), Error> {
+    let (mut plan, mut review) = facts.review(invocation)?;
+    // The planner sees to the key.
+    review.objections.retain(|objection| {
+        objection.id.code != Code::NoGossipKey && !plan.previous.has_overruled(&objection.id)
+    });
+    let mut survey = outline::survey(&plan, &facts.copied());
+
+    survey.problems.extend(
+        review
+            .objections
+            .into_iter()
+            .map(|objection| objection.problem),
+    );
+    survey.problems.extend(
+        review
+            .warnings
+            .into_iter()
+            .chain(plan.doubts())
+            .map(Problem::demoted),
+    );
+    plan.accept_copies();
+    plan.renew_stand_ins(invocation.options.renew_stand_ins);
+    Ok((plan, survey))
+}
+
+fn answer(frame: &Frame) -> Result<(), Error> {
+    Ok(frame.write(&mut io::stdout())?)
+}

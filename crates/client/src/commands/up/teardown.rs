@@ -1,0 +1,139 @@
+//! The steps of `sidecar down` on all hosts.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use fleet::{
+    messages::{Request, Teardown},
+    name,
+    plan::{Host, schedule},
+    project::checkout::Checkout,
+};
+use host::text::counted;
+use problem::{Error, Problem};
+
+use super::{
+    hosts::{Hosts, UNCHANGED},
+    release::together,
+};
+
+/// Requests that run at the same time, and their descriptions. Hosts are known by their positions.
+#[derive(Debug, Default)]
+pub(super) struct TeardownStep {
+    requests: Vec<(usize, Request)>,
+    pub(super) actions: Vec<(usize, String)>,
+}
+
+/// Asks each host what it would remove, and prints the problems.
+pub(super) fn plan(
+    hosts: &mut Hosts,
+    checkout: &Checkout,
+    removes_volumes: bool,
+) -> Result<Vec<TeardownStep>, Error> {
+    hosts.problems.extend(name::conflict_with_shell(checkout));
+    let project = &checkout.references.name;
+    let outdated = hosts
+        .facts
+        .iter()
+        .filter_map(|host| host.require_v0_7("`sidecar down`"));
+    hosts.problems.extend(outdated);
+    hosts.conclude(UNCHANGED)?;
+    hosts.lock()?;
+    hosts.ask_all(
+        &|_| Request::PlanTeardown { removes_volumes },
+        &mut |host, teardown| host.teardown = teardown,
+    );
+    hosts
+        .problems
+        .extend(name::conflict_with_hosts(checkout, &hosts.facts));
+    let mut unreached: BTreeSet<_> = hosts
+        .facts
+        .iter()
+        .flat_map(|host| &host.teardown.members)
+        .collect();
+    for host in &hosts.facts {
+        unreached.remove(&host.description.name);
+        hosts.problems.extend(
+            host.teardown
+                .warnings
+                .iter()
+                .map(|warning| host.own(warning)),
+        );
+    }
+    hosts.problems.extend(unreached.into_iter().map(|member| {
+        Problem::warning(
+            "hosts",
+            format!("{project} keeps its containers and data on {member}"),
+        )
+        .because("that host is skipped, or missing in sidecar.yaml")
+    }));
+    hosts.conclude(UNCHANGED)?;
+    Ok(steps(&hosts.facts))
+}
+
+pub(super) fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {
+    for step in steps {
+        let began = Instant::now();
+        together(hosts, &step.requests)?;
+        for (host, action) in &step.actions {
+            let host = &hosts.facts[*host].destination;
+            hosts.reporter.done(host, began, action);
+        }
+    }
+    hosts.close();
+    Ok(())
+}
+
+fn steps(hosts: &[Host]) -> Vec<TeardownStep> {
+    let mut steps = Vec::new();
+    for group in schedule::teardown(hosts) {
+        let mut step = TeardownStep::default();
+        for (index, host) in hosts.iter().enumerate() {
+            let mut services = group.clone();
+            services.retain(|name| host.teardown.services.contains(name));
+            if !services.is_empty() {
+                step.actions
+                    .push((index, format!("take down {}", services.join(", "))));
+                step.requests
+                    .push((index, Request::RemoveServices(services)));
+            }
+        }
+        steps.push(step);
+    }
+    let mut last = TeardownStep::default();
+    for (index, host) in hosts.iter().enumerate() {
+        last.requests.push((index, Request::FinishTeardown));
+        last.actions
+            .extend(final_actions(&host.teardown).map(|action| (index, action)));
+    }
+    steps.push(last);
+    steps
+}
+
+fn final_actions(
+    Teardown {
+        stand_ins,
+        networks,
+        volumes,
+        homes,
+        ..
+    }: &Teardown,
+) -> impl Iterator<Item = String> {
+    let stand_ins = (*stand_ins > 0).then(|| format!("remove {}", counted(stand_ins, "stand-in")));
+    stand_ins
+        .into_iter()
+        .chain(
+            networks
+                .iter()
+                .map(|name| format!("remove the network {name}")),
+        )
+        .chain(
+            volumes
+                .iter()
+                .map(|name| format!("delete the volume {name}")),
+        )
+        .chain(
+            homes
+                .iter()
+                .map(|name| format!("forget the home of {name}")),
+        )
+}

@@ -1,0 +1,70 @@
+//! The user's end of a session: requests and answers, over any connection.
+
+use std::{fmt::Debug, io};
+
+use problem::{Error, Problem};
+use serde::de::DeserializeOwned;
+
+use super::frames::Frame;
+use crate::messages::Request;
+
+/// Frames to and from one host. Tests put fake hosts behind it.
+pub trait Connection: Debug + Send {
+    fn write(&self, frame: &Frame) -> io::Result<()>;
+    fn read(&mut self) -> io::Result<Frame>;
+    /// Ends the host's input.
+    fn close(&self);
+}
+
+#[derive(Debug)]
+pub struct Session {
+    /// The host, as `sidecar.yaml` names it.
+    pub destination: String,
+    pub(crate) connection: Box<dyn Connection>,
+}
+
+impl Session {
+    /// A broken connection shows in the next answer.
+    pub fn request(&self, request: &Request) {
+        let _ = self.connection.write(&Frame::of(request));
+    }
+
+    pub fn send(&mut self, frame: &Frame) -> Result<(), Error> {
+        // A host that has stopped reading may have given its reason.
+        self.connection
+            .write(frame)
+            .or_else(|_| self.chunk().map(drop))
+    }
+
+    pub fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
+        self.frame()?.message().map_err(|fault| self.own(fault))
+    }
+
+    pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
+        self.request(request);
+        self.answer()
+    }
+
+    pub fn chunk(&mut self) -> Result<Vec<u8>, Error> {
+        self.frame()?.chunk().map_err(|fault| self.own(fault))
+    }
+
+    fn frame(&mut self) -> Result<Frame, Error> {
+        self.connection.read().map_err(|_| {
+            let problem = Problem::failed(&self.destination, "the connection has ended");
+            problem
+                .fix("repeat the command, which repairs an unfinished release")
+                .into()
+        })
+    }
+
+    fn own(&self, mut fault: Error) -> Error {
+        fault.problem.part.clone_from(&self.destination);
+        fault
+    }
+
+    /// Ends the session. The host undoes an unfinished step.
+    pub fn close(&self) {
+        self.connection.close();
+    }
+}
