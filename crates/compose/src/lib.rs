@@ -19,6 +19,13 @@ pub mod engine;
 #[cfg(target_os = "linux")]
 pub mod failure;
 #[cfg(target_os = "linux")]
+pub mod invocation;
+#[cfg(target_os = "linux")]
+pub mod notes;
+#[cfg(target_os = "linux")]
+pub mod preparation;
+
+#[cfg(target_os = "linux")]
 pub mod override_file;
 #[cfg(target_os = "linux")]
 pub mod plan;

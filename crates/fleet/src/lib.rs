@@ -1,9 +1,9 @@
-//! `sidecar up`, apart from its flags, its output and `deploy`.
+//! `sidecar up` and `down`: one Compose project on several hosts. The crate `compose` handles each host, and `client` has the flags
+//! and the output.
 //!
-//! The command reads the `project` on the user's machine, and opens a session on each host (`transport`). The hosts answer with
-//! facts (`messages`), from which `plan` finds the faults and the order. `files` brings the project into a host's directory, and
-//! `data` copies volumes. `name` keeps a command away from the wrong project.
-//! The user's machine stores nothing, so any run can repair an earlier one.
+//! The laptop reads the `project`, and opens a `session` on each host (`transport`). The hosts answer with facts (`messages`), from
+//! which `plan` derives errors, moves and an order. `run` sends the requests, and `data` copies volumes. `name` keeps a command away
+//! from the wrong project. The laptop stores nothing, so any run can repair an earlier one.
 
 pub mod data;
 pub mod messages;
@@ -12,6 +12,7 @@ pub mod plan;
 pub mod project;
 #[cfg(test)]
 mod released;
+pub mod run;
 #[cfg(target_os = "linux")]
 pub mod session;
 pub mod stage_request;

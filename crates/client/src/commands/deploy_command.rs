@@ -1,12 +1,18 @@
 //! The commands that deploy Compose projects. They have their own entry point, so that the minimal build can leave them out.
 
 use clap::Subcommand;
+#[cfg(target_os = "linux")]
+use fleet::session;
 use futures_util::future::LocalBoxFuture;
 use problem::{Error, Exit};
 
-use super::up;
 #[cfg(target_os = "linux")]
-use super::{compose, deploy, local_host::CONSOLE, session};
+use super::compose;
+#[cfg(target_os = "linux")]
+use super::deploy;
+#[cfg(target_os = "linux")]
+use super::local_host::CONSOLE;
+use super::up;
 #[cfg(target_os = "linux")]
 use crate::api_client::address::Connection;
 use crate::terminal::Output;

@@ -9,14 +9,13 @@ use api::schema::{
 };
 use catalog::{HomeReason, Status};
 use cluster::data_homes::older_agents_problem;
-use compose::{console::Console, plan::ClusterFacts};
+use compose::{console::Console, plan::ClusterFacts, preparation::Cluster};
 use discovery::SourceName;
 use docker::EngineKind;
-use fleet::messages::Description;
+use fleet::{messages::Description, session::member::Member};
 use history::Incident;
 use problem::{Error, Problem};
 
-use super::{compose::preparation::Cluster, session::member::Member};
 use crate::{
     api_client::{address::Connection, agent::Agent, queries::Goal, retry::Retry},
     terminal::{finding, output::tell},

@@ -25,8 +25,6 @@ mod projects;
 mod release_options;
 mod services;
 mod services_file;
-#[cfg(target_os = "linux")]
-mod session;
 mod status;
 mod top;
 mod traffic;

@@ -12,6 +12,7 @@ pub mod effects;
 pub mod engine;
 pub(crate) mod forecast;
 pub mod images;
+pub mod lock;
 mod memory;
 pub(crate) mod neighbours;
 mod order;

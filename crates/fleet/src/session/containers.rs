@@ -11,7 +11,7 @@ use crate::messages::ServiceImage;
 const KILLED: i64 = 137;
 
 /// Returns the containers of some services, without stand-ins.
-pub async fn of_services(
+pub(super) async fn of_services(
     docker: &DockerClient,
     project: &str,
     services: &[String],
@@ -22,7 +22,7 @@ pub async fn of_services(
 }
 
 /// Stops containers at the same time. Returns a warning for each stateful one that had to be killed.
-pub async fn stop(
+pub(super) async fn stop(
     docker: &DockerClient,
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Error> {
@@ -54,7 +54,10 @@ pub async fn stop(
 }
 
 /// Starts containers, the oldest first: one may join the namespaces of an earlier one.
-pub async fn start(docker: &DockerClient, containers: &[LocalContainer]) -> Result<(), Error> {
+pub(super) async fn start(
+    docker: &DockerClient,
+    containers: &[LocalContainer],
+) -> Result<(), Error> {
     let mut containers = Vec::from_iter(containers);
     containers.sort_by_key(|container| &container.created);
     let mut outcome = Ok(());
@@ -67,7 +70,7 @@ pub async fn start(docker: &DockerClient, containers: &[LocalContainer]) -> Resu
 }
 
 /// Whether the agent's health check of this container proves anything. A worker counts as healthy from its start.
-pub fn has_real_check(container: &LocalContainer) -> bool {
+pub(super) fn has_real_check(container: &LocalContainer) -> bool {
     container.health != docker::HealthState::Unchecked
         || container
             .check_label
@@ -78,7 +81,7 @@ pub fn has_real_check(container: &LocalContainer) -> bool {
 }
 
 /// Whether the container accepts connections that no proxy counts, as on a published port.
-pub fn serves_directly(container: &LocalContainer) -> bool {
+pub(super) fn serves_directly(container: &LocalContainer) -> bool {
     let is_reachable =
         !container.published.is_empty() || container.is_direct || container.has_host_network;
     // Root, as which a move runs, sees the sockets of every container that still runs.
@@ -88,7 +91,7 @@ pub fn serves_directly(container: &LocalContainer) -> bool {
 }
 
 /// Returns the pulled images of the services that come to this host or leave it.
-pub async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec<ServiceImage> {
+pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec<ServiceImage> {
     let mut images = Vec::new();
     for (name, service) in plan
         .project

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// `copied` are the services of which this host has an unfinished copy.
-pub fn survey(plan: &Plan<'_>, copied: &[&str]) -> Survey {
+pub(super) fn survey(plan: &Plan<'_>, copied: &[&str]) -> Survey {
     let mut survey = Survey::default();
     for name in plan.project.services.keys() {
         let data = if copied.contains(&name.as_str()) {
@@ -158,7 +158,7 @@ fn places(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::Place> {
     found.into_iter().map(place).collect()
 }
 
-pub fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
+pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
     let (choice, previous) = (&release.plan.choice, &release.plan.previous);
     let has_more = choice.services != previous.services || choice.profiles != previous.profiles;
     let mut work = Work {

@@ -21,7 +21,7 @@ use problem::{Error, Problem};
 use serde_json::Value;
 
 /// Replaces a project that was read in the view `directory`, and its files. Returns its mounts.
-pub fn substitute(
+pub(super) fn substitute(
     scratch: &Path,
     directory: &Directory,
     project: &mut Project,
@@ -94,7 +94,7 @@ impl Prefixes {
 }
 
 /// Fails for a build that would use what the host happens to have beside the project. The project was read in the view `directory`.
-pub fn check_contexts(
+pub(super) fn check_contexts(
     scratch: &Path,
     directory: &Directory,
     project: &Project,

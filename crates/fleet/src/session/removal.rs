@@ -26,7 +26,7 @@ const CONFLICT: u16 = 409;
 
 /// A planned removal.
 #[derive(Debug)]
-pub struct Removal {
+pub(super) struct Removal {
     docker: DockerClient,
     /// Empty if the deployed Compose file is unreadable.
     project: Project,
@@ -38,7 +38,7 @@ pub struct Removal {
 
 impl Removal {
     /// Finds what to remove, and changes nothing.
-    pub async fn plan(
+    pub(super) async fn plan(
         docker: &DockerClient,
         name: &str,
         project: Project,
@@ -191,7 +191,7 @@ impl Removal {
     }
 
     /// Stops and removes the containers of some services, after their `pre_stop` hooks. Returns warnings.
-    pub async fn remove_services(&self, names: &[String]) -> Result<Vec<Problem>, Error> {
+    pub(super) async fn remove_services(&self, names: &[String]) -> Result<Vec<Problem>, Error> {
         let mut containers = self.containers.clone();
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
         for container in &containers {
@@ -209,7 +209,7 @@ impl Removal {
     }
 
     /// Removes the stand-ins, which have no callers any more, and then the networks and volumes.
-    pub async fn finish(&self) -> Result<(), Error> {
+    pub(super) async fn finish(&self) -> Result<(), Error> {
         for stand_in in self
             .containers
             .iter()

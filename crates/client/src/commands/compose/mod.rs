@@ -1,28 +1,26 @@
 //! `sidecar compose`: writes an override file with which Compose runs some services of a project on this host, and
 //! stand-ins for the others.
 //!
-//! `options` has the flags, `preparation` the order of the steps, and `report` the output. `sidecar deploy` shares them. The
-//! steps are in the crate `compose`.
+//! `options` has the flags and `report` the output, which `sidecar deploy` shares. `compose::preparation` does the work.
 
-pub(super) mod invocation;
-pub(super) mod notes;
 mod options;
-pub(super) mod preparation;
 pub(super) mod report;
 
 use clap::Args;
 use compose::{
     engine::{image, store::Store},
     files::directory::Event,
+    notes,
     options::DeployOptions,
     override_file::coverage,
+    preparation,
+    preparation::{Facts, Source},
     programs::files::Selection,
 };
 use host::text::some_of;
 use problem::{Error, Exit, Problem};
 
 pub(super) use self::options::ProjectOptions;
-use self::preparation::{Facts, Source};
 use super::{home, local_host::CONSOLE};
 use crate::terminal::Output;
 

@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use compose::options::DeployOptions;
+use compose::{
+    invocation::{Invocation, Requested},
+    options::DeployOptions,
+};
 
-use super::invocation::{Invocation, Requested};
 use crate::api_client::address::Connection;
 
 /// A project, and this host's part of it.

@@ -4,7 +4,6 @@
 //! `local_agent`. `progress` and `report` have the output. `sidecar up` runs the same phases, one `part` at a time.
 
 mod local_agent;
-pub(super) mod lock;
 mod part;
 mod phases;
 pub(crate) mod progress;

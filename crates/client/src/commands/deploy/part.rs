@@ -3,7 +3,8 @@
 use std::{io, path::PathBuf};
 
 use clap::Args;
-use fleet::{stage_request::StageRequest, transport::frames::Frame};
+use compose::invocation::{Invocation, Requested};
+use fleet::{session::preflight, stage_request::StageRequest, transport::frames::Frame};
 use problem::{Error, Exit};
 
 use super::{
@@ -11,15 +12,7 @@ use super::{
     progress::Printer,
     signals::{Interruption, interruptible},
 };
-use crate::{
-    api_client::address::Connection,
-    commands::{
-        compose::invocation::{Invocation, Requested},
-        local_host::CONSOLE,
-        session::preflight,
-    },
-    terminal::Output,
-};
+use crate::{api_client::address::Connection, commands::local_host::CONSOLE, terminal::Output};
 
 /// Command line options.
 #[derive(Debug, Args)]

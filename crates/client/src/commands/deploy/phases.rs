@@ -10,7 +10,7 @@ use compose::{
         changes::Changes,
         effects::{Ending, ONLY_TASK, Progress as _},
         engine::DockerEngine,
-        images,
+        images, lock,
         release::{Release, Step},
         rollout::Rollout,
         snapshots, survey,
@@ -18,26 +18,20 @@ use compose::{
     engine,
     engine::image,
     files::git,
+    invocation::Invocation,
+    notes,
     options::DeployOptions,
+    preparation::{Facts, Source},
 };
+use fleet::session::member::Member as _;
 use host::text::some_of;
 use problem::{Error, Exit};
 use tokio::time::sleep;
 
-use super::{local_agent::LocalAgent, lock, progress::Printer, report, signals::Interruption};
+use super::{local_agent::LocalAgent, progress::Printer, report, signals::Interruption};
 use crate::{
     api_client::{address::Connection, agent::Agent},
-    commands::{
-        compose::{
-            invocation::Invocation,
-            notes,
-            preparation::{Facts, Source},
-            report as choice_report,
-        },
-        home,
-        local_host::CONSOLE,
-        session::member::Member as _,
-    },
+    commands::{compose::report as choice_report, home, local_host::CONSOLE},
 };
 
 pub(super) async fn deploy(

@@ -3,11 +3,15 @@
 use std::{io, io::IsTerminal as _};
 
 use clap::Args;
-use fleet::{messages::Opening, plan::Host};
+use fleet::{
+    messages::Opening,
+    plan::Host,
+    run::{down, hosts, hosts::UNCHANGED},
+};
 use host::text::counted;
 use problem::{Error, Exit};
 
-use super::{hosts, hosts::UNCHANGED, options::Target, report, teardown};
+use super::{options::Target, report};
 use crate::terminal::{Output, table::Table};
 
 /// Command line options.
@@ -37,7 +41,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
     let mut hosts = options
         .target
         .connect(&checkout, &opening, report::print_progress)?;
-    let steps = teardown::plan(&mut hosts, &checkout, options.volumes)?;
+    let steps = down::plan(&mut hosts, &checkout, options.volumes)?;
     if options.dry_run {
         output.table(&report::numbered(
             &hosts.facts,
@@ -47,7 +51,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
         return Ok(Exit::Ok);
     }
     let volumes = confirm_volumes(&hosts.facts, project, options, output)?;
-    teardown::run(&mut hosts, &steps)?;
+    down::run(&mut hosts, &steps)?;
     let count = counted(hosts.facts.len(), "host");
     let summary = if steps.iter().all(|step| step.actions.is_empty()) {
         format!("{project} has nothing to remove on {count}.")

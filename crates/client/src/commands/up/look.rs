@@ -11,15 +11,12 @@ use fleet::{
     name,
     plan::Host,
     project::{checkout::Checkout, settings::unknown},
+    run::{hosts, hosts::Hosts},
     transport::ssh,
 };
 use problem::{Error, Exit, Problem};
 
-use super::{
-    hosts::{self, Hosts},
-    options::Target,
-    report,
-};
+use super::{options::Target, report};
 use crate::terminal::{Output, text::printable_log};
 
 const INCOMPLETE: &str = "the output may be incomplete";

@@ -1,20 +1,15 @@
-//! `sidecar up`, `down`, `ps`, `logs` and `exec`: the commands for all hosts of a `sidecar.yaml`.
+//! `sidecar up`, `down`, `ps`, `logs` and `exec`: the flags and the output of the commands for all hosts of a `sidecar.yaml`.
 //!
-//! They have a session on each host (`hosts`). `check` gathers the facts for the crate `fleet`, `release` and `moves` carry out its steps,
-//! and `report` has the texts. They handle no signal: a host takes the end of its connection for Ctrl-C.
+//! `fleet::run` does the work.
 
-mod check;
 pub(super) mod down;
-mod hosts;
 pub(super) mod look;
-mod moves;
 mod options;
-mod release;
 pub(crate) mod report;
-mod teardown;
 
 use std::time::Instant;
 
+use fleet::run::{hosts, up};
 use problem::{Error, Exit};
 
 pub(super) use self::options::Options;
@@ -38,7 +33,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     let mut hosts = args
         .target
         .connect(&checkout, &opening, report::print_progress)?;
-    let schedule = release::prepare(&mut hosts, &checkout, options)?;
+    let schedule = up::prepare(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
         output.table(&report::plan(
             &hosts.facts,
@@ -49,8 +44,8 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         return Ok(Exit::Ok);
     }
 
-    let steps = release::join(&mut hosts, schedule, project, options)?;
-    let outcome = release::run(&mut hosts, &steps, options);
+    let steps = up::join(&mut hosts, schedule, project, options)?;
+    let outcome = up::run(&mut hosts, &steps, options);
     hosts.describe_and_close();
     // The exit code is that of the release, also if the reader of the output has gone.
     let _ = output.table(&report::containers(&hosts.facts, project, &[]));

@@ -8,14 +8,12 @@ use fleet::{
     messages::Opening,
     plan::UpOptions,
     project::{checkout::Checkout, references::References, settings::Settings},
+    run::hosts::{Hosts, Reporter},
     transport::ssh,
 };
 use problem::Error;
 
-use super::{
-    hosts::{Hosts, Reporter},
-    report::print_problems,
-};
+use super::report::print_problems;
 use crate::commands::release_options::ReleaseOptions;
 
 const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];

@@ -6,11 +6,11 @@ use compose::options::StageKind;
 use fleet::{
     messages::Action,
     plan::{Host, facts::UpOptions, moves::size, schedule::Step},
+    run::up::Schedule,
 };
 use host::text::counted;
 use problem::Problem;
 
-use super::release::Schedule;
 use crate::terminal::{
     Output, finding,
     table::Table,

@@ -8,15 +8,15 @@ use std::{
 
 use compose::files::tree::{at, below};
 use docker::{DockerClient, EngineError};
-use fleet::{
+use problem::{Error, shell_word};
+
+use super::parts::Parts;
+use crate::{
     data,
     data::fingerprint,
     messages::{Extent, Place},
     transport::inbox::Inbox,
 };
-use problem::{Error, shell_word};
-
-use super::parts::Parts;
 
 /// A volume or directory that this session has filled.
 pub(super) struct Received {

@@ -10,19 +10,20 @@ use std::{
 };
 
 /// Pause between two attempts.
-pub(in crate::commands) const INTERVAL: Duration = Duration::from_millis(500);
+pub const INTERVAL: Duration = Duration::from_millis(500);
 /// Characters of a project's name that fit into the name of a socket.
 const NAME_CHARS: usize = 80;
 
 /// Another process has the lock.
-pub(in crate::commands) struct Taken;
+#[derive(Debug)]
+pub struct Taken;
 
-pub(in crate::commands) fn name(command: &str, project: &str) -> String {
+pub fn name(command: &str, project: &str) -> String {
     format!("sidecar-{command}-{project:.NAME_CHARS$}")
 }
 
 /// Returns `None` where such sockets are forbidden, which must not prevent a release.
-pub(in crate::commands) fn try_take(name: &str) -> Result<Option<UnixDatagram>, Taken> {
+pub fn try_take(name: &str) -> Result<Option<UnixDatagram>, Taken> {
     match SocketAddr::from_abstract_name(name).and_then(|address| UnixDatagram::bind_addr(&address))
     {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(Taken),

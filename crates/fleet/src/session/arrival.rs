@@ -2,10 +2,9 @@
 
 use compose::project::container::LocalContainer;
 use docker::DockerClient;
-use fleet::session::containers;
 use problem::Error;
 
-use super::{data, data::Received, member::Member, parts::Parts};
+use super::{containers, data, data::Received, member::Member, parts::Parts};
 
 /// Stops the services, unless clients may have changed their data. Returns whether it did.
 pub(super) async fn abort(

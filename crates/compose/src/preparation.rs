@@ -6,17 +6,21 @@ use std::{
 };
 
 use catalog::HomeReason;
-use compose::{
+use docker::DockerClient;
+use documents::{EngineIdentity, HomeChange, Inventories, StandInDirectory};
+use host::files::draft::Draft;
+use problem::{Error, Problem};
+
+use super::invocation::Invocation;
+use crate::{
     console::Console,
     data::guards,
     deploy::engine::DockerEngine,
-    engine::{
-        self,
-        store::{self, Store},
-        volumes,
-    },
+    engine,
+    engine::{store, store::Store, volumes},
     files::{directory::Directory, manifest::Manifest},
-    override_file::{self, addresses::Addresses, coverage},
+    override_file,
+    override_file::{addresses::Addresses, coverage},
     plan::{
         ClusterFacts, Plan,
         choice::Choice,
@@ -28,16 +32,10 @@ use compose::{
     },
     project::{Project, container::LocalContainer},
 };
-use docker::DockerClient;
-use documents::{EngineIdentity, HomeChange, Inventories, StandInDirectory};
-use host::files::draft::Draft;
-use problem::{Error, Problem};
-
-use super::invocation::Invocation;
 
 /// The cluster, as this host's agent knows it. Services have their names in the cluster.
 #[allow(async_fn_in_trait, reason = "a command runs in one task")]
-pub(in crate::commands) trait Cluster {
+pub trait Cluster {
     async fn engine(&self) -> Result<EngineIdentity, Error>;
     /// With `probes_homes`, the agent also checks which homes still answer.
     async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error>;
@@ -53,29 +51,29 @@ pub(in crate::commands) trait Cluster {
 
 /// The user's project, and the place of its override file.
 #[derive(Debug)]
-pub(in crate::commands) struct Source {
-    pub(in crate::commands) docker: DockerClient,
-    pub(in crate::commands) compose: Compose,
-    pub(in crate::commands) files: Files,
-    pub(in crate::commands) project: Project,
-    pub(in crate::commands) target: OverrideFile,
+pub struct Source {
+    pub docker: DockerClient,
+    pub compose: Compose,
+    pub files: Files,
+    pub project: Project,
+    pub target: OverrideFile,
     /// The directory, if `sidecar up` has sent the project.
-    pub(in crate::commands) sent: Option<Directory>,
+    pub sent: Option<Directory>,
 }
 
 /// What speaks against a plan.
 #[derive(Debug)]
-pub(in crate::commands) struct Review {
-    pub(in crate::commands) objections: Vec<Objection>,
-    pub(in crate::commands) warnings: Vec<Problem>,
+pub struct Review {
+    pub objections: Vec<Objection>,
+    pub warnings: Vec<Problem>,
 }
 
 /// All that a plan is made of.
 #[derive(Debug)]
-pub(in crate::commands) struct Facts {
-    pub(in crate::commands) source: Source,
-    pub(in crate::commands) console: Console,
-    pub(in crate::commands) cluster: ClusterFacts,
+pub struct Facts {
+    pub source: Source,
+    pub console: Console,
+    pub cluster: ClusterFacts,
     /// The engine's path of the directory for stand-ins.
     directory: String,
     containers: Vec<LocalContainer>,
@@ -88,7 +86,7 @@ pub(in crate::commands) struct Facts {
 }
 
 impl Source {
-    pub(in crate::commands) async fn find(invocation: &Invocation) -> Result<Self, Error> {
+    pub async fn find(invocation: &Invocation) -> Result<Self, Error> {
         // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
         let here = Directory::around(Path::new("."))?;
         let is_meant = |sent: &Manifest| {
@@ -141,7 +139,7 @@ impl Source {
     }
 
     /// The engine, and Compose with this override file.
-    pub(in crate::commands) fn engine(&self, file: &Path) -> DockerEngine {
+    pub fn engine(&self, file: &Path) -> DockerEngine {
         let mut engine = DockerEngine::new(
             &self.docker,
             &self.compose,
@@ -153,7 +151,7 @@ impl Source {
     }
 
     /// The beginning of a command of Compose that reads the override file.
-    pub(in crate::commands) fn command_line(&self) -> String {
+    pub fn command_line(&self) -> String {
         let flagged = if self.files.needs_flag(&self.target) {
             self.files.with(&self.target.path)
         } else {
@@ -165,7 +163,7 @@ impl Source {
 
 impl Facts {
     /// The services of which a move has left an unfinished copy here. Once a service has run on it, a copy is data.
-    pub(in crate::commands) fn copied(&self) -> Vec<&str> {
+    pub fn copied(&self) -> Vec<&str> {
         let has_run = |name: &str| {
             self.previous
                 .as_ref()
@@ -183,7 +181,7 @@ impl Facts {
     }
 
     /// Asks the engine and the agent.
-    pub(in crate::commands) async fn gather(
+    pub async fn gather(
         mut source: Source,
         invocation: &Invocation,
         agent: &impl Cluster,
@@ -262,7 +260,7 @@ impl Facts {
     }
 
     /// A guest has no instances, so it needs nothing of the agent.
-    pub(in crate::commands) fn require_locks(&self) -> Result<(), Error> {
+    pub fn require_locks(&self) -> Result<(), Error> {
         if self.cluster.has_locks || self.cluster.is_guest {
             return Ok(());
         }
@@ -273,7 +271,7 @@ impl Facts {
     }
 
     /// Gives each service its role. Fails if that would lose or split data.
-    pub(in crate::commands) fn plan(&self, invocation: &Invocation) -> Result<Plan<'_>, Error> {
+    pub fn plan(&self, invocation: &Invocation) -> Result<Plan<'_>, Error> {
         let (
             mut plan,
             Review {
@@ -305,10 +303,7 @@ impl Facts {
     }
 
     /// Gives each service its role, and prints nothing.
-    pub(in crate::commands) fn review(
-        &self,
-        invocation: &Invocation,
-    ) -> Result<(Plan<'_>, Review), Error> {
+    pub fn review(&self, invocation: &Invocation) -> Result<(Plan<'_>, Review), Error> {
         let Source {
             files,
             project,
@@ -369,10 +364,7 @@ impl Facts {
     }
 
     /// Decides which containers keep their settings, and writes the file under a temporary name.
-    pub(in crate::commands) async fn draft(
-        &self,
-        plan: &mut Plan<'_>,
-    ) -> Result<(Draft, Project), Error> {
+    pub async fn draft(&self, plan: &mut Plan<'_>) -> Result<(Draft, Project), Error> {
         let kept = override_file::render(plan, &self.directory);
         let checked = self.checked_draft(&kept).await?;
         if !self.containers.is_empty() {
@@ -404,7 +396,7 @@ impl Facts {
     }
 
     /// Records the plan in the cluster, the file and the engine. Returns the homes that have moved to this host.
-    pub(in crate::commands) async fn commit(
+    pub async fn commit(
         &self,
         plan: &Plan<'_>,
         draft: Draft,
@@ -427,10 +419,7 @@ impl Facts {
 }
 
 /// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.
-pub(super) async fn require_own_engine(
-    docker: &DockerClient,
-    agent: &impl Cluster,
-) -> Result<(), Error> {
+pub async fn require_own_engine(docker: &DockerClient, agent: &impl Cluster) -> Result<(), Error> {
     if let Ok(EngineIdentity { identity }) = agent.engine().await {
         engine::require_engine(docker, &identity).await?;
     }

@@ -2,29 +2,29 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use fleet::{
-    messages::{Request, Teardown},
-    name,
-    plan::{Host, schedule},
-    project::checkout::Checkout,
-};
 use host::text::counted;
 use problem::{Error, Problem};
 
 use super::{
     hosts::{Hosts, UNCHANGED},
-    release::together,
+    up::together,
+};
+use crate::{
+    messages::{Request, Teardown},
+    name,
+    plan::{Host, schedule},
+    project::checkout::Checkout,
 };
 
 /// Requests that run at the same time, and their descriptions. Hosts are known by their positions.
 #[derive(Debug, Default)]
-pub(super) struct TeardownStep {
+pub struct TeardownStep {
     requests: Vec<(usize, Request)>,
-    pub(super) actions: Vec<(usize, String)>,
+    pub actions: Vec<(usize, String)>,
 }
 
 /// Asks each host what it would remove, and prints the problems.
-pub(super) fn plan(
+pub fn plan(
     hosts: &mut Hosts,
     checkout: &Checkout,
     removes_volumes: bool,
@@ -70,7 +70,7 @@ pub(super) fn plan(
     Ok(steps(&hosts.facts))
 }
 
-pub(super) fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {
+pub fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {
     for step in steps {
         let began = Instant::now();
         together(hosts, &step.requests)?;

@@ -19,14 +19,14 @@ use compose::{
     },
     options::StageKind,
 };
-use fleet::{
+use problem::{Error, Problem};
+
+use super::description::PROJECTS;
+use crate::{
     messages::{Description, Opening, Request, Service, Survey, Work},
     stage_request::StageRequest,
     transport::{frames::Frame, inbox::Inbox},
 };
-use problem::{Error, Problem};
-
-use super::description::PROJECTS;
 
 pub(super) struct Parts {
     /// The process of the check, which goes on with the build.

@@ -6,9 +6,10 @@ use std::{
 };
 
 use compose::{console::Console, programs::Compose};
-use fleet::transport::inbox::Inbox;
 use host::programs::program_output::run_blocking;
 use problem::Error;
+
+use crate::transport::inbox::Inbox;
 
 /// The line goes to the standard input, where no other user sees it.
 pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {

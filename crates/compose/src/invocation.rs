@@ -2,17 +2,18 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use compose::{
+use host::text::suggest::similar;
+use problem::Error;
+
+use crate::{
     console::Console,
     options::{DeployOptions, Stage},
     plan::choice::Choice,
     project::Project,
 };
-use host::text::suggest::similar;
-use problem::Error;
 
 #[derive(Debug, Default)]
-pub(crate) struct Invocation {
+pub struct Invocation {
     pub services: Requested,
     /// The values of `--http`.
     pub http: Vec<String>,
@@ -24,7 +25,7 @@ pub(crate) struct Invocation {
 
 /// The services that are to run on this host.
 #[derive(Debug, Default)]
-pub(crate) enum Requested {
+pub enum Requested {
     /// The same as in the last run.
     #[default]
     Previous,
@@ -35,7 +36,7 @@ pub(crate) enum Requested {
 
 impl Invocation {
     /// The options of a call that has only `--project-name`.
-    pub(in crate::commands) fn named(project: &str) -> Self {
+    pub fn named(project: &str) -> Self {
         Self {
             project_name: Some(project.to_owned()),
             ..Self::default()
@@ -43,12 +44,12 @@ impl Invocation {
     }
 
     /// Whether the call repeats the last choice.
-    pub(in crate::commands) fn is_repetition(&self) -> bool {
+    pub fn is_repetition(&self) -> bool {
         matches!(self.services, Requested::Previous)
     }
 
     /// Returns `None` unless `sidecar up` runs the command.
-    pub(crate) fn stage(&self) -> Option<&Stage> {
+    pub fn stage(&self) -> Option<&Stage> {
         match &self.services {
             Requested::Stage(stage) => Some(stage),
             Requested::Previous | Requested::Named(_) => None,

@@ -4,7 +4,6 @@ use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Comm
 
 use compose::files::tree::OWN_DIRECTORY;
 use docker::DockerClient;
-use fleet::messages::{Description, Opening};
 use host::programs::program_output::run_blocking;
 use problem::{Error, Problem};
 use rustix::{
@@ -14,6 +13,7 @@ use rustix::{
 };
 
 use super::{description::describe, member::Member};
+use crate::messages::{Description, Opening};
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 

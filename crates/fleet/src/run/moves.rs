@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use fleet::{
+use problem::{Error, Problem};
+
+use super::hosts::Hosts;
+use crate::{
     messages::{Extent, Request, Revision},
     plan::{
         Host,
@@ -12,9 +15,6 @@ use fleet::{
     },
     transport::{frames::stream, session::Session, ssh::Printer},
 };
-use problem::{Error, Problem};
-
-use super::hosts::Hosts;
 
 /// Time between two lines about a copy.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

@@ -6,7 +6,13 @@ use compose::{
     files::{content, git, manifest::Manifest},
     options::Stage,
 };
-use fleet::{
+use problem::{Error, Problem, Severity};
+
+use super::{
+    hosts::{Hosts, UNCHANGED},
+    moves::RemoteStorage,
+};
+use crate::{
     messages::{Request, Revision},
     name,
     plan::{Host, UpOptions, membership, membership::Joining, moves, moves::Move, placement},
@@ -15,12 +21,6 @@ use fleet::{
         frames::{next_chunk, stream},
         session::Session,
     },
-};
-use problem::{Error, Problem, Severity};
-
-use super::{
-    hosts::{Hosts, UNCHANGED},
-    moves::RemoteStorage,
 };
 
 pub(super) struct Checked {

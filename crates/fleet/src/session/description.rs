@@ -14,10 +14,10 @@ use discovery::docker::{
     project::{ACCEPTED_COPY, DATA, NAME, STAND_IN},
 };
 use docker::DockerClient;
-use fleet::messages::{Container, Description, Opening, Revision};
 use problem::{Error, Exit, Problem};
 
 use super::member::Member;
+use crate::messages::{Container, Description, Opening, Revision};
 
 /// Below the user's home: the place of the projects that do not run anywhere else on the host.
 pub(super) const PROJECTS: &str = "sidecar-projects";

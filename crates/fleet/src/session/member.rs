@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use compose::preparation::Cluster;
 use documents::{Homes, Instance, Waited};
-use fleet::messages::Description;
 use problem::Error;
 
-use crate::commands::compose::preparation::Cluster;
+use crate::messages::Description;
 
 /// This host as a member of the cluster. Services have their names in the cluster.
 #[allow(async_fn_in_trait, reason = "a session runs in one task")]
-pub(in crate::commands) trait Member: Cluster {
+pub trait Member: Cluster {
     async fn hostname(&self) -> Result<String, Error>;
     /// Fills in the host's name, key and members. Waits briefly for an agent that has just started.
     async fn describe(&self, host: &mut Description) -> Result<(), Error>;

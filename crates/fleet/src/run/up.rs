@@ -1,7 +1,10 @@
 //! `sidecar up` in its three phases: [`prepare`], [`join`] and [`run`].
 
 use compose::options::Stage;
-use fleet::{
+use problem::Error;
+
+use super::{hosts::Hosts, moves, preflight, preflight::Checked};
+use crate::{
     messages::Request,
     plan::{
         UpOptions, membership::Joining, moves::image_warnings, rollback::FailedRun, schedule,
@@ -9,24 +12,21 @@ use fleet::{
     },
     project::checkout::Checkout,
 };
-use problem::Error;
-
-use super::{check, check::Checked, hosts::Hosts, moves};
 
 /// The changes of a run.
 #[derive(Debug)]
-pub(super) struct Schedule {
-    pub(super) joining: Joining,
-    pub(super) steps: Vec<Step>,
+pub struct Schedule {
+    pub joining: Joining,
+    pub steps: Vec<Step>,
 }
 
 /// Runs the preflight checks, and has the images built. It changes no container.
-pub(super) fn prepare(
+pub fn prepare(
     hosts: &mut Hosts,
     checkout: &Checkout,
     options: &UpOptions,
 ) -> Result<Schedule, Error> {
-    let Checked { joining, moves } = check::all(hosts, checkout, options)?;
+    let Checked { joining, moves } = preflight::all(hosts, checkout, options)?;
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     for host in &hosts.facts {
         let warnings = host.work.warnings.iter().map(|warning| host.own(warning));
@@ -41,7 +41,7 @@ pub(super) fn prepare(
 }
 
 /// Joins the hosts to one cluster. Returns the steps, which may change with what the new members learn.
-pub(super) fn join(
+pub fn join(
     hosts: &mut Hosts,
     Schedule { joining, steps }: Schedule,
     project: &str,
@@ -67,12 +67,12 @@ pub(super) fn join(
     if joining.joiners.is_empty() {
         return Ok(steps);
     }
-    let moves = check::after_join(hosts, project, options)?;
+    let moves = preflight::after_join(hosts, project, options)?;
     Ok(schedule::steps(&hosts.facts, &moves, options))
 }
 
 /// Runs the steps. If one fails, its host rolls it back, and this function rolls back the unconfirmed moves.
-pub(super) fn run(hosts: &mut Hosts, steps: &[Step], options: &UpOptions) -> Result<(), Error> {
+pub fn run(hosts: &mut Hosts, steps: &[Step], options: &UpOptions) -> Result<(), Error> {
     for (position, step) in steps.iter().enumerate() {
         let outcome = match step {
             Step::Move(planned) => moves::run(hosts, planned).map_err(with_host),

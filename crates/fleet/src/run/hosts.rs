@@ -2,22 +2,23 @@
 
 use std::time::Instant;
 
-use fleet::{
+use problem::{Error, Problem, Severity};
+use serde::de::DeserializeOwned;
+
+use crate::{
     messages::{Opening, Request},
     plan::{Host, membership},
     project::{checkout::Checkout, settings::unknown},
     transport::{session::Session, ssh::Printer},
 };
-use problem::{Error, Problem, Severity};
-use serde::de::DeserializeOwned;
 
-pub(super) const UNCHANGED: &str = "nothing was changed";
+pub const UNCHANGED: &str = "nothing was changed";
 
 /// The output of a run, which the client prints.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reporter {
-    pub(super) line: Printer,
-    pub(super) problems: fn(&[Problem]),
+pub struct Reporter {
+    pub line: Printer,
+    pub problems: fn(&[Problem]),
 }
 
 impl Reporter {
@@ -29,17 +30,17 @@ impl Reporter {
 
 /// A host that fails a question to all is dropped, so that the others can still report their faults.
 #[derive(Debug)]
-pub(super) struct Hosts {
-    pub(super) facts: Vec<Host>,
+pub struct Hosts {
+    pub facts: Vec<Host>,
     /// In the same order.
     pub(super) sessions: Vec<Session>,
-    pub(super) problems: Vec<Problem>,
+    pub problems: Vec<Problem>,
     /// The check after a join does not repeat these warnings.
     printed: Vec<Problem>,
     pub(super) reporter: Reporter,
 }
 
-pub(super) fn opening(checkout: &Checkout) -> Opening {
+pub fn opening(checkout: &Checkout) -> Opening {
     Opening {
         project: checkout.references.name.clone(),
         base: checkout.references.base.clone(),
@@ -48,7 +49,7 @@ pub(super) fn opening(checkout: &Checkout) -> Opening {
 }
 
 /// Returns the destination that a word names, with or without its user.
-pub(super) fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
+pub fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
     let all: Vec<_> = checkout
         .settings
         .hosts
@@ -64,7 +65,7 @@ pub(super) fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, E
 }
 
 impl Hosts {
-    pub(super) fn open(
+    pub fn open(
         checkout: &Checkout,
         skip: &[String],
         reporter: Reporter,
@@ -112,7 +113,7 @@ impl Hosts {
     }
 
     /// The hosts work at the same time.
-    pub(super) fn ask_all<T: DeserializeOwned>(
+    pub fn ask_all<T: DeserializeOwned>(
         &mut self,
         request: &dyn Fn(&Host) -> Request,
         keep: &mut dyn FnMut(&mut Host, T),
@@ -190,18 +191,18 @@ impl Hosts {
     }
 
     /// Afterwards no host prints anything.
-    pub(super) fn describe_and_close(&mut self) {
+    pub fn describe_and_close(&mut self) {
         self.describe();
         self.close();
     }
 
-    pub(super) fn close(&mut self) {
+    pub fn close(&mut self) {
         self.sessions.iter().for_each(Session::close);
         self.sessions.clear();
     }
 
     /// Prints the problems, and fails with this text unless all are warnings.
-    pub(super) fn conclude(&mut self, text: &str) -> Result<(), Error> {
+    pub fn conclude(&mut self, text: &str) -> Result<(), Error> {
         let mut problems = std::mem::take(&mut self.problems);
         problems.retain(|problem| {
             problem.severity == Severity::Failed || !self.printed.contains(problem)

@@ -8,10 +8,9 @@ use catalog::HomeReason;
 use compose::{console::Console, project::container::LocalContainer};
 use docker::DockerClient;
 use documents::WaitOutcome;
-use fleet::session::containers;
 use problem::{Error, Exit, Problem};
 
-use super::{member::Member, parts::Parts};
+use super::{containers, member::Member, parts::Parts};
 
 /// Time for a container to become healthy after a rollback.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);

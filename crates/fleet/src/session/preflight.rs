@@ -6,24 +6,22 @@ use compose::{
     console::Console,
     deploy::{effects::Progress, images, release::Release, survey},
     engine::image,
+    invocation::Invocation,
+    notes,
     plan::{Plan, objection::Code},
-};
-use fleet::{
-    messages::{Request, Survey},
-    name,
-    session::{containers, outline, preview},
-    transport::frames::Frame,
+    preparation::{Cluster, Facts, Source},
 };
 use problem::{Error, Exit, Problem};
 
-use crate::commands::compose::{
-    invocation::Invocation,
-    notes,
-    preparation::{Cluster, Facts, Source},
+use super::{containers, outline, preview};
+use crate::{
+    messages::{Request, Survey},
+    name,
+    transport::frames::Frame,
 };
 
 /// Answers with a survey. If the session goes on, it provides the images, and answers with the work.
-pub(in crate::commands) async fn run(
+pub async fn run(
     scratch: &Path,
     invocation: &Invocation,
     agent: &impl Cluster,

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use compose::{
+use documents::Mode;
+use host::text::some_of;
+use problem::{Problem, printable};
+
+use crate::{
     deploy::{
         changes::Changes,
         release::{Release, services_of},
@@ -11,9 +15,6 @@ use compose::{
     override_file::coverage,
     plan::{Drawback, Plan, differences},
 };
-use documents::Mode;
-use host::text::some_of;
-use problem::{Problem, printable};
 
 enum Note {
     Info(String),
@@ -30,7 +31,7 @@ impl fmt::Display for Note {
 }
 
 /// Names the effects that a user would not expect. `compose` is the beginning of a command of Compose.
-pub(in crate::commands) fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
+pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let mut notes = vec![String::new()];
     for name in plan.local.iter().filter(|name| plan.is_active(name)) {
         notes.extend(notes_on_local(plan, name, compose));
@@ -102,7 +103,7 @@ pub(in crate::commands) fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
 }
 
 /// The notes that can begin to apply while the choice stays the same.
-pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
+pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local
         .iter()
@@ -119,7 +120,7 @@ pub(in crate::commands) fn cautions(plan: &Plan<'_>) -> Vec<String> {
 }
 
 /// The notes that still hold when `sidecar up` has deployed to all hosts.
-pub(in crate::commands) fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
+pub fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
     let mut notes = notes_on_new_labels(plan);
     notes.extend(note_on_outdated_stand_ins(plan));
     let empty_homes = plan
@@ -368,10 +369,7 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
 }
 
 /// The promises that this run cannot keep.
-pub(in crate::commands) fn deploy_warnings(
-    release: &Release<'_>,
-    changes: &Changes,
-) -> Vec<Problem> {
+pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem> {
     let mut warnings = Vec::new();
     let orphans = Vec::from_iter(release.orphans().cloned());
     if !orphans.is_empty() && !changes.removes_orphans {

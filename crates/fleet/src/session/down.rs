@@ -4,16 +4,13 @@ use std::{env, path::Path};
 
 use compose::{
     console::Console, deploy::snapshots, engine::store::Store, files::tree::OWN_DIRECTORY,
+    invocation::Invocation, preparation::Source,
 };
 use docker::DockerClient;
-use fleet::{
-    messages::{Description, Opening, Teardown},
-    session::removal::Removal,
-};
 use problem::{Error, Problem};
 
-use super::{description::default_directory, member::Member};
-use crate::commands::compose::{invocation::Invocation, preparation::Source};
+use super::{description::default_directory, member::Member, removal::Removal};
+use crate::messages::{Description, Opening, Teardown};
 
 pub(super) struct Down {
     pub(super) removal: Removal,
