@@ -7,6 +7,7 @@
 
 pub mod files;
 pub mod options;
+pub mod rules;
 
 #[cfg(target_os = "linux")]
 pub mod console;
@@ -17,11 +18,13 @@ pub mod deploy;
 #[cfg(target_os = "linux")]
 pub mod engine;
 #[cfg(target_os = "linux")]
-pub mod failure;
+pub mod errors;
 #[cfg(target_os = "linux")]
 pub mod invocation;
 #[cfg(target_os = "linux")]
 pub mod notes;
+#[cfg(target_os = "linux")]
+pub mod preflight;
 #[cfg(target_os = "linux")]
 pub mod preparation;
 

@@ -12,7 +12,7 @@ use crate::{
         release::{Release, services_of},
     },
     engine::image,
-    override_file::coverage,
+    override_file::unmanaged,
     plan::{Drawback, Plan, differences},
 };
 
@@ -89,7 +89,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         }
     }
     // The warning about another project stands in its place, since this note invites a second database.
-    if !awaited.is_empty() && coverage::other_projects(plan).is_empty() {
+    if !awaited.is_empty() && unmanaged::other_projects(plan).is_empty() {
         let awaited = some_of(awaited);
         let unseen = if plan.cluster.is_guest {
             ", as far as this guest sees"

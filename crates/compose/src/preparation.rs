@@ -14,23 +14,20 @@ use problem::{Error, Problem};
 use super::invocation::Invocation;
 use crate::{
     console::Console,
-    data::guards,
     deploy::engine::DockerEngine,
     engine,
     engine::{store, store::Store, volumes},
     files::{directory::Directory, manifest::Manifest},
     override_file,
-    override_file::{addresses::Addresses, coverage},
-    plan::{
-        ClusterFacts, Plan,
-        choice::Choice,
-        objection::{Code, Objection},
-    },
+    override_file::{addresses::Addresses, unmanaged},
+    plan::{ClusterFacts, Plan, choice::Choice},
+    preflight,
     programs::{
         Compose,
         files::{Files, OverrideFile},
     },
     project::{Project, container::LocalContainer},
+    rules::check::{Code, FailedCheck},
 };
 
 /// The cluster, as this host's agent knows it. Services have their names in the cluster.
@@ -64,7 +61,7 @@ pub struct Source {
 /// What speaks against a plan.
 #[derive(Debug)]
 pub struct Review {
-    pub objections: Vec<Objection>,
+    pub failed_checks: Vec<FailedCheck>,
     pub warnings: Vec<Problem>,
 }
 
@@ -243,7 +240,7 @@ impl Facts {
         let profiles = invocation.profiles(last);
         compose.profiles.clone_from(&profiles);
         let active = compose.active(project, files, &profiles).await;
-        let kept_tools = coverage::switch_on(project, &active, &services, last, &containers);
+        let kept_tools = unmanaged::switch_on(project, &active, &services, last, &containers);
         Ok(Self {
             source,
             console,
@@ -275,26 +272,26 @@ impl Facts {
         let (
             mut plan,
             Review {
-                mut objections,
+                mut failed_checks,
                 warnings,
             },
         ) = self.review(invocation)?;
         if let Some(stage) = invocation.stage() {
             // `sidecar up` has judged the end of the run, and has printed the warnings. These belong to the time between.
-            let is_passing = |objection: &Objection| {
-                objection.id.code == Code::Separation
+            let is_passing = |check: &FailedCheck| {
+                check.id.code == Code::Separation
                     && !invocation.options.force
-                    && !plan.previous.has_overruled(&objection.id)
+                    && !plan.previous.has_overridden(&check.id)
             };
-            objections.retain(|objection| {
-                !is_passing(objection) && !stage.moving.contains(&objection.problem.subject)
+            failed_checks.retain(|check| {
+                !is_passing(check) && !stage.moving.contains(&check.problem.subject)
             });
-            weigh_objections(&mut plan, objections, invocation, self.console)?;
+            enforce(&mut plan, failed_checks, invocation, self.console)?;
         } else {
             self.console
                 .warn(plan.previous.change_of_files(&plan.choice.files));
             self.console.warn(warnings);
-            weigh_objections(&mut plan, objections, invocation, self.console)?;
+            enforce(&mut plan, failed_checks, invocation, self.console)?;
             self.console.warn(plan.doubts());
         }
         plan.remember_usages();
@@ -332,7 +329,7 @@ impl Facts {
         plan.choice
             .kept_tools
             .retain(|name| plan.tools.contains(name.as_str()));
-        let is_passed = coverage::is_passed(target, files, &plan.previous, containers);
+        let is_passed = unmanaged::is_passed(target, files, &plan.previous, containers);
         plan.choice.is_passed = is_passed && files.needs_flag(target);
         plan.choice.was_listed =
             files.is_listed(target) || (plan.previous.was_listed && !containers.is_empty());
@@ -341,23 +338,23 @@ impl Facts {
             plan.choice.missing = &earlier - &plan.choice.services;
         }
         let mut planned = containers.clone();
-        let strays = planned.extract_if(.., |container| coverage::is_stray(&plan, container));
+        let strays = planned.extract_if(.., |container| unmanaged::is_stray(&plan, container));
         let mut warnings: Vec<_> = strays
-            .map(|stray| coverage::stray_warning(&plan, &stray))
+            .map(|stray| unmanaged::stray_warning(&plan, &stray))
             .collect();
         planned.retain(|container| {
             !invocation.options.remove_orphans || project.services.contains_key(&container.service)
         });
-        warnings.extend(coverage::other_projects(&plan));
-        let (mut objections, copied) = (guards::objections(&plan, &planned), self.copied());
-        objections.retain(|objection| {
-            objection.id.code != Code::AbandonedData
-                || !copied.contains(&&*objection.problem.subject)
+        warnings.extend(unmanaged::other_projects(&plan));
+        let (mut failed_checks, copied) =
+            (preflight::failed_checks(&plan, &planned), self.copied());
+        failed_checks.retain(|check| {
+            check.id.code != Code::AbandonedData || !copied.contains(&&*check.problem.subject)
         });
         Ok((
             plan,
             Review {
-                objections,
+                failed_checks,
                 warnings,
             },
         ))
@@ -427,26 +424,24 @@ pub async fn require_own_engine(docker: &DockerClient, agent: &impl Cluster) -> 
 }
 
 /// Prints the new objections. They end the command, unless the user insists.
-fn weigh_objections(
+fn enforce(
     plan: &mut Plan<'_>,
-    objections: Vec<Objection>,
+    failed_checks: Vec<FailedCheck>,
     invocation: &Invocation,
     console: Console,
 ) -> Result<(), Error> {
-    let is_new = |objection: &&Objection| !plan.previous.has_overruled(&objection.id);
-    let new = Vec::from_iter(objections.iter().filter(is_new));
+    let is_new = |check: &&FailedCheck| !plan.previous.has_overridden(&check.id);
+    let new = Vec::from_iter(failed_checks.iter().filter(is_new));
     // Such a check can fail here for the first time, if the cluster has changed since the preflight checks of `sidecar up`.
-    let would_leave_data = invocation.options.move_data
-        && new
-            .iter()
-            .any(|objection| !objection.problem.subject.is_empty());
+    let would_leave_data =
+        invocation.options.move_data && new.iter().any(|check| !check.problem.subject.is_empty());
     let is_forced = invocation.options.force && !would_leave_data;
     // `sidecar up` has printed those that it overrules.
-    for objection in new
+    for check in new
         .iter()
         .filter(|_| !is_forced || invocation.stage().is_none())
     {
-        let problem = objection.problem.clone();
+        let problem = check.problem.clone();
         // The user has decided, and a remedy would read like a refusal.
         (console.problem)(if is_forced {
             problem.demoted().fix("").run("")
@@ -462,8 +457,8 @@ fn weigh_objections(
     if !new.is_empty() && !is_forced {
         return Err(Error::msg("nothing was changed; to insist, add --force"));
     }
-    for objection in objections {
-        plan.choice.overrule(objection.id);
+    for check in failed_checks {
+        plan.choice.override_check(check.id);
     }
     plan.accept_copies();
     Ok(())

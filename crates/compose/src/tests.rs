@@ -1,6 +1,5 @@
 //! The decisions of the command. The black-box tests run it with Compose.
 
-mod coverage;
 mod data;
 mod data_model;
 mod deploy;
@@ -10,6 +9,7 @@ mod homes;
 mod ingress;
 mod recreation;
 mod rollout;
+mod unmanaged;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,18 +17,16 @@ use documents::{Instance, ProjectPart};
 use serde_json::{Value, json};
 
 use crate::{
-    data::guards,
-    override_file::{self, addresses},
-    plan::{
-        ClusterFacts, Plan,
-        choice::Choice,
-        objection::{Code, ObjectionId},
-    },
+    override_file,
+    override_file::addresses,
+    plan::{ClusterFacts, Plan, choice::Choice},
+    preflight,
     project::{
         Project,
         container::LocalContainer,
         storage::{Contents, Files, Place},
     },
+    rules::check::{CheckId, Code},
 };
 
 /// Services are in the default network unless they name others.
@@ -51,7 +49,7 @@ fn fill(project: &mut Project, volume: &str) {
         ..Contents::default()
     };
     project
-        .survey
+        .scan
         .contents
         .push((Place::Volume(volume.into()), contents));
 }
@@ -93,17 +91,17 @@ fn names(list: &str) -> BTreeSet<String> {
     list.split_whitespace().map(str::to_owned).collect()
 }
 
-fn objections(
+fn failed_checks(
     project: &Project,
     chosen: &str,
     cluster: &ClusterFacts,
     containers: &[LocalContainer],
 ) -> String {
-    let all = guards::objections(
+    let all = preflight::failed_checks(
         &Plan::new(project, names(chosen), None, cluster, &[]),
         containers,
     );
-    String::from_iter(all.into_iter().map(|objection| objection.problem.what))
+    String::from_iter(all.into_iter().map(|check| check.problem.what))
 }
 
 fn file(project: &Project, chosen: &str, previous: &str) -> String {
@@ -232,12 +230,12 @@ fn services_that_share_files_or_namespaces_stay_together() {
         let project = project(json!({ "a": one, "b": other }));
         for chosen in ["a", "b"] {
             assert_eq!(
-                objections(&project, chosen, &cluster(&[]), &[]).contains("not a host"),
+                failed_checks(&project, chosen, &cluster(&[]), &[]).contains("not a host"),
                 is_refused,
                 "{one} {other}"
             );
         }
-        assert_eq!(objections(&project, "a b", &cluster(&[]), &[]), "");
+        assert_eq!(failed_checks(&project, "a b", &cluster(&[]), &[]), "");
     }
 }
 
@@ -249,8 +247,8 @@ fn source_directory_does_not_share_the_data_below_it() {
         let mut project = project(json!({ "web": mounts(path), "db": mounts("data/db") }));
         project.find_sources(directory.path());
         for chosen in ["web", "db"] {
-            let objections = objections(&project, chosen, &cluster(&[]), &[]);
-            assert_eq!(objections.contains("not a host"), is_refused, "{path}");
+            let failed_checks = failed_checks(&project, chosen, &cluster(&[]), &[]);
+            assert_eq!(failed_checks.contains("not a host"), is_refused, "{path}");
         }
     }
 }
@@ -283,8 +281,8 @@ fn volume_of_an_image_counts_as_data_unless_a_label_denies_it() {
         ),
     ] {
         let cluster = cluster(&[other]);
-        assert_eq!(objections(&plain, "db", &cluster, &[]), expected);
-        assert_eq!(objections(&cache, "db", &cluster, &[]), "");
+        assert_eq!(failed_checks(&plain, "db", &cluster, &[]), expected);
+        assert_eq!(failed_checks(&cache, "db", &cluster, &[]), "");
     }
     let stopped = [LocalContainer {
         service: "db".into(),
@@ -292,23 +290,23 @@ fn volume_of_an_image_counts_as_data_unless_a_label_denies_it() {
         ..LocalContainer::default()
     }];
     assert_eq!(
-        objections(&plain, "", &cluster(&[]), &stopped),
+        failed_checks(&plain, "", &cluster(&[]), &stopped),
         "db has data on this host"
     );
-    assert_eq!(objections(&cache, "", &cluster(&[]), &stopped), "");
+    assert_eq!(failed_checks(&cache, "", &cluster(&[]), &stopped), "");
 }
 
 #[test]
 fn death_of_a_host_rewords_the_objection_to_a_second_copy_but_keeps_its_identity() {
     let project = project(json!({ "db": {} }));
-    let objection = |others: &[Instance]| {
+    let check = |others: &[Instance]| {
         let cluster = cluster(others);
         let plan = Plan::new(&project, names("db"), None, &cluster, &[]);
-        guards::objections(&plan, &[]).remove(0)
+        preflight::failed_checks(&plan, &[]).remove(0)
     };
-    let one_dead = objection(&[dead_database("old"), database("Alive", &[])]);
+    let one_dead = check(&[dead_database("old"), database("Alive", &[])]);
     assert_eq!(one_dead.problem.what, "shop/db already runs on there");
-    let both_dead = objection(&[dead_database("old"), dead_database("there")]);
+    let both_dead = check(&[dead_database("old"), dead_database("there")]);
     assert_eq!(
         both_dead.problem.what,
         "the data of shop/db was last on old, there, which are dead"
@@ -325,14 +323,14 @@ fn stranger_and_missing_key_are_refused_but_a_grown_project_is_not() {
     let project = project(json!({ "db": {}, "web": {}, "new": {} }));
     let stranger = cluster(&[database("Alive", &["db", "blog"])]);
     assert_eq!(
-        objections(&project, "web", &stranger, &[]),
+        failed_checks(&project, "web", &stranger, &[]),
         "another project named shop runs on there"
     );
     let mut earlier = cluster(&[database("Alive", &["db", "web"])]);
-    assert_eq!(objections(&project, "web", &earlier, &[]), "");
+    assert_eq!(failed_checks(&project, "web", &earlier, &[]), "");
     earlier.status.encrypted = Some(false);
     assert_eq!(
-        objections(&project, "web", &earlier, &[]),
+        failed_checks(&project, "web", &earlier, &[]),
         "the agent has no gossip key"
     );
 }
@@ -344,17 +342,17 @@ fn stopped_database_moves_only_with_its_volume() {
     );
     let (stopped, forgotten) = (cluster(&[database("Tombstone", &[])]), cluster(&[]));
     assert_eq!(
-        objections(&project, "db", &stopped, &[]),
+        failed_checks(&project, "db", &stopped, &[]),
         "db has its data on there"
     );
     let earlier = Plan::new(&project, names("web"), None, &stopped, &[]).choice;
     let later = Plan::new(&project, names("db"), Some(&earlier), &forgotten, &[]);
     assert_eq!(
-        guards::objections(&later, &[])[0].problem.what,
+        preflight::failed_checks(&later, &[])[0].problem.what,
         "db has its data on there"
     );
     fill(&mut project, "shop_rows");
-    assert_eq!(objections(&project, "db", &stopped, &[]), "");
+    assert_eq!(failed_checks(&project, "db", &stopped, &[]), "");
 }
 
 #[test]
@@ -475,7 +473,7 @@ fn stand_ins_take_no_fixed_address() {
 }
 
 /// One objection of each code that version 0.4.0 has, with the sentence that it stores.
-fn released_objections() -> impl Iterator<Item = (ObjectionId, &'static str)> {
+fn released_objections() -> impl Iterator<Item = (CheckId, &'static str)> {
     let rows = json!([{ "type": "volume", "source": "rows" }]);
     let project = project(
         json!({ "db": { "volumes": rows }, "a": { "volumes": rows }, "b": { "volumes": rows } }),
@@ -492,9 +490,9 @@ fn released_objections() -> impl Iterator<Item = (ObjectionId, &'static str)> {
     let ids = |chosen, cluster: &ClusterFacts, containers: &[LocalContainer]| {
         let plan = Plan::new(&project, names(chosen), None, cluster, &[]);
         Vec::from_iter(
-            guards::objections(&plan, containers)
+            preflight::failed_checks(&plan, containers)
                 .into_iter()
-                .map(|objection| objection.id),
+                .map(|check| check.id),
         )
     };
     let all = [
@@ -519,19 +517,21 @@ fn released_objections() -> impl Iterator<Item = (ObjectionId, &'static str)> {
 
 #[test]
 fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
-    for (objection, sentence) in released_objections() {
+    for (check, sentence) in released_objections() {
         let released = format!("# sidecar-compose-1: {}", json!({ "insisted": [sentence] }));
         assert!(
-            Choice::of_file(&released)
-                .unwrap()
-                .has_overruled(&objection),
+            Choice::of_file(&released).unwrap().has_overridden(&check),
             "{sentence}"
         );
         let mut choice = Choice::default();
-        assert!(!choice.has_overruled(&objection));
-        choice.overrule(objection);
-        let insisted = format!(r#""insisted":["{sentence}"]"#);
-        assert!(choice.head().contains(&insisted), "{}", choice.head());
+        assert!(!choice.has_overridden(&check));
+        choice.override_check(check);
+        let overridden_sentences = format!(r#""insisted":["{sentence}"]"#);
+        assert!(
+            choice.head().contains(&overridden_sentences),
+            "{}",
+            choice.head()
+        );
     }
 }
 
@@ -542,12 +542,12 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
         "overruled": [{ "code": "empty-copy", "subjects": ["db", "there"] }, { "code": "of-a-later-version" }],
     });
     let choice = Choice::of_file(&format!("# sidecar-compose-1: {stored}")).unwrap();
-    let on = |host: &str| ObjectionId {
+    let on = |host: &str| CheckId {
         code: Code::EmptyCopy,
         subjects: vec!["db".into(), host.into()],
     };
-    assert!(choice.has_overruled(&on("there")));
-    assert!(!choice.has_overruled(&on("elsewhere")));
+    assert!(choice.has_overridden(&on("there")));
+    assert!(!choice.has_overridden(&on("elsewhere")));
 }
 
 /// Compose recreates a container whose settings change, so the same call has to give the same settings after an upgrade.

@@ -5,6 +5,7 @@
 //! which `plan` derives errors, moves and an order. `run` sends the requests, and `data` copies volumes. `name` keeps a command away
 //! from the wrong project. The laptop stores nothing, so any run can repair an earlier one.
 
+pub mod compat;
 pub mod data;
 pub mod messages;
 pub mod name;
@@ -15,5 +16,4 @@ mod released;
 pub mod run;
 #[cfg(target_os = "linux")]
 pub mod session;
-pub mod stage_request;
 pub mod transport;

@@ -7,7 +7,7 @@ use compose::files::{Mount, manifest::Manifest, rule::Conflict};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use crate::stage_request::StageRequest;
+use crate::compat::StageRequest;
 
 /// Counts the additions to the protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub enum Request {
     Lock,
     /// Answers with the paths whose content the host lacks. A stream for each follows, and a second answer.
     Offer(Manifest),
-    /// [`Survey`].
+    /// [`HostReport`].
     Check(StageRequest),
     /// Builds and pulls for the checked order. [`Work`].
     Prepare,
@@ -127,7 +127,7 @@ pub struct Container {
 /// The release as one host sees it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Survey {
+pub struct HostReport {
     pub services: Vec<Service>,
     pub mounts: Vec<Mount>,
     /// The Compose files and the `.env` that Compose has found.

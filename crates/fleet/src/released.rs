@@ -12,7 +12,7 @@ use problem::Error;
 use serde_json::Value;
 
 use crate::{
-    messages::{Description, Extent, Opening, Request, Survey, Work},
+    messages::{Description, Extent, HostReport, Opening, Request, Work},
     project::settings::Settings,
     transport::frames::{Frame, GREETING, PROTOCOL},
 };
@@ -92,7 +92,7 @@ fn assert_answer_survives(request: &Request, answer: String) {
         Request::Lock => assert_messages_survive::<bool>,
         // The second answer is empty.
         Request::Offer(_) => assert_messages_survive::<Option<Vec<String>>>,
-        Request::Check(_) => assert_messages_survive::<Survey>,
+        Request::Check(_) => assert_messages_survive::<HostReport>,
         Request::Prepare => assert_messages_survive::<Work>,
         Request::Measure(_) => assert_messages_survive::<Extent>,
         Request::Invite | Request::Send(_) | Request::Receive(_) => {

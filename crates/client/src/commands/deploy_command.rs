@@ -25,11 +25,11 @@ pub enum DeployCommand {
     /// Remove the project from all hosts of sidecar.yaml.
     Down(up::down::Options),
     /// Show the containers on all hosts of sidecar.yaml.
-    Ps(up::look::PsOptions),
+    Ps(up::containers::PsOptions),
     /// Show the logs of services on all hosts of sidecar.yaml.
-    Logs(up::look::LogsOptions),
+    Logs(up::containers::LogsOptions),
     /// Run a command in a service, on a host of sidecar.yaml.
-    Exec(up::look::ExecOptions),
+    Exec(up::containers::ExecOptions),
     /// Answer `sidecar up`, which runs this on each host.
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
@@ -37,7 +37,7 @@ pub enum DeployCommand {
     /// Run a part of a deploy for such a session.
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
-    DeployPart(deploy::PartOptions),
+    DeployPart(deploy::StageOptions),
     /// Spread a Compose project: run these services on this host.
     #[cfg(target_os = "linux")]
     Compose(Box<compose::Options>),
@@ -61,15 +61,15 @@ impl DeployCommand {
                 Self::Deploy(options) => deploy::run(options, output).await,
                 Self::Up(options) => up::run(options, output),
                 Self::Down(options) => up::down::run(options, output),
-                Self::Ps(options) => up::look::ps(options, output),
-                Self::Logs(options) => up::look::logs(options),
-                Self::Exec(options) => up::look::exec(options),
+                Self::Ps(options) => up::containers::ps(options, output),
+                Self::Logs(options) => up::containers::logs(options),
+                Self::Exec(options) => up::containers::exec(options),
                 #[cfg(target_os = "linux")]
                 Self::Session { opening } => {
                     session::run(opening, &Connection::default(), CONSOLE).await
                 }
                 #[cfg(target_os = "linux")]
-                Self::DeployPart(options) => deploy::run_part(options).await,
+                Self::DeployPart(options) => deploy::run_stage(options).await,
             }
         })
     }

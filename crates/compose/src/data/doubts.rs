@@ -4,7 +4,7 @@ use host::text::some_of;
 use problem::Problem;
 use routes::DATA_PART;
 
-use super::rule::relinked_mount;
+use super::hazards::relinked_mount;
 use crate::{
     plan::Plan,
     project::{
@@ -38,10 +38,10 @@ impl Plan<'_> {
     }
 
     fn logs_left_behind(&self, name: &str) -> Option<Problem> {
-        let survey = &self.project.survey;
+        let scan = &self.project.scan;
         let directory_of = |usage: &Usage| {
-            if survey.log_directories.contains(&usage.place) {
-                return survey
+            if scan.log_directories.contains(&usage.place) {
+                return scan
                     .of(Some(&usage.place))
                     .is_filled()
                     .then(|| usage.place.to_string());
@@ -87,7 +87,7 @@ impl Plan<'_> {
             .filter(|_| self.remote_data(name).is_none())?;
         let stranger = self
             .project
-            .survey
+            .scan
             .strangers
             .iter()
             .find(|(_, usage)| usage.service == name);

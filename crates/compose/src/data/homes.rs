@@ -8,8 +8,9 @@ use docker::is_for_logs_or_sockets;
 use documents::{Home, Instance};
 
 use crate::{
-    plan::{Plan, objection::Code},
+    plan::Plan,
     project::{Mount, container::LocalContainer, storage::Files},
+    rules::check::Code,
 };
 
 impl<'a> Plan<'a> {
@@ -148,7 +149,7 @@ impl<'a> Plan<'a> {
         let is_copied = self.has_files(name)
             && !self
                 .choice
-                .overruled
+                .overridden
                 .iter()
                 .any(|id| id.is(Code::EmptyCopy, name));
         Some(match is_copied && !is_lost {

@@ -68,14 +68,14 @@ impl Plan<'_> {
         if !self.is_first_call() || !self.containers.is_empty() {
             return None;
         }
-        let (project, survey) = (self.project, &self.project.survey);
+        let (project, scan) = (self.project, &self.project.scan);
         let mut mounts = project.services[name].data_mounts();
         let new =
             mounts.find(|mount| mount.is_named_volume() && !project.contents(mount).is_filled())?;
-        let (spare, _) = survey.contents.iter().find(|(place, contents)| {
+        let (spare, _) = scan.contents.iter().find(|(place, contents)| {
             contents.shows_use && contents.files == Files::Data && !project.mounts(place)
         })?;
-        Some(new.usage(name, spare, survey.at?))
+        Some(new.usage(name, spare, scan.at?))
     }
 
     /// Whether a container has run on a place. Its files are then no evidence of a copy.
@@ -98,7 +98,7 @@ impl Plan<'_> {
         self.usages
             .iter()
             .any(|usage| is_there(usage) && !is_pending(usage))
-            || (self.project.survey.of(Some(place)).shows_use && !is_prepared)
+            || (self.project.scan.of(Some(place)).shows_use && !is_prepared)
     }
 
     /// Whether a local service gets another place for data that it has.
@@ -106,8 +106,8 @@ impl Plan<'_> {
         self.local.contains(name)
             && self.present_usages(name).iter().any(|usage| {
                 let place = Some(&usage.place);
-                self.project.survey.of(place).files == Files::Data
-                    && !self.project.survey.log_directories.contains(&usage.place)
+                self.project.scan.of(place).files == Files::Data
+                    && !self.project.scan.log_directories.contains(&usage.place)
                     && self.project.next_place(name, usage).as_ref() != place
             })
     }
@@ -128,7 +128,7 @@ impl Plan<'_> {
         }
         for name in self.local.iter().filter(|name| self.may_have_data(name)) {
             for mount in project.services[*name].data_mounts() {
-                if let Some((place, now)) = mount.place.as_ref().zip(project.survey.at) {
+                if let Some((place, now)) = mount.place.as_ref().zip(project.scan.at) {
                     renew(&mut usages, &mount.usage(name, place, now));
                 }
             }

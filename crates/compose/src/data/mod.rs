@@ -6,9 +6,8 @@
 //! `tests/data_model.rs` holds the rule to a model that knows where the newest data is.
 
 mod doubts;
-pub mod guards;
+pub mod hazards;
 pub(crate) mod homes;
 mod local;
 pub(crate) mod refusals;
 mod remote;
-pub mod rule;

@@ -7,24 +7,22 @@ use host::text::some_of;
 use problem::{Problem, shell_word};
 
 use super::{
+    hazards::{Gap, Hazard},
     remote::RemoteData,
-    rule::{Gap, Hazard},
 };
 use crate::{
-    plan::{
-        Plan,
-        objection::{Code, Objection},
-    },
+    plan::Plan,
     project::{
         Mount,
         storage::{Place, Usage},
     },
+    rules::check::{Code, FailedCheck},
 };
 
 const PART: &str = "compose";
 
-pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Objection {
-    let mut objection = match hazard {
+pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> FailedCheck {
+    let mut check = match hazard {
         Hazard::Arrival { from, mount, gap } => {
             let place = match (mount, from.service.volume_paths.first()) {
                 (Some(mount), _) => mount.title_with_path(),
@@ -45,11 +43,11 @@ pub(crate) fn objection(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Obje
         Hazard::SecondWriter { container, usage } => second_writer(name, container, usage),
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
     };
-    objection.problem.subject = name.to_owned();
+    check.problem.subject = name.to_owned();
     // The remedy may end with a command.
-    objection.problem.cause +=
+    check.problem.cause +=
         &format!(" (if that is no data to keep, give {name} the label SidecarData=false)");
-    objection
+    check
 }
 
 /// Completes a sentence about a place.
@@ -73,7 +71,7 @@ fn home_command(plan: &Plan<'_>, name: &str) -> String {
     )
 }
 
-fn former_home(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
+fn former_home(plan: &Plan<'_>, name: &str, place: &str) -> FailedCheck {
     let (host, why) = plan
         .home(name)
         .map(|home| (&*home.host, home.reason.explanation()))
@@ -82,10 +80,10 @@ fn former_home(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
         .because(format!("{why}, so the copy on this host gets no callers; it may write to {place}"))
         .fix(format!("name the services of this host without {name}, which keeps its volume; only if this host has the newer data"))
         .run(home_command(plan, name));
-    Objection::new(Code::OutdatedCopy, [name, host], problem)
+    FailedCheck::new(Code::OutdatedCopy, [name, host], problem)
 }
 
-fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> Objection {
+fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> FailedCheck {
     let (qualified, instances) = (plan.project.qualified(name), plan.other_copies(name));
     let mut living = from.hosts.clone();
     living.retain(|host| {
@@ -118,7 +116,7 @@ fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> O
     } else {
         problem.fix("name it only on that host; to move it, stop it there and copy its data")
     };
-    Objection::new(
+    FailedCheck::new(
         Code::SecondCopy,
         [&qualified].into_iter().chain(&from.hosts),
         problem,
@@ -131,7 +129,7 @@ fn missing_copy(
     from: &RemoteData,
     place: &str,
     gap: Gap,
-) -> Objection {
+) -> FailedCheck {
     let host = some_of(&from.hosts);
     let (code, remedy) = match gap {
         Gap::Empty => (
@@ -157,7 +155,7 @@ fn missing_copy(
         explained(gap)
     ))
     .fix(remedy);
-    Objection::new(code, [name, &host], problem)
+    FailedCheck::new(code, [name, &host], problem)
 }
 
 fn earlier_name(name: &str, earlier: &str) -> String {
@@ -167,7 +165,13 @@ fn earlier_name(name: &str, earlier: &str) -> String {
     format!(", if it is the former {earlier}")
 }
 
-fn relocation(plan: &Plan<'_>, name: &str, from: &Usage, to: Option<Place>, gap: Gap) -> Objection {
+fn relocation(
+    plan: &Plan<'_>,
+    name: &str,
+    from: &Usage,
+    to: Option<Place>,
+    gap: Gap,
+) -> FailedCheck {
     let Usage {
         service,
         path,
@@ -212,10 +216,10 @@ fn relocation(plan: &Plan<'_>, name: &str, from: &Usage, to: Option<Place>, gap:
             ))
     };
     let new = to.map(|to| to.to_string()).unwrap_or_default();
-    Objection::new(Code::Relocation, [name, &place.to_string(), &new], problem)
+    FailedCheck::new(Code::Relocation, [name, &place.to_string(), &new], problem)
 }
 
-fn redirection(name: &str, title: &str, path: &str) -> Objection {
+fn redirection(name: &str, title: &str, path: &str) -> FailedCheck {
     let problem = Problem::failed(
         PART,
         format!("{name} would look for its data in another place"),
@@ -226,10 +230,10 @@ fn redirection(name: &str, title: &str, path: &str) -> Objection {
     .fix(format!(
         "change that back; or stop {name}, move the data, and insist"
     ));
-    Objection::new(Code::Relocation, [name, path, title], problem)
+    FailedCheck::new(Code::Relocation, [name, path, title], problem)
 }
 
-fn departure(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
+fn departure(plan: &Plan<'_>, name: &str, place: &str) -> FailedCheck {
     let problem = Problem::failed(PART, format!("{name} has data on this host"));
     let cause = format!("its callers would no longer see what it may write to {place}");
     let problem = match plan.home_elsewhere(name) {
@@ -242,10 +246,10 @@ fn departure(plan: &Plan<'_>, name: &str, place: &str) -> Objection {
             .fix(format!("if that host has the right data, insist; otherwise name {name} here, after this command"))
             .run(home_command(plan, name)),
     };
-    Objection::new(Code::AbandonedData, [name], problem)
+    FailedCheck::new(Code::AbandonedData, [name], problem)
 }
 
-fn second_writer(name: &str, container: &str, Usage { place, path, .. }: &Usage) -> Objection {
+fn second_writer(name: &str, container: &str, Usage { place, path, .. }: &Usage) -> FailedCheck {
     let word = shell_word(container);
     let problem = Problem::failed(
         PART,
@@ -256,10 +260,10 @@ fn second_writer(name: &str, container: &str, Usage { place, path, .. }: &Usage)
     ))
     .fix("if it is the same service under an earlier name, release with --remove-orphans; or remove that container, which keeps the data")
     .run(format!("docker stop {word} && docker rm {word}"));
-    Objection::new(Code::SecondWriter, [name, container], problem)
+    FailedCheck::new(Code::SecondWriter, [name, container], problem)
 }
 
-fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> Objection {
+fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> FailedCheck {
     let problem = Problem::failed(
         PART,
         format!(
@@ -273,5 +277,5 @@ fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> Objection {
         explained(Gap::Empty)
     ))
     .fix("copy the data here; or insist, and then restore a backup");
-    Objection::new(Code::EmptyCopy, [name, &plan.cluster.hostname], problem)
+    FailedCheck::new(Code::EmptyCopy, [name, &plan.cluster.hostname], problem)
 }

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     engine,
     engine::{placeholder::Placeholder, store::Store},
-    failure::{engine_failure, failure},
+    errors::{engine_failure, failure},
     files::directory::{Directory, Event},
     programs::{Compose, process::run_to_end},
     project::{ComposeService, container::LocalContainer},

@@ -11,7 +11,7 @@ use problem::{Error, Problem};
 
 use super::{changes::Changes, engine::DockerEngine, release::Release};
 use crate::{
-    failure::failure, programs::process::run_for_messages, project::container::LocalContainer,
+    errors::failure, programs::process::run_for_messages, project::container::LocalContainer,
 };
 
 /// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.

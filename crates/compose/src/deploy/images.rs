@@ -11,7 +11,7 @@ use super::{
     release::Release,
     snapshots,
 };
-use crate::{console::Console, engine::image, failure::failure, options::DeployOptions};
+use crate::{console::Console, engine::image, errors::failure, options::DeployOptions};
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";

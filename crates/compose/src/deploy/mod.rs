@@ -7,21 +7,21 @@
 //! Each run derives its steps from the containers that exist. The way back is in the engine, as a `record` and `snapshots`, so
 //! the next run repairs a killed one. Each drain, hold and turn ends by itself.
 
+mod batches;
 pub mod changes;
 pub mod effects;
 pub mod engine;
 pub(crate) mod forecast;
 pub mod images;
+pub mod inspect;
 pub mod lock;
 mod memory;
 pub(crate) mod neighbours;
-mod order;
-mod part;
 pub(crate) mod ports;
 pub mod record;
 pub mod release;
 pub mod rollout;
 mod settings;
 pub mod snapshots;
+mod stage;
 mod steps;
-pub mod survey;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::{
     engine,
     engine::project_label,
-    failure::engine_failure,
+    errors::engine_failure,
     project::{container::LocalContainer, storage::Place},
 };
 

@@ -10,8 +10,8 @@ use docker::ContainerState;
 use documents::Instance;
 
 use super::{
+    batches,
     changes::Changes,
-    order,
     release::{Release, Replacement, Step, Way},
 };
 use crate::{
@@ -55,12 +55,12 @@ impl<'a> Release<'a> {
         }
         let (mut first, mut last) = self.orphan_removals(changes);
         let Some(stage) = &changes.stage else {
-            return [first, order::arrange(self, changes, actions), last].concat();
+            return [first, batches::arrange(self, changes, actions), last].concat();
         };
         for (name, steps) in &mut actions {
             self.restrict(stage, name, steps);
         }
-        let mut steps = order::arrange(self, changes, actions);
+        let mut steps = batches::arrange(self, changes, actions);
         steps.retain(|step| stage.kind != StageKind::Start || !matches!(step, Step::Check(_)));
         self.restrict_orphans(stage, &steps, &mut first, &mut last);
         [first, steps, last].concat()

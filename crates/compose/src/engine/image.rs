@@ -9,7 +9,7 @@ use docker::{DockerClient, EngineError, within};
 use problem::Error;
 
 use crate::{
-    failure::{cause_of, failure},
+    errors::{cause_of, failure},
     programs::process::{TIMEOUT, run},
 };
 

@@ -14,7 +14,7 @@ use net::container_sockets::ContainerProcess;
 use problem::{Error, Problem};
 
 use crate::{
-    failure::engine_failure,
+    errors::engine_failure,
     programs::process::TIMEOUT,
     project::{ComposeService, Project, container::LocalContainer},
 };

@@ -14,7 +14,7 @@ use serde::Deserialize as _;
 use serde_json::json;
 
 use crate::{
-    failure::{engine_failure, failure},
+    errors::{engine_failure, failure},
     plan::{Plan, choice::Choice},
     programs::process::TIMEOUT,
     project::{Project, container::LocalContainer, storage::Place},

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::{
     engine,
     engine::{image, project_label},
-    failure::{cause_of, engine_failure},
+    errors::{cause_of, engine_failure},
     plan,
     plan::choice::Choice,
     programs::process::TIMEOUT,
@@ -20,7 +20,7 @@ use crate::{
         container::LocalContainer,
         contents,
         contents::{archive_has_data, has_only_logs, is_named_for_logs},
-        storage::{Contents, Files, Place, Survey, Usage},
+        storage::{Contents, Files, Place, Scan, Usage},
     },
 };
 
@@ -36,7 +36,7 @@ pub async fn find_data(
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Error> {
     let usages = plan::usages(previous, containers);
-    let mut survey = Survey {
+    let mut scan = Scan {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
         log_directories: log_directories(project, &usages),
@@ -45,9 +45,9 @@ pub async fn find_data(
     let mut doubtful = Vec::new();
     for place in places(project, chosen, previous, &usages) {
         match &place {
-            Place::Path(_) => look_into_path(project, place, &usages, &mut survey),
+            Place::Path(_) => look_into_path(project, place, &usages, &mut scan),
             // A look takes a container, so it is not spent on a volume that stays where it is.
-            _ if stays(project, &place, containers) => survey.contents.push((
+            _ if stays(project, &place, containers) => scan.contents.push((
                 place,
                 Contents {
                     files: Files::Data,
@@ -59,8 +59,8 @@ pub async fn find_data(
     }
     let seeks_spares = previous.is_none() && containers.is_empty();
     let warnings =
-        look_into_volumes(docker, &project.name, doubtful, seeks_spares, &mut survey).await?;
-    project.survey = survey;
+        look_into_volumes(docker, &project.name, doubtful, seeks_spares, &mut scan).await?;
+    project.scan = scan;
     Ok(warnings)
 }
 
@@ -168,10 +168,10 @@ async fn strangers(
 
 /// A next place that lacks a written file of this one counts as empty, whatever a checkout has put there. Its own entry comes
 /// later, and so is never read.
-fn look_into_path(project: &Project, place: Place, usages: &[Usage], survey: &mut Survey) {
+fn look_into_path(project: &Project, place: Place, usages: &[Usage], scan: &mut Scan) {
     let Place::Path(path) = &place else { return };
     let own = usages.iter().filter(|usage| usage.place == place);
-    let others = survey
+    let others = scan
         .strangers
         .iter()
         .map(|(_, usage)| usage)
@@ -189,7 +189,7 @@ fn look_into_path(project: &Project, place: Place, usages: &[Usage], survey: &mu
             && directory.is_dir()
             && matches!(directory.join(file).try_exists(), Ok(false))
         {
-            survey.contents.push((
+            scan.contents.push((
                 next,
                 Contents {
                     files: Files::None,
@@ -198,7 +198,7 @@ fn look_into_path(project: &Project, place: Place, usages: &[Usage], survey: &mu
             ));
         }
     }
-    survey.contents.push((place, contents));
+    scan.contents.push((place, contents));
 }
 
 /// If it `seeks_spares`, it also looks into the project's volumes that the file no longer has.
@@ -207,7 +207,7 @@ async fn look_into_volumes(
     project: &str,
     wanted: Vec<Place>,
     seeks_spares: bool,
-    survey: &mut Survey,
+    scan: &mut Scan,
 ) -> Result<Vec<Problem>, Error> {
     let mut warnings = Vec::new();
     if wanted.is_empty() {
@@ -238,7 +238,7 @@ async fn look_into_volumes(
                 .because(cause)
                 .fix("make sure that it has the data")
         }));
-        survey.contents.push((
+        scan.contents.push((
             place,
             Contents {
                 files,

@@ -5,11 +5,11 @@
 
 pub mod addresses;
 pub(crate) mod builds;
-pub mod coverage;
 pub(crate) mod jobs;
 pub(crate) mod override_entry;
 pub(crate) mod recreation;
 mod renewal;
+pub mod unmanaged;
 
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::{PARTNER, PARTNERS_MAX, port_text};

@@ -73,7 +73,7 @@ impl<'a> Plan<'a> {
         if !container.is_up() {
             return container.exit_code != 0;
         }
-        let times = self.project.survey.at.zip(container.last_run);
+        let times = self.project.scan.at.zip(container.last_run);
         container.restarts > 0 && times.is_some_and(|(now, start)| now.since(start) < RESTART_TRIAL)
     }
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     files::names::OVERRIDE_HEAD,
-    plan::objection::ObjectionId,
     project::storage::{Place, Usage},
+    rules::check::CheckId,
 };
 
 /// Beginning of the line with the choice. A later format needs to read this one.
@@ -66,10 +66,11 @@ pub struct Choice {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) usages: Vec<Usage>,
     /// Objections that the user has overruled.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) overruled: BTreeSet<ObjectionId>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
+    pub(crate) overridden: BTreeSet<CheckId>,
     /// The same as sentences, which are all that version 0.4.0 writes and reads.
-    pub(crate) insisted: BTreeSet<String>,
+    #[serde(rename = "insisted")]
+    pub(crate) overridden_sentences: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,15 +130,15 @@ impl Choice {
     }
 
     /// Notes an objection on which the user has insisted.
-    pub fn overrule(&mut self, objection: ObjectionId) {
-        self.insisted.extend(objection.released_sentence());
-        self.overruled.insert(objection);
+    pub fn override_check(&mut self, check: CheckId) {
+        self.overridden_sentences.extend(check.released_sentence());
+        self.overridden.insert(check);
     }
 
-    pub fn has_overruled(&self, objection: &ObjectionId) -> bool {
-        let sentence = objection.released_sentence();
-        self.overruled.contains(objection)
-            || sentence.is_some_and(|sentence| self.insisted.contains(&sentence))
+    pub fn has_overridden(&self, check: &CheckId) -> bool {
+        let sentence = check.released_sentence();
+        self.overridden.contains(check)
+            || sentence.is_some_and(|sentence| self.overridden_sentences.contains(&sentence))
     }
 
     /// Warns of a call that forgets `-f`, and so would replace production by the developers' settings.

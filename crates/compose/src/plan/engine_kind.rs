@@ -2,9 +2,9 @@
 
 use problem::{Error, Problem};
 
-use crate::plan::{
-    Plan,
-    objection::{Code, Objection},
+use crate::{
+    plan::Plan,
+    rules::check::{Code, FailedCheck},
 };
 
 impl Plan<'_> {
@@ -24,7 +24,7 @@ impl Plan<'_> {
     }
 
     /// Only a container shows whether the agent can enter the networks of a rootless engine. So the user may overrule this.
-    pub(crate) fn objection_to_rootless_engine(&self) -> Option<Objection> {
+    pub(crate) fn rootless_engine(&self) -> Option<FailedCheck> {
         let (project, cluster) = (self.project, self.cluster);
         let is_reached = cluster.instances.iter().any(|instance| {
             instance.hostname == cluster.hostname
@@ -47,7 +47,7 @@ impl Plan<'_> {
         let problem = Problem::failed("compose", format!("the engine is rootless, so calls would not reach {name}"))
             .because("its networks are in a namespace of their own")
             .fix("use an engine of root; or insist if the agent runs as the engine's user with CAP_SYS_ADMIN and CAP_SYS_PTRACE, or if nothing calls this host's services");
-        Some(Objection::new(
+        Some(FailedCheck::new(
             Code::RootlessEngine,
             [&project.name],
             problem,

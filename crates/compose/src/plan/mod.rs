@@ -15,7 +15,6 @@ mod engine_kind;
 mod ingress;
 mod labels;
 pub(crate) mod links;
-pub mod objection;
 pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@ use host::programs::shell_words;
 use problem::{Error, Problem};
 
 use self::{files::Files, process::run, variables::Variables};
-use crate::{failure::failure, project::Project};
+use crate::{errors::failure, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];

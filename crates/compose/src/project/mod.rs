@@ -29,7 +29,7 @@ use self::{
         Attachment, Build, Condition, Copied, Dependency, Deploy, Healthcheck, Hook, Network, Port,
         Volume, Volumes,
     },
-    storage::{Contents, Place, Survey},
+    storage::{Contents, Place, Scan},
 };
 
 /// A checksum of a service's secrets, configs and mounted files, as `sidecar up` has sent them.
@@ -49,7 +49,7 @@ pub struct Project {
     pub document: String,
     /// What this host has in the places of its services.
     #[serde(skip)]
-    pub(crate) survey: Survey,
+    pub(crate) scan: Scan,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -315,7 +315,7 @@ impl Project {
     }
 
     pub(crate) fn contents(&self, mount: &Mount) -> Contents {
-        self.survey.of(mount.place.as_ref())
+        self.scan.of(mount.place.as_ref())
     }
 
     /// The secrets and configs of a service, as the project declares them.

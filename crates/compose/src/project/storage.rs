@@ -53,7 +53,7 @@ pub(crate) enum Files {
 
 /// The places that matter for a call.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct Scan {
     /// The time of the look.
     pub(crate) at: Option<Timestamp>,
     pub(crate) contents: Vec<(Place, Contents)>,
@@ -71,7 +71,7 @@ pub(crate) fn renew(usages: &mut Vec<Usage>, usage: &Usage) {
     }
 }
 
-impl Survey {
+impl Scan {
     pub(crate) fn of(&self, place: Option<&Place>) -> Contents {
         let found = self.contents.iter().find(|(known, _)| Some(known) == place);
         found.map(|(_, contents)| *contents).unwrap_or_default()

@@ -23,7 +23,7 @@ fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
     });
     let mut project = project(json!({ "db": { "volumes": mounts.collect::<Value>() } }));
     for &(source, files) in places {
-        project.survey.contents.push((
+        project.scan.contents.push((
             place(source),
             Contents {
                 files,
@@ -54,11 +54,8 @@ fn running(source: &str) -> LocalContainer {
 
 fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalContainer]) -> bool {
     let plan = Plan::new(project, names("db"), None, cluster, containers);
-    let objections = guards::objections(&plan, containers);
-    for text in objections
-        .iter()
-        .map(|objection| objection.problem.to_string())
-    {
+    let failed_checks = preflight::failed_checks(&plan, containers);
+    for text in failed_checks.iter().map(|check| check.problem.to_string()) {
         assert!(
             ["may write", " /data", "SidecarData=false"]
                 .iter()
@@ -66,7 +63,7 @@ fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalCont
             "{text}"
         );
     }
-    !objections.is_empty()
+    !failed_checks.is_empty()
 }
 
 #[test]
@@ -144,7 +141,7 @@ fn logs_are_left_behind_with_a_warning() {
     let mut project = shop("/srv/2/logs:/data", &[("/srv/1/logs", Files::Data)]);
     let (cluster, containers) = (cluster(&[]), [running("/srv/1/logs")]);
     assert!(is_refused(&project, &cluster, &containers));
-    project.survey.log_directories.push(place("/srv/1/logs"));
+    project.scan.log_directories.push(place("/srv/1/logs"));
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
     assert_eq!(
@@ -184,14 +181,14 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
         last_run: at(20),
         ..running("one")
     }];
-    project.survey.at = at(40);
-    project.survey.contents[1].1.made = at(10);
+    project.scan.at = at(40);
+    project.scan.contents[1].1.made = at(10);
     assert!(is_refused(&project, &cluster, &stopped));
-    project.survey.contents[1].1.made = at(30);
+    project.scan.contents[1].1.made = at(30);
     let mut previous = None;
     for _ in 0..2 {
         let mut plan = Plan::new(&project, names("db"), previous.as_ref(), &cluster, &stopped);
-        assert!(guards::objections(&plan, &stopped).is_empty() && plan.relocates("db"));
+        assert!(preflight::failed_checks(&plan, &stopped).is_empty() && plan.relocates("db"));
         plan.remember_usages();
         previous = Some(plan.choice);
     }

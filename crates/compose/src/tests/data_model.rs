@@ -70,10 +70,10 @@ fn command(
 
 /// Does what the refusals say, until the command passes.
 fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(), String> {
-    let mut insists = false;
+    let mut forces = false;
     for _ in 0..5 {
         let before = world.clone();
-        match world.compose(host, names_database, insists) {
+        match world.compose(host, names_database, forces) {
             // Of two databases, the user has to give up one.
             Ok(()) if before.is_split() => return Ok(()),
             Ok(()) => return world.keeps_the_data_of(&before),
@@ -82,8 +82,8 @@ fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(),
             Err(Code::OutdatedCopy) if world.has_chosen_database(host) => world.take_home(host),
             Err(_) => {
                 // Only a place that has been in use, or lost data, takes `--force`.
-                insists = world.has_used_place(host) || world.is_split();
-                insists |= !world.copy(host);
+                forces = world.has_used_place(host) || world.is_split();
+                forces |= !world.copy(host);
                 world.remove_orphans(host);
             }
         }

@@ -18,13 +18,13 @@ fn podman_runs_only_what_needs_no_link() {
 fn rootless_engine_runs_only_what_gets_no_calls() {
     let (project, mut cluster) = (project(json!({ "worker": {}, "db": {} })), cluster(&[]));
     cluster.engine.is_rootless = true;
-    assert!(objections(&project, "db", &cluster, &[]).contains("rootless"));
-    assert_eq!(objections(&project, "", &cluster, &[]), "");
+    assert!(failed_checks(&project, "db", &cluster, &[]).contains("rootless"));
+    assert_eq!(failed_checks(&project, "", &cluster, &[]), "");
 
     let containers = recreation::containers_of(&file(&project, "worker", ""));
     let plan = Plan::new(&project, names("worker"), None, &cluster, &containers);
-    assert!(plan.objection_to_rootless_engine().is_none());
+    assert!(plan.rootless_engine().is_none());
 
     cluster.is_guest = true;
-    assert!(!objections(&project, "db", &cluster, &[]).contains("rootless"));
+    assert!(!failed_checks(&project, "db", &cluster, &[]).contains("rootless"));
 }

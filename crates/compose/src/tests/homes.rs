@@ -56,8 +56,8 @@ fn outcome(
         ..Choice::default()
     };
     let mut plan = Plan::new(project, names(now), Some(&previous), cluster, &[]);
-    let objections = guards::objections(&plan, &[]).into_iter();
-    let codes = objections.map(|objection| objection.id.code).collect();
+    let failed_checks = preflight::failed_checks(&plan, &[]).into_iter();
+    let codes = failed_checks.map(|check| check.id.code).collect();
     plan.accept_copies();
     let reason = plan.new_homes().first().map(|(_, reason)| *reason);
     (codes, reason, plan.choice.copies.contains("db"))
@@ -129,11 +129,11 @@ fn former_home_is_not_advised_to_keep_a_copy_with_an_anonymous_volume() {
         &cluster,
         &containers,
     );
-    let objections = guards::objections(&plan, &containers);
-    let [objection] = &objections[..] else {
-        panic!("{objections:?}");
+    let failed_checks = preflight::failed_checks(&plan, &containers);
+    let [check] = &failed_checks[..] else {
+        panic!("{failed_checks:?}");
     };
-    let problem = &objection.problem;
+    let problem = &check.problem;
     assert!(
         problem.cause.starts_with("its home is there now"),
         "{problem:?}"

@@ -248,7 +248,7 @@ fn stand_ins_get_a_longer_grace_period_only_on_request() {
 #[test]
 fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
     let (mut project, cluster) = (shop(json!({})), cluster(&[]));
-    project.survey.at = Some(catalog::Timestamp::EPOCH);
+    project.scan.at = Some(catalog::Timestamp::EPOCH);
     for (exit_code, restarts, is_kept) in [(0, 0, true), (1, 0, false), (0, 3, false)] {
         let containers = [LocalContainer {
             service: "db".into(),
@@ -257,7 +257,7 @@ fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
             exit_code,
             restarts,
             is_running: restarts > 0,
-            last_run: project.survey.at,
+            last_run: project.scan.at,
             ..LocalContainer::default()
         }];
         let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);

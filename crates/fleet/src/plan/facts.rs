@@ -4,10 +4,10 @@ use compose::options::{DeployOptions, Stage};
 use problem::{Problem, Severity};
 
 use crate::{
+    compat::StageRequest,
     messages::{
-        Action, Container, Data, Description, Place, Revision, Service, Survey, Teardown, Work,
+        Action, Container, Data, Description, HostReport, Place, Revision, Service, Teardown, Work,
     },
-    stage_request::StageRequest,
 };
 
 /// The user's arguments.
@@ -32,8 +32,8 @@ impl UpOptions {
     }
 
     /// Whether `--force` applies to an objection. A run that promises to move data never leaves it behind instead.
-    pub fn may_overrule(&self, objection: &Problem) -> bool {
-        let is_about_data = !objection.subject.is_empty();
+    pub fn may_override(&self, check: &Problem) -> bool {
+        let is_about_data = !check.subject.is_empty();
         !(self.deploy.move_data && is_about_data)
     }
 }
@@ -47,7 +47,7 @@ pub struct Host {
     /// Its services at the end of this run.
     pub choice: Vec<String>,
     pub description: Description,
-    pub survey: Survey,
+    pub report: HostReport,
     pub work: Work,
     pub teardown: Teardown,
 }
@@ -80,7 +80,7 @@ impl Host {
     }
 
     pub fn service(&self, name: &str) -> Option<&Service> {
-        self.survey
+        self.report
             .services
             .iter()
             .find(|service| service.name == name)
@@ -106,7 +106,7 @@ impl Host {
 
     /// Whether it has an objection about the data of a service.
     pub(super) fn objects_to(&self, name: &str) -> bool {
-        let mut problems = self.survey.problems.iter();
+        let mut problems = self.report.problems.iter();
         problems.any(|problem| problem.subject == name && problem.severity == Severity::Failed)
     }
 
@@ -122,7 +122,7 @@ impl Host {
 /// Each service once. A host's own override file may add one.
 pub(super) fn services(hosts: &[Host]) -> Vec<&Service> {
     let mut all = Vec::<&Service>::new();
-    for service in hosts.iter().flat_map(|host| &host.survey.services) {
+    for service in hosts.iter().flat_map(|host| &host.report.services) {
         if all.iter().all(|known| known.name != service.name) {
             all.push(service);
         }

@@ -91,7 +91,7 @@ pub fn recognise_shared_storage(hosts: &mut [Host], storage: &mut dyn Storage) {
             };
             let places = hosts[host].places(name);
             if !places.is_empty() && places.iter().all(is_shared_or_empty) {
-                let services = hosts[host].survey.services.iter_mut();
+                let services = hosts[host].report.services.iter_mut();
                 services
                     .filter(|service| service.name == *name)
                     .for_each(|service| service.data = Data::Declared);

@@ -68,7 +68,7 @@ pub fn lost_directory(hosts: &[Host]) -> Option<Problem> {
     let mut taken_down = hosts.iter().filter(|host| host.description.was_taken_down);
     taken_down.find_map(|host| {
         let directory = &host.description.directory;
-        let services = host.survey.services.iter();
+        let services = host.report.services.iter();
         let place = services
             .filter(|service| service.data == Data::Declared)
             .flat_map(|service| &service.places)
@@ -125,13 +125,13 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
     for (index, host) in hosts.iter().enumerate() {
         let mut of_others = hosts.iter().flat_map(|other| {
             other
-                .survey
+                .report
                 .found_files
                 .iter()
                 .map(move |file| (other, file))
         });
         if let Some((other, file)) =
-            of_others.find(|(_, file)| !host.survey.found_files.contains(file))
+            of_others.find(|(_, file)| !host.report.found_files.contains(file))
         {
             let problem = Problem::failed(
                 &host.destination,
@@ -142,10 +142,10 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
             );
             problems.push(problem.fix(format!("copy that file here, and `git add` it unless it is an env file; or put one into {} there", host.description.directory)));
         }
-        for [path, id, _] in &host.survey.own_files {
+        for [path, id, _] in &host.report.own_files {
             let differs = |other: &&Host| {
                 other
-                    .survey
+                    .report
                     .own_files
                     .iter()
                     .any(|theirs| theirs[0] == *path && theirs[1] != *id)
@@ -164,7 +164,7 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
 /// Reports the members that run the project, and that this run does not reach.
 pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
     let mut names = Vec::new();
-    for name in hosts.iter().flat_map(|host| &host.survey.other_hosts) {
+    for name in hosts.iter().flat_map(|host| &host.report.other_hosts) {
         if !names.contains(&name) && hosts.iter().all(|host| host.description.name != *name) {
             names.push(name);
         }
@@ -213,7 +213,7 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
 }
 
 /// Applies the rule on data to hosts that may not know each other yet. Adds its objections, and those of the hosts that still hold.
-pub fn moves(hosts: &[Host], options: &UpOptions, objections: &mut Vec<Problem>) -> Vec<Move> {
+pub fn moves(hosts: &[Host], options: &UpOptions, failed_checks: &mut Vec<Problem>) -> Vec<Move> {
     let (mut moves, mut judged) = (Vec::<Move>::new(), Vec::new());
     for name in services(hosts)
         .into_iter()
@@ -228,14 +228,14 @@ pub fn moves(hosts: &[Host], options: &UpOptions, objections: &mut Vec<Problem>)
         let holders = those(&|host| host.data(name) == Data::Here);
         let targets = those(&|host| has(&host.listed, name));
         if let ([], &[target]) = (&holders[..], &targets[..]) {
-            objections.extend(unlisted_home(hosts, name, &hosts[target]));
+            failed_checks.extend(unlisted_home(hosts, name, &hosts[target]));
         }
         if keeps_its_data(hosts, name, &holders, &targets) {
             continue;
         }
         let is_copied = options.deploy.move_data && holders.len() == 1 && targets.len() == 1;
         if !is_copied {
-            objections.push(objection(hosts, name, &holders, &targets));
+            failed_checks.push(check(hosts, name, &holders, &targets));
         }
         // A forced move copies nothing, but must not leave two homes either.
         if let (&[from], &[to]) = (&holders[..], &targets[..]) {
@@ -245,11 +245,11 @@ pub fn moves(hosts: &[Host], options: &UpOptions, objections: &mut Vec<Problem>)
     }
     for host in hosts {
         let open = host
-            .survey
+            .report
             .problems
             .iter()
             .filter(|problem| !judged.contains(&&problem.subject));
-        objections.extend(open.map(|problem| host.own(problem)));
+        failed_checks.extend(open.map(|problem| host.own(problem)));
     }
     moves
 }
@@ -287,7 +287,7 @@ fn keeps_its_data(hosts: &[Host], name: &str, holders: &[usize], targets: &[usiz
     }
 }
 
-fn objection(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -> Problem {
+fn check(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -> Problem {
     // Among several copies, this tells the user which one may be left over.
     let title = |host: &Host| {
         let is_idle = holders.len() > 1 && !has(&host.description.services, name);

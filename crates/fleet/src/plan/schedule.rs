@@ -254,7 +254,7 @@ impl Scheduler<'_> {
 
     fn begin_move(&mut self, position: usize, ready: &mut Vec<Task>) {
         let planned = self.open_moves[position];
-        let mut all_services = self.hosts.iter().flat_map(|host| &host.survey.services);
+        let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
             // The health of the moved service may depend on these.
             self.add_first_starts(ready);

@@ -63,7 +63,7 @@ fn hosts_with(specs: &[Spec]) -> Vec<Host> {
                 number.to_string(),
                 [spec.before, spec.after].map(|set| set >> index & 1 == 1),
             );
-            host.survey.services.push(Service {
+            host.report.services.push(Service {
                 name: name.clone(),
                 is_job: spec.is_job,
                 is_local,
@@ -100,7 +100,7 @@ proptest! {
         let mut hosts = hosts_with(&specs);
         for host in &mut hosts {
             host.teardown.services = [&host.description.services[..], &["orphan".into()]].concat();
-            host.teardown.dependencies.clone_from(&host.survey.services);
+            host.teardown.dependencies.clone_from(&host.report.services);
         }
         let mut running: Vec<_> = hosts.iter().flat_map(|host| &host.teardown.services).collect();
         for group in schedule::teardown(&hosts) {
@@ -159,7 +159,7 @@ fn with_database(listed_on: &[usize]) -> Vec<Host> {
             source: "rows".into(),
             labels: Vec::new(),
         }];
-        host.survey.services.push(Service {
+        host.report.services.push(Service {
             name: "db".into(),
             data: if index == 0 {
                 Data::Here
@@ -177,26 +177,26 @@ fn with_database(listed_on: &[usize]) -> Vec<Host> {
 
 #[test]
 fn data_has_one_host_and_moves_only_on_request() {
-    let objections = |listed_on: &[usize], moves_data| {
-        let mut objections = Vec::new();
+    let failed_checks = |listed_on: &[usize], moves_data| {
+        let mut failed_checks = Vec::new();
         placement::moves(
             &with_database(listed_on),
             &with_move_data(moves_data),
-            &mut objections,
+            &mut failed_checks,
         );
-        objections
+        failed_checks
             .into_iter()
-            .map(|objection| objection.what)
+            .map(|check| check.what)
             .collect::<String>()
     };
-    assert_eq!(objections(&[0], false), "");
-    assert_eq!(objections(&[1], true), "");
+    assert_eq!(failed_checks(&[0], false), "");
+    assert_eq!(failed_checks(&[1], true), "");
     assert_eq!(
-        objections(&[1], false),
+        failed_checks(&[1], false),
         "db has its data on h0, and would start on h1 without it"
     );
     assert_eq!(
-        objections(&[0, 1], true),
+        failed_checks(&[0, 1], true),
         "db would have different data on h0, h1"
     );
 }
@@ -209,13 +209,13 @@ fn accepted_run_leads_callers_to_the_only_copy() {
         let mut hosts = with_database(&targets);
         for (index, host) in hosts.iter_mut().enumerate() {
             let is_holder = holders.contains(&index);
-            host.survey.services[0].data = if is_holder {
+            host.report.services[0].data = if is_holder {
                 Data::Here
             } else {
                 Data::Declared
             };
             if is_holder && !targets.contains(&index) {
-                host.survey
+                host.report
                     .problems
                     .push(Problem::failed("compose", "db has data on this host").about("db"));
             }
@@ -223,17 +223,17 @@ fn accepted_run_leads_callers_to_the_only_copy() {
         for moves_data in [false, true] {
             let case = format!("from {holders:?} to {targets:?}, --move-data={moves_data}");
             let options = with_move_data(moves_data);
-            let mut objections = Vec::new();
-            let moves = placement::moves(&hosts, &options, &mut objections);
+            let mut failed_checks = Vec::new();
+            let moves = placement::moves(&hosts, &options, &mut failed_checks);
             let is_copied = moves_data
                 && moves
                     .iter()
                     .any(|one| holders == [one.from] && targets == [one.to]);
             let is_safe = is_copied || (holders.len() == 1 && holders == targets);
-            assert_eq!(objections.len(), usize::from(!is_safe), "{case}");
-            for objection in objections {
-                assert_eq!(objection.part, "data", "{case}");
-                assert_eq!(options.may_overrule(&objection), !moves_data, "{case}");
+            assert_eq!(failed_checks.len(), usize::from(!is_safe), "{case}");
+            for check in failed_checks {
+                assert_eq!(check.part, "data", "{case}");
+                assert_eq!(options.may_override(&check), !moves_data, "{case}");
             }
         }
     }
@@ -245,7 +245,7 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
         let mut hosts = with_database(&[1]);
         hosts[1].description.was_taken_down = true;
         hosts[1].description.directory = "/srv/shop".into();
-        hosts[1].survey.services[0].places[0].source = "/srv/shop/rows".into();
+        hosts[1].report.services[0].places[0].source = "/srv/shop/rows".into();
         change(&mut hosts);
         placement::lost_directory(&hosts).is_some()
     };
@@ -257,7 +257,7 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
         |hosts| hosts[1].description.directory = "/srv/other".into()
     ));
     assert!(!is_refused(
-        |hosts| hosts[1].survey.services[0].data = Data::Here
+        |hosts| hosts[1].report.services[0].data = Data::Here
     ));
     assert!(!is_refused(|hosts| hosts[0]
         .description

@@ -56,7 +56,7 @@ pub(super) fn all(
     hosts.problems.extend(checkout.omissions(&manifest)?);
     send_to_all(hosts, checkout, &manifest);
     placement::choose(&mut hosts.facts, settings, options);
-    survey(hosts, options, Revision::default());
+    request_reports(hosts, options, Revision::default());
     hosts
         .problems
         .extend(placement::check_names(&hosts.facts, settings, options));
@@ -103,12 +103,12 @@ pub(super) fn after_join(
     project: &str,
     options: &UpOptions,
 ) -> Result<Vec<Move>, Error> {
-    survey(hosts, options, Revision::V0_7);
+    request_reports(hosts, options, Revision::V0_7);
     check_data(hosts, project, options, "no container was changed")
 }
 
 /// Has the hosts with at least this revision check their part of the deploy.
-fn survey(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
+fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     let request = |host: &Host| {
         Request::Check(options.request(Stage {
             services: host.choice.clone(),
@@ -117,8 +117,8 @@ fn survey(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
         }))
     };
     let is_recent = |host: &Host| host.description.revision >= revision;
-    hosts.ask_some(&is_recent, &request, &mut |host, survey| {
-        host.survey = survey;
+    hosts.ask_some(&is_recent, &request, &mut |host, report| {
+        host.report = report;
     });
 }
 
@@ -131,13 +131,13 @@ fn check_data(
 ) -> Result<Vec<Move>, Error> {
     let mut storage = RemoteStorage::new(&mut hosts.sessions, &hosts.facts);
     moves::recognise_shared_storage(&mut hosts.facts, &mut storage);
-    let mut objections = Vec::from_iter(placement::lost_directory(&hosts.facts));
-    let mut moves = placement::moves(&hosts.facts, options, &mut objections);
-    for objection in objections
+    let mut failed_checks = Vec::from_iter(placement::lost_directory(&hosts.facts));
+    let mut moves = placement::moves(&hosts.facts, options, &mut failed_checks);
+    for check in failed_checks
         .iter_mut()
-        .filter(|objection| objection.severity == Severity::Failed)
+        .filter(|check| check.severity == Severity::Failed)
     {
-        moves::describe_copies(objection, &hosts.facts, &mut storage);
+        moves::describe_copies(check, &hosts.facts, &mut storage);
     }
     if options.deploy.move_data {
         let problems = moves::preflight(&mut moves, &hosts.facts, project, &mut storage);
@@ -145,26 +145,26 @@ fn check_data(
             .problems
             .extend(problems.unwrap_or_else(|fault| vec![*fault.problem]));
     }
-    let standing = objections.extract_if(.., |objection| !options.may_overrule(objection));
+    let standing = failed_checks.extract_if(.., |check| !options.may_override(check));
     hosts.problems.extend(standing);
-    let may_insist = hosts
+    let may_force = hosts
         .problems
         .iter()
         .all(|problem| problem.severity == Severity::Warning);
     // The user has decided, and a remedy would read like a refusal.
-    let overruled = |objection: Problem| objection.demoted().fix("").run("");
+    let overridden = |check: Problem| check.demoted().fix("").run("");
     hosts
         .problems
-        .extend(objections.into_iter().map(|objection| {
+        .extend(failed_checks.into_iter().map(|check| {
             if options.deploy.force {
-                overruled(objection)
+                overridden(check)
             } else {
-                objection
+                check
             }
         }));
     hosts.conclude(&format!(
         "{state}{}",
-        if may_insist {
+        if may_force {
             "; to insist, add --force"
         } else {
             ""
@@ -212,12 +212,12 @@ fn faults_of_files(
     options: &UpOptions,
 ) -> Vec<Problem> {
     let mut faults = Vec::new();
-    for conflict in &host.survey.conflicts {
+    for conflict in &host.report.conflicts {
         let is_settled = (conflict.is_of_other_sender && options.replace_secrets)
             || git::has(&checkout.root, &conflict.id);
         faults.extend((!is_settled).then(|| conflict.problem.clone()));
     }
-    for [path, ..] in host.survey.own_files.iter().filter(|[path, _, sender]| {
+    for [path, ..] in host.report.own_files.iter().filter(|[path, _, sender]| {
         *sender == checkout.sender() && !checkout.root.join(path).exists()
     }) {
         let problem = Problem::warning(
@@ -227,7 +227,7 @@ fn faults_of_files(
         faults.push(problem.fix("to end its use, send an empty one"));
     }
     // Docker would mount an empty directory in their place.
-    for mount in host.survey.mounts.iter().filter(|mount| mount.is_missing) {
+    for mount in host.report.mounts.iter().filter(|mount| mount.is_missing) {
         let own = checkout.root.join(&mount.path);
         if own.is_file()
             || manifest.absent.contains(&mount.path)

@@ -4,12 +4,12 @@ use compose::project::container::LocalContainer;
 use docker::DockerClient;
 use problem::Error;
 
-use super::{containers, data, data::Received, member::Member, parts::Parts};
+use super::{containers, data, data::Received, deployment::Deployment, member::Member};
 
 /// Stops the services, unless clients may have changed their data. Returns whether it did.
 pub(super) async fn abort(
     docker: &DockerClient,
-    parts: &mut Parts,
+    deployment: &mut Deployment,
     received: &[Received],
     project: &str,
     agent: &impl Member,
@@ -26,7 +26,7 @@ pub(super) async fn abort(
         if has_exited && !received.is_empty() && received.iter().all(|copy| copy.is_unchanged()) {
             return false;
         }
-        for service in &parts.services {
+        for service in &deployment.services {
             for container in new
                 .iter()
                 .filter(|container| container.service == service.name)
@@ -52,7 +52,7 @@ pub(super) async fn abort(
         return Ok(false);
     }
     for received in received {
-        data::record_copy(parts, &received.place, &received.path)?;
+        data::record_copy(deployment, &received.place, &received.path)?;
     }
     Ok(true)
 }

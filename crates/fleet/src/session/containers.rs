@@ -1,6 +1,6 @@
 //! The containers of services that move to another host, or are taken down.
 
-use compose::{engine, failure::engine_failure, plan::Plan, project::container::LocalContainer};
+use compose::{engine, errors::engine_failure, plan::Plan, project::container::LocalContainer};
 use docker::DockerClient;
 use futures_util::future::join_all;
 use problem::{Error, Problem};

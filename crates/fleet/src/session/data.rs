@@ -10,7 +10,7 @@ use compose::files::tree::{at, below};
 use docker::{DockerClient, EngineError};
 use problem::{Error, shell_word};
 
-use super::parts::Parts;
+use super::deployment::Deployment;
 use crate::{
     data,
     data::fingerprint,
@@ -32,8 +32,8 @@ impl Received {
     }
 }
 
-pub(super) fn measure(parts: &Parts, place: &Place, path: &Path) -> io::Result<Extent> {
-    let directory = &parts.upload.directory;
+pub(super) fn measure(deployment: &Deployment, place: &Place, path: &Path) -> io::Result<Extent> {
+    let directory = &deployment.upload.directory;
     let root = directory
         .root
         .canonicalize()
@@ -45,7 +45,8 @@ pub(super) fn measure(parts: &Parts, place: &Place, path: &Path) -> io::Result<E
         )));
     }
     let mut extent = data::measure(path)?;
-    let is_of_project = below(&root, path).is_some_and(|path| parts.upload.has_only_project(&path));
+    let is_of_project =
+        below(&root, path).is_some_and(|path| deployment.upload.has_only_project(&path));
     extent.is_of_project = extent.has_data && is_of_project;
     let recorded = directory.record.fingerprints.get(&place.source);
     let is_unused_copy = recorded.is_some() && recorded == fingerprint(path).ok().as_ref();
@@ -86,21 +87,21 @@ fn backup_command(place: &Place, path: &Path, last_write: i64) -> String {
 
 pub(super) async fn receive(
     docker: &DockerClient,
-    parts: &mut Parts,
+    deployment: &mut Deployment,
     place: Place,
     inbox: &Inbox,
 ) -> Result<Received, Error> {
     // First, since the project's files may include a link that changes where the mount leads.
-    parts.install()?;
+    deployment.install()?;
     let mut path = path_of(docker, &place).await?;
     // Builds and other releases have taken time since the check.
-    if measure(parts, &place, &path)?.has_data {
+    if measure(deployment, &place, &path)?.has_data {
         return Err(Error::msg(format!(
             "{} has got data since the check",
             place.source
         )));
     }
-    record_copy(parts, &place, &path)?;
+    record_copy(deployment, &place, &path)?;
     if place.is_volume() {
         let labels = Vec::from_iter(
             place
@@ -115,7 +116,7 @@ pub(super) async fn receive(
         path = path_of(docker, &place).await?;
     }
     let outcome = data::receive(&path, inbox);
-    let recorded = record_copy(parts, &place, &path);
+    let recorded = record_copy(deployment, &place, &path);
     Ok(Received {
         place,
         path,
@@ -125,8 +126,13 @@ pub(super) async fn receive(
 }
 
 /// Records that a later move may replace the files, as long as they stay as they are now. Returns their fingerprint.
-pub(super) fn record_copy(parts: &mut Parts, place: &Place, path: &Path) -> io::Result<String> {
-    let (mut directory, fingerprint) = (parts.install()?, fingerprint(path).unwrap_or_default());
+pub(super) fn record_copy(
+    deployment: &mut Deployment,
+    place: &Place,
+    path: &Path,
+) -> io::Result<String> {
+    let (mut directory, fingerprint) =
+        (deployment.install()?, fingerprint(path).unwrap_or_default());
     let (record, copy) = (
         &mut directory.record,
         [place.service.clone(), place.source.clone()],

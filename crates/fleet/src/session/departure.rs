@@ -10,7 +10,7 @@ use docker::DockerClient;
 use documents::WaitOutcome;
 use problem::{Error, Exit, Problem};
 
-use super::{containers, member::Member, parts::Parts};
+use super::{containers, deployment::Deployment, member::Member};
 
 /// Time for a container to become healthy after a rollback.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,13 +41,13 @@ impl Departures {
     pub(super) async fn stop(
         &mut self,
         docker: &DockerClient,
-        parts: &Parts,
+        deployment: &Deployment,
         project: &str,
         names: &[String],
     ) -> Result<Vec<Problem>, Error> {
         let mut running = containers::of_services(docker, project, names).await?;
         running.retain(|container| container.is_running);
-        for service in parts
+        for service in deployment
             .services
             .iter()
             .filter(|service| names.contains(&service.name))

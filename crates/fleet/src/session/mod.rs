@@ -7,16 +7,16 @@ mod arrival;
 mod containers;
 mod data;
 mod departure;
+mod deployment;
 mod description;
 mod down;
 pub mod member;
-mod outline;
-mod parts;
 pub mod preflight;
 mod preview;
 mod privileges;
 mod programs;
 mod removal;
+mod report;
 
 use std::{
     io::{self, Write as _},
@@ -29,7 +29,9 @@ use compose::{console::Console, deploy::lock};
 use docker::DockerClient;
 use problem::{Error, Exit, Problem};
 
-use self::{data::Received, departure::Departures, down::Down, member::Member, parts::Parts};
+use self::{
+    data::Received, departure::Departures, deployment::Deployment, down::Down, member::Member,
+};
 use crate::{
     data::Probe,
     messages::{Description, Opening, Place, Request},
@@ -46,7 +48,7 @@ struct Session {
     console: Console,
     inbox: Inbox,
     description: Description,
-    parts: Option<Parts>,
+    deployment: Option<Deployment>,
     departures: Departures,
     received: Vec<Received>,
     probe: Option<Probe>,
@@ -77,7 +79,7 @@ pub async fn run(opening: &str, agent: &impl Member, console: Console) -> Result
         console,
         inbox: Inbox::of_stdin(),
         description,
-        parts: None,
+        deployment: None,
         departures: Departures::default(),
         received: Vec::new(),
         probe: None,
@@ -111,8 +113,8 @@ impl Session {
         let path_of = async |place: &Place| data::path_of(docker, place).await;
         let console = self.console;
         let done = |()| Frame::of(&());
-        let parts = self
-            .parts
+        let deployment = self
+            .deployment
             .as_mut()
             .ok_or_else(|| Problem::failed("up", "the host has not got the files"));
         let down = self
@@ -128,7 +130,7 @@ impl Session {
             Request::Offer(manifest) => {
                 description::check_root(&self.opening, &self.description, &manifest, &self.docker)
                     .await?;
-                self.parts = Some(Parts::receive(
+                self.deployment = Some(Deployment::receive(
                     &self.opening,
                     &self.description,
                     manifest,
@@ -137,31 +139,35 @@ impl Session {
                 done(())
             }
             Request::Check(request) => {
-                Frame::of(&parts?.check(&request, &self.description, inbox)?)
+                Frame::of(&deployment?.check(&request, &self.description, inbox)?)
             }
-            Request::Prepare => Frame::of(&parts?.prepare(inbox)?),
+            Request::Prepare => Frame::of(&deployment?.prepare(inbox)?),
             Request::RequireRoot => privileges::require_sudo("to join the hosts").map(done)?,
             Request::Invite => Frame::of(&programs::invite(&mut privileges::as_root()?)?),
             Request::Join(line) => {
                 programs::join(&mut privileges::as_root()?, &line, console).map(done)?
             }
-            Request::Release(request) => parts?.release(&request, inbox).map(done)?,
+            Request::Release(request) => deployment?.release(&request, inbox).map(done)?,
             Request::Finish(request) => {
-                parts?.finish(&request, inbox)?;
+                deployment?.finish(&request, inbox)?;
                 agent.note_deploy(project, request.commit.as_deref()).await;
                 done(())
             }
-            Request::Measure(place) => {
-                Frame::of(&data::measure(parts?, &place, &path_of(&place).await?)?)
-            }
+            Request::Measure(place) => Frame::of(&data::measure(
+                deployment?,
+                &place,
+                &path_of(&place).await?,
+            )?),
             Request::Stop(services) => {
-                let stop = self.departures.stop(docker, parts?, project, &services);
+                let stop = self
+                    .departures
+                    .stop(docker, deployment?, project, &services);
                 console.warn(stop.await?);
                 done(())
             }
             Request::Send(place) => Frame::of(&crate::data::send(&path_of(&place).await?, inbox)?),
             Request::Receive(place) => {
-                let received = data::receive(docker, parts?, place, inbox).await?;
+                let received = data::receive(docker, deployment?, place, inbox).await?;
                 let answer = Frame::of(&received.checksum);
                 self.received.push(received);
                 answer
@@ -181,7 +187,15 @@ impl Session {
                 done(())
             }
             Request::AbortMove(services) => Frame::of(
-                &arrival::abort(docker, parts?, &self.received, project, agent, &services).await?,
+                &arrival::abort(
+                    docker,
+                    deployment?,
+                    &self.received,
+                    project,
+                    agent,
+                    &services,
+                )
+                .await?,
             ),
             Request::RevertMove(services) => Frame::of(
                 &self

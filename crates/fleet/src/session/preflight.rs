@@ -4,18 +4,19 @@ use std::{io, path::Path};
 
 use compose::{
     console::Console,
-    deploy::{effects::Progress, images, release::Release, survey},
+    deploy::{effects::Progress, images, inspect, release::Release},
     engine::image,
     invocation::Invocation,
     notes,
-    plan::{Plan, objection::Code},
+    plan::Plan,
     preparation::{Cluster, Facts, Source},
+    rules::check::Code,
 };
 use problem::{Error, Exit, Problem};
 
-use super::{containers, outline, preview};
+use super::{containers, preview, report};
 use crate::{
-    messages::{Request, Survey},
+    messages::{HostReport, Request},
     name,
     transport::frames::Frame,
 };
@@ -52,18 +53,18 @@ pub async fn run(
     )?;
     let facts = Facts::gather(source, invocation, agent, console).await?;
     facts.require_locks()?;
-    let (mut plan, mut survey) = survey(&facts, invocation)?;
+    let (mut plan, mut report) = check(&facts, invocation)?;
     let other_files = plan.previous.change_of_files(&files);
 
-    survey.problems.extend(other_name);
-    survey.problems.extend(other_files.map(|warning| {
+    report.problems.extend(other_name);
+    report.problems.extend(other_files.map(|warning| {
         warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
     }));
     let (draft, meant) = facts.draft(&mut plan).await?;
-    answer(&Frame::of(&Survey {
+    answer(&Frame::of(&HostReport {
         mounts,
         found_files,
-        ..survey
+        ..report
     }))?;
     Frame::read(&mut io::stdin())?.message::<Request>()?;
 
@@ -76,7 +77,7 @@ pub async fn run(
         image::provide(&facts.source.docker).await?;
     }
     images::provide(&engine, &release, options, progress, console).await?;
-    let mut changes = survey::changes(&engine, &release, options).await?;
+    let mut changes = inspect::changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
     // Each part would apply the flag anew, so the work names these containers too.
     for container in plan
@@ -86,7 +87,7 @@ pub async fn run(
     {
         outdated.remove(&container.id);
     }
-    let mut work = outline::work(&release, &release.steps(&mut changes));
+    let mut work = report::work(&release, &release.steps(&mut changes));
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
@@ -103,21 +104,18 @@ pub async fn run(
     Ok(Exit::Ok)
 }
 
-fn survey<'a>(facts: &'a Facts, invocation: &Invocation) -> Result<(Plan<'a>, Survey), Error> {
+fn check<'a>(facts: &'a Facts, invocation: &Invocation) -> Result<(Plan<'a>, HostReport), Error> {
     let (mut plan, mut review) = facts.review(invocation)?;
     // The planner sees to the key.
-    review.objections.retain(|objection| {
-        objection.id.code != Code::NoGossipKey && !plan.previous.has_overruled(&objection.id)
+    review.failed_checks.retain(|check| {
+        check.id.code != Code::NoGossipKey && !plan.previous.has_overridden(&check.id)
     });
-    let mut survey = outline::survey(&plan, &facts.copied());
+    let mut report = report::of_plan(&plan, &facts.copied());
 
-    survey.problems.extend(
-        review
-            .objections
-            .into_iter()
-            .map(|objection| objection.problem),
-    );
-    survey.problems.extend(
+    report
+        .problems
+        .extend(review.failed_checks.into_iter().map(|check| check.problem));
+    report.problems.extend(
         review
             .warnings
             .into_iter()
@@ -126,7 +124,7 @@ fn survey<'a>(facts: &'a Facts, invocation: &Invocation) -> Result<(Plan<'a>, Su
     );
     plan.accept_copies();
     plan.renew_stand_ins(invocation.options.renew_stand_ins);
-    Ok((plan, survey))
+    Ok((plan, report))
 }
 
 fn answer(frame: &Frame) -> Result<(), Error> {

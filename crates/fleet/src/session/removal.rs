@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use compose::{
     engine::{describe_all, project_label, run_stop_hooks, store::Store},
-    failure::engine_failure,
+    errors::engine_failure,
     project::{Project, container::LocalContainer, storage::Place},
 };
 use discovery::{
@@ -16,7 +16,7 @@ use discovery::{
 use docker::{Description, DockerClient, Filter};
 use problem::{Error, Problem};
 
-use super::{containers, outline};
+use super::{containers, report};
 use crate::messages::Teardown;
 
 /// Compose sets this on each container. The project's label alone may be inherited from an image that Compose has built.
@@ -58,7 +58,7 @@ impl Removal {
             dependencies: project
                 .services
                 .keys()
-                .map(|service| outline::dependencies(&project, service))
+                .map(|service| report::dependencies(&project, service))
                 .collect(),
             ..Teardown::default()
         };

@@ -12,7 +12,7 @@ use compose::{
     files::directory::Event,
     notes,
     options::DeployOptions,
-    override_file::coverage,
+    override_file::unmanaged,
     preparation,
     preparation::{Facts, Source},
     programs::files::Selection,
@@ -59,7 +59,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if let Some(mut sent) = facts.source.sent.clone() {
         sent.follow(Event::Start, None)?;
     }
-    let is_passed = coverage::is_passed(target, files, &plan.previous, plan.containers);
+    let is_passed = unmanaged::is_passed(target, files, &plan.previous, plan.containers);
     // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
     let seen = compose
         .read(if invocation.files.is_empty() {
@@ -71,9 +71,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .ok();
     let seen = seen.as_ref().unwrap_or(project);
     let displacement = files.displacement(target);
-    let is_read = displacement.is_none() && coverage::is_read(seen, &meant);
+    let is_read = displacement.is_none() && unmanaged::is_read(seen, &meant);
     CONSOLE.warn(displacement.clone());
-    CONSOLE.warn(coverage::unnamed_in_profiles(&plan));
+    CONSOLE.warn(unmanaged::unnamed_in_profiles(&plan));
     if compose.hashes_dependencies {
         plan.foresee_dependents(&meant);
     }
@@ -88,7 +88,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
         return Err(Error::msg("`up` would apply the choice of another project"));
     }
-    let unplanned = coverage::unplanned_data(&plan, seen);
+    let unplanned = unmanaged::unplanned_data(&plan, seen);
     if is_read || is_passed || unplanned.is_empty() {
         return Ok(Exit::Ok);
     }

@@ -4,16 +4,16 @@
 //! `local_agent`. `progress` and `report` have the output. `sidecar up` runs the same phases, one `part` at a time.
 
 mod local_agent;
-mod part;
 mod phases;
 pub(crate) mod progress;
 mod report;
 mod signals;
+mod stage;
 
 use clap::Args;
 use problem::{Error, Exit};
 
-pub(super) use self::part::{PartOptions, run_part};
+pub(super) use self::stage::{StageOptions, run_stage};
 use self::{
     progress::Printer,
     signals::{Interruption, interruptible},

@@ -10,10 +10,10 @@ use compose::{
         changes::Changes,
         effects::{Ending, ONLY_TASK, Progress as _},
         engine::DockerEngine,
-        images, lock,
+        images, inspect, lock,
         release::{Release, Step},
         rollout::Rollout,
-        snapshots, survey,
+        snapshots,
     },
     engine,
     engine::image,
@@ -71,7 +71,7 @@ pub(super) async fn deploy(
         check_services(&release, options)?;
         images::provide(&engine, &release, options, progress, CONSOLE).await?;
     }
-    let mut changes = survey::changes(&engine, &release, options).await?;
+    let mut changes = inspect::changes(&engine, &release, options).await?;
     changes
         .outdated
         .extend(stage.iter().flat_map(|stage| stage.restarted.clone()));

@@ -2,8 +2,8 @@
 //!
 //! `fleet::run` does the work.
 
+pub(super) mod containers;
 pub(super) mod down;
-pub(super) mod look;
 mod options;
 pub(crate) mod report;
 

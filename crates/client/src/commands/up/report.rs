@@ -44,7 +44,7 @@ pub(super) fn print_problems(problems: &[Problem]) {
 pub(super) fn plan(hosts: &[Host], Schedule { joining, steps }: &Schedule, builds: bool) -> Table {
     let build = |host: &Host| {
         let built = host
-            .survey
+            .report
             .services
             .iter()
             .filter(|service| builds && service.is_local && service.is_built);

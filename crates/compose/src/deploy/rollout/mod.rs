@@ -9,10 +9,10 @@ mod health;
 mod job;
 mod predecessors;
 mod replacement;
+mod rollback;
 mod routing;
 mod task;
 mod trial;
-mod way_back;
 
 use std::{
     cell::{Cell, RefCell},

@@ -3,7 +3,7 @@
 use docker::ContainerState;
 use problem::Error;
 
-use super::{health::Patience, task::Task, way_back::Save};
+use super::{health::Patience, rollback::Save, task::Task};
 use crate::{
     deploy::{
         effects::{Agent, Ending, Engine, Existing},

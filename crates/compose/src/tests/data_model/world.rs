@@ -9,7 +9,7 @@ use documents::{Home, Homes};
 use super::*;
 use crate::{
     engine::{store, volumes},
-    override_file::coverage::is_stray,
+    override_file::unmanaged::is_stray,
     plan,
     project::storage::Usage,
 };
@@ -162,7 +162,7 @@ impl World {
         &mut self,
         host: usize,
         names_database: bool,
-        insists: bool,
+        forces: bool,
     ) -> Result<(), Code> {
         let mut chosen = names("web");
         chosen.extend(names_database.then(|| self.name.to_owned()));
@@ -177,11 +177,11 @@ impl World {
         );
         let mut planned = containers.clone();
         planned.retain(|container| !is_stray(&plan, container));
-        if let Some(objection) = guards::objections(&plan, &planned)
+        if let Some(check) = preflight::failed_checks(&plan, &planned)
             .first()
-            .filter(|_| !insists)
+            .filter(|_| !forces)
         {
-            return Err(objection.id.code);
+            return Err(check.id.code);
         }
         self.has_warned = names_database && !plan.doubts().is_empty();
         plan.accept_copies();
@@ -391,14 +391,14 @@ impl World {
             previous,
             &plan::usages(previous, containers),
         );
-        project.survey.at = Some(at(self.clock));
+        project.scan.at = Some(at(self.clock));
         let checkout = Contents {
             files: Files::Unwritten,
             shows_use: false,
             made: Some(at(0)),
         };
         project
-            .survey
+            .scan
             .contents
             .push((Place::Path(SCRIPTS.into()), checkout));
         for (number, data) in self.hosts[host].places.iter().enumerate() {
@@ -407,7 +407,7 @@ impl World {
             if (shows_use && self.storage == Storage::Volume)
                 || wanted.contains(&self.place(number))
             {
-                project.survey.contents.push((
+                project.scan.contents.push((
                     self.place(number),
                     Contents {
                         files: Files::Data,

@@ -59,7 +59,7 @@ fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
         });
         for (host, data) in hosts.iter_mut().zip([Data::Here, Data::Declared]) {
             host.description.revision = Revision::CURRENT;
-            host.survey.services.push(Service {
+            host.report.services.push(Service {
                 name: name.into(),
                 data,
                 places: places.clone().collect(),
@@ -125,7 +125,7 @@ fn second_copy_is_described_and_nobody_is_told_to_delete_it() {
 #[test]
 fn shared_storage_is_neither_copied_nor_a_second_copy() {
     let mut hosts = moving(&[("web", &["/nas"])]);
-    hosts[1].survey.services[0].data = Data::Here;
+    hosts[1].report.services[0].data = Data::Here;
     moves::recognise_shared_storage(&mut hosts, &mut separate_disks(1));
     assert_eq!(hosts[1].data("web"), Data::Here);
 
@@ -160,7 +160,7 @@ fn nested_mounts_move_with_their_parent() {
 /// `db` and `queue` move, and `web` is replaced on their old host.
 fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<Step>) {
     let mut hosts = moving(&[("db", &["rows"]), ("queue", &["jobs"])]);
-    hosts[0].survey.services.push(Service {
+    hosts[0].report.services.push(Service {
         name: "web".into(),
         is_unmanaged,
         ..Service::default()
@@ -258,7 +258,7 @@ fn image_warning_needs_the_same_tag_without_a_common_digest() {
 #[test]
 fn joining_host_does_not_replace_an_unlisted_home() {
     let mut hosts = moving(&[("db", &["rows"])]);
-    let on_member = &mut hosts[0].survey.services[0];
+    let on_member = &mut hosts[0].report.services[0];
     (on_member.data, on_member.home) = (Data::Declared, Some("old".into()));
     let (_, text) = plan(&hosts, separate_disks(0));
     assert!(

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::*;
 use crate::{
     engine::store::last_choice,
-    override_file::coverage::*,
+    override_file::unmanaged::*,
     programs::{
         files::{Files, OverrideFile},
         variables::Variables,

@@ -87,7 +87,7 @@ fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
 }
 
 /// Returns the hazards of a plan for one service. `containers` are those that stay or are replaced.
-pub(crate) fn hazards<'a>(
+pub(crate) fn find<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
@@ -181,11 +181,11 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
 }
 
 fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>> {
-    let (survey, to) = (&plan.project.survey, plan.project.next_place(name, &from));
-    let copy = survey.of(to.as_ref());
-    let is_at_stake = match survey.of(Some(&from.place)).files {
+    let (scan, to) = (&plan.project.scan, plan.project.next_place(name, &from));
+    let copy = scan.of(to.as_ref());
+    let is_at_stake = match scan.of(Some(&from.place)).files {
         _ if to.as_ref() == Some(&from.place) || is_for_logs_or_sockets(&from.path) => false,
-        _ if survey.log_directories.contains(&from.place) => false,
+        _ if scan.log_directories.contains(&from.place) => false,
         Files::Missing | Files::None => false,
         // Each release may bring its own settings, or do without them.
         Files::Unwritten => to.is_some() && !copy.is_filled(),
@@ -207,7 +207,7 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>
 fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Hazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for usage in &container.usages {
-        let files = project.survey.of(Some(&usage.place)).files;
+        let files = project.scan.of(Some(&usage.place)).files;
         // The link's old target cannot be scanned, so the name alone tells logs from data.
         let relinked = relinked_mount(plan, container, usage);
         if let Some(mount) = relinked.filter(|mount| !is_named_for_logs(mount.source.as_ref())) {
@@ -240,7 +240,7 @@ pub(super) fn relinked_mount<'a>(
     usage: &Usage,
 ) -> Option<&'a Mount> {
     // The engine has created the directory of a running container, so it is only missing if a link has changed.
-    let is_missing = plan.project.survey.of(Some(&usage.place)).files == Files::Missing;
+    let is_missing = plan.project.scan.of(Some(&usage.place)).files == Files::Missing;
     let mut mounts = plan.project.services[&container.service].data_mounts();
     mounts
         .find(|mount| mount.is_link_to(&usage.place))
@@ -286,8 +286,7 @@ pub fn departure(
             plan.recorded_home(&usage.service)
                 .is_none_or(|home| *home == plan.cluster.hostname)
         };
-        (is_called || had_plain_compose)
-            && project.survey.of(Some(&usage.place)).files == Files::Data
+        (is_called || had_plain_compose) && project.scan.of(Some(&usage.place)).files == Files::Data
     };
     match plan.present_usages(name).into_iter().find(is_left) {
         Some(usage) => Some(format!("{} at {}", usage.place, usage.path)),
@@ -325,13 +324,13 @@ fn second_writer<'a>(
         .clone()
         .filter(|(_, usage)| !project.services.contains_key(&usage.service));
     let strangers = project
-        .survey
+        .scan
         .strangers
         .iter()
         .map(|(container, usage)| (&**container, usage));
     let mut others = orphans.chain(strangers.filter(|(_, usage)| usage.service == name));
     let (container, usage) = others.find(|(_, usage)| {
-        is_new(&usage.place) && project.survey.of(Some(&usage.place)).files == Files::Data
+        is_new(&usage.place) && project.scan.of(Some(&usage.place)).files == Files::Data
     })?;
     Some(Hazard::SecondWriter { container, usage })
 }

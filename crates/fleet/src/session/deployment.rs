@@ -23,12 +23,12 @@ use problem::{Error, Problem};
 
 use super::description::PROJECTS;
 use crate::{
-    messages::{Description, Opening, Request, Service, Survey, Work},
-    stage_request::StageRequest,
+    compat::StageRequest,
+    messages::{Description, HostReport, Opening, Request, Service, Work},
     transport::{frames::Frame, inbox::Inbox},
 };
 
-pub(super) struct Parts {
+pub(super) struct Deployment {
     /// The process of the check, which goes on with the build.
     check: Option<Child>,
     pub(super) upload: Upload,
@@ -39,7 +39,7 @@ pub(super) struct Parts {
     is_override_outdated: bool,
 }
 
-impl Parts {
+impl Deployment {
     pub(super) fn receive(
         opening: &Opening,
         host: &Description,
@@ -83,15 +83,15 @@ impl Parts {
         request: &StageRequest,
         host: &Description,
         inbox: &Inbox,
-    ) -> Result<Survey, Error> {
+    ) -> Result<HostReport, Error> {
         let child = self
             .check
             .insert(start(&self.view, Some(&self.upload.scratch.path))?);
         inbox.supervise(child);
-        let mut survey: Survey = ask(child, &Frame::of(request))?
+        let mut report: HostReport = ask(child, &Frame::of(request))?
             .message()
             .map_err(|fault| self.without_scratch(fault))?;
-        let chosen: Vec<_> = survey
+        let chosen: Vec<_> = report
             .services
             .iter()
             .filter(|service| service.is_local)
@@ -100,14 +100,14 @@ impl Parts {
         let running: Vec<_> = host.services.iter().map(String::as_str).collect();
         // The second check, after a join, changes nothing about the files.
         if self.services.is_empty() {
-            survey.conflicts = self.upload.judge(&survey.mounts, &chosen, &running);
+            report.conflicts = self.upload.judge(&report.mounts, &chosen, &running);
         }
         let is_left = |mount: &&Mount| {
             mount.may_be_empty
                 && running.contains(&&*mount.service)
                 && !chosen.contains(&&*mount.service)
         };
-        for Mount { service, path, .. } in survey.mounts.iter().filter(is_left) {
+        for Mount { service, path, .. } in report.mounts.iter().filter(is_left) {
             if self.upload.directory.root.join(path).is_file()
                 && !self.upload.has_only_project(path)
             {
@@ -116,12 +116,12 @@ impl Parts {
                     format!("{service} leaves {path} behind, to which it may have written"),
                 )
                 .about(service);
-                survey.problems.push(problem.fix(format!(
+                report.problems.push(problem.fix(format!(
                     "to move it too, set `{service}: {{data: true}}` and add --move-data"
                 )));
             }
         }
-        survey
+        report
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
         let sender = |path| {
@@ -133,13 +133,13 @@ impl Parts {
                 .sender
                 .clone()
         };
-        survey.own_files = self
+        report.own_files = self
             .upload
             .own_files()
             .map(|(path, content)| [path.clone(), content.id, sender(path).unwrap_or_default()])
             .collect();
-        self.services.clone_from(&survey.services);
-        Ok(survey)
+        self.services.clone_from(&report.services);
+        Ok(report)
     }
 
     pub(super) fn prepare(&mut self, inbox: &Inbox) -> Result<Work, Error> {
@@ -213,7 +213,7 @@ impl Parts {
     }
 }
 
-impl Drop for Parts {
+impl Drop for Deployment {
     /// The end of its input ends the check, which has files in the scratch directory until then.
     fn drop(&mut self) {
         if let Some(child) = &mut self.check {

@@ -8,39 +8,37 @@ use host::text::some_of;
 use problem::Problem;
 
 use crate::{
-    data::{refusals, rule},
-    plan::{
-        Plan,
-        objection::{Code, Objection},
-    },
+    data::{hazards, refusals},
+    plan::Plan,
     project::container::LocalContainer,
+    rules::check::{Code, FailedCheck},
 };
 
 const PART: &str = "compose";
 const NO_SUBJECTS: [&str; 0] = [];
 
 /// `containers` lack those that go before any service starts.
-pub fn objections<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<Objection> {
-    let mut objections = Vec::from_iter(unfit_agent(plan));
-    objections.extend(plan.objection_to_rootless_engine());
-    objections.extend(stranger(plan));
-    objections.extend(unseen_project(plan));
+pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
+    let mut failed_checks = Vec::from_iter(unfit_agent(plan));
+    failed_checks.extend(plan.rootless_engine());
+    failed_checks.extend(stranger(plan));
+    failed_checks.extend(unseen_project(plan));
     for name in plan.project.services.keys() {
-        for hazard in rule::hazards(plan, name, containers) {
-            objections.push(refusals::objection(plan, name, hazard));
+        for hazard in hazards::find(plan, name, containers) {
+            failed_checks.push(refusals::of_hazard(plan, name, hazard));
         }
     }
-    objections.extend(separations(plan));
-    objections
+    failed_checks.extend(separations(plan));
+    failed_checks
 }
 
-fn unfit_agent(plan: &Plan<'_>) -> Option<Objection> {
+fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PART, "the agent has no gossip key")
             .because("services on different hosts need it for their tunnels")
             .fix("run `sudo sidecar invite` on one host, and `sudo sidecar join` on the others");
-        return Some(Objection::new(Code::NoGossipKey, NO_SUBJECTS, problem));
+        return Some(FailedCheck::new(Code::NoGossipKey, NO_SUBJECTS, problem));
     }
     (!status.ready).then(|| {
         let problem = Problem::failed(
@@ -49,12 +47,12 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<Objection> {
         )
         .because(format!("it waits for: {}", status.awaited.join(", ")))
         .fix("try again in a few seconds");
-        Objection::new(Code::AgentNotReady, NO_SUBJECTS, problem)
+        FailedCheck::new(Code::AgentNotReady, NO_SUBJECTS, problem)
     })
 }
 
 /// Another project with the same name. A host that has joined the project is past this question, so that the file can change.
-fn stranger(plan: &Plan<'_>) -> Option<Objection> {
+fn stranger(plan: &Plan<'_>) -> Option<FailedCheck> {
     let project = plan.project;
     if plan.previous.project == project.name {
         return None;
@@ -87,12 +85,12 @@ fn stranger(plan: &Plan<'_>) -> Option<Objection> {
         let problem = Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(&hosts)))
             .because(format!("it has services that this one lacks: {}", some_of(foreign)))
             .fix("use the same file on all hosts, or give this project another name with COMPOSE_PROJECT_NAME in .env");
-        Objection::new(Code::Stranger, [&project.name].into_iter().chain(hosts), problem)
+        FailedCheck::new(Code::Stranger, [&project.name].into_iter().chain(hosts), problem)
     })
 }
 
 /// A project of a guest of which the cluster runs nothing. Most often its directory has another name than on the hosts.
-fn unseen_project(plan: &Plan<'_>) -> Option<Objection> {
+fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, mut names) = (plan.project, plan.project.services.keys());
     if !plan.cluster.is_guest || names.any(|name| plan.elsewhere(name).next().is_some()) {
         return None;
@@ -116,7 +114,7 @@ fn unseen_project(plan: &Plan<'_>) -> Option<Objection> {
                 "set COMPOSE_PROJECT_NAME in .env to the name that the project has in the cluster",
             ),
     };
-    Some(Objection::new(
+    Some(FailedCheck::new(
         Code::UnseenProject,
         [&project.name],
         problem,
@@ -124,7 +122,7 @@ fn unseen_project(plan: &Plan<'_>) -> Option<Objection> {
 }
 
 /// Services that share something that cannot cross hosts, of which only some run here.
-fn separations(plan: &Plan<'_>) -> Vec<Objection> {
+fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let project = plan.project;
     let away = project
         .services
@@ -140,7 +138,7 @@ fn separations(plan: &Plan<'_>) -> Vec<Objection> {
             }
         }
     }
-    let objection = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
+    let check = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
         let lists = sides.clone().map(|names| Vec::from_iter(names).join(" "));
         let [local, remote] = sides.map(some_of);
         // The other things are keys of the file, in backquotes.
@@ -154,7 +152,7 @@ fn separations(plan: &Plan<'_>) -> Vec<Objection> {
             format!("{local} would share {thing} with {remote}, but not a host"),
         )
         .fix(format!("run them on the same host{other_way}"));
-        Objection::new(Code::Separation, [thing].into_iter().chain(lists), problem)
+        FailedCheck::new(Code::Separation, [thing].into_iter().chain(lists), problem)
     };
-    shared.into_iter().map(objection).collect()
+    shared.into_iter().map(check).collect()
 }

@@ -6,7 +6,7 @@ use super::{
     changes::Changes, effects::Engine as _, engine::DockerEngine, forecast, memory, neighbours,
     record::Record, release::Release, snapshots,
 };
-use crate::{engine::store::Store, failure::engine_failure, options::DeployOptions};
+use crate::{engine::store::Store, errors::engine_failure, options::DeployOptions};
 
 pub async fn changes(
     engine: &DockerEngine,

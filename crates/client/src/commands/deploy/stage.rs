@@ -4,7 +4,7 @@ use std::{io, path::PathBuf};
 
 use clap::Args;
 use compose::invocation::{Invocation, Requested};
-use fleet::{session::preflight, stage_request::StageRequest, transport::frames::Frame};
+use fleet::{compat::StageRequest, session::preflight, transport::frames::Frame};
 use problem::{Error, Exit};
 
 use super::{
@@ -16,12 +16,12 @@ use crate::{api_client::address::Connection, commands::local_host::CONSOLE, term
 
 /// Command line options.
 #[derive(Debug, Args)]
-pub struct PartOptions {
+pub struct StageOptions {
     /// The scratch directory of a check.
     scratch: Option<PathBuf>,
 }
 
-pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Error> {
+pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, Error> {
     let request: StageRequest = Frame::read(&mut io::stdin())?.message()?;
     let mut output = Output::stderr();
     let (progress, interruption) = (Printer::new(&mut output), Interruption::default());
@@ -32,7 +32,7 @@ pub(in crate::commands) async fn run_part(part: &PartOptions) -> Result<Exit, Er
             ..Invocation::default()
         };
         let agent = &Connection::default();
-        match &part.scratch {
+        match &args.scratch {
             Some(scratch) => preflight::run(scratch, &invocation, agent, &progress, CONSOLE).await,
             None => {
                 // The stage names the containers instead.

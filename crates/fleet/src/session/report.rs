@@ -1,7 +1,7 @@
 //! A plan and its steps, in the terms of `fleet::messages`. Pure.
 
 use compose::{
-    data::rule,
+    data::hazards,
     deploy::release::{Release, Step},
     plan::Plan,
     project::{Project, storage::Place},
@@ -11,25 +11,25 @@ use docker::is_for_logs_or_sockets;
 
 use crate::{
     messages,
-    messages::{Action, Data, Service, Survey, Work},
+    messages::{Action, Data, HostReport, Service, Work},
 };
 
 /// `copied` are the services of which this host has an unfinished copy.
-pub(super) fn survey(plan: &Plan<'_>, copied: &[&str]) -> Survey {
-    let mut survey = Survey::default();
+pub(super) fn of_plan(plan: &Plan<'_>, copied: &[&str]) -> HostReport {
+    let mut report = HostReport::default();
     for name in plan.project.services.keys() {
         let data = if copied.contains(&name.as_str()) {
             Data::Declared
         } else {
             data(plan, name)
         };
-        survey.services.push(service(plan, name, data));
+        report.services.push(service(plan, name, data));
         let running = plan.elsewhere(name).filter(|instance| !instance.is_gone());
-        survey
+        report
             .other_hosts
             .extend(running.map(|instance| instance.hostname.clone()));
     }
-    survey
+    report
 }
 
 fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
@@ -104,7 +104,7 @@ fn data(plan: &Plan<'_>, name: &str) -> Data {
         Data::None
     } else if plan.has_handed_over(name, container) {
         Data::HandedOver
-    } else if rule::departure(plan, name, container).is_some() {
+    } else if hazards::departure(plan, name, container).is_some() {
         Data::Here
     } else if service.shows_data() {
         Data::Declared

@@ -9,15 +9,15 @@ const RELEASED_NAMED_MAX: usize = 8;
 
 /// Reason to refuse a plan.
 #[derive(Debug, Clone)]
-pub struct Objection {
-    pub id: ObjectionId,
+pub struct FailedCheck {
+    pub id: CheckId,
     /// Its text, which may be reworded.
     pub problem: Problem,
 }
 
 /// An objection with another code or other subjects is a new one, on which the user has to decide again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ObjectionId {
+pub struct CheckId {
     pub code: Code,
     #[serde(default)]
     pub subjects: Vec<String>,
@@ -54,7 +54,7 @@ pub enum Code {
     Other,
 }
 
-impl Objection {
+impl FailedCheck {
     pub(crate) fn new(
         code: Code,
         subjects: impl IntoIterator<Item: Into<String>>,
@@ -62,13 +62,13 @@ impl Objection {
     ) -> Self {
         let subjects = subjects.into_iter().map(Into::into).collect();
         Self {
-            id: ObjectionId { code, subjects },
+            id: CheckId { code, subjects },
             problem,
         }
     }
 }
 
-impl ObjectionId {
+impl CheckId {
     /// Whether it has this code and first subject.
     pub(crate) fn is(&self, code: Code, subject: &str) -> bool {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)

@@ -1,0 +1,3 @@
+//! The decisions that `sidecar deploy` and `sidecar up` share. Pure, and built for laptops too.
+
+pub mod check;
