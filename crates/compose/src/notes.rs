@@ -14,6 +14,7 @@ use crate::{
     engine::image,
     override_file::unmanaged,
     plan::{Drawback, Plan, differences},
+    project::mount::Persistence,
 };
 
 enum Note {
@@ -224,10 +225,9 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
     let mut notes = Vec::new();
     for (name, drawback) in &plan.recreated {
         let reason = drawback.as_ref().map(explained);
-        let is_expendable = || plan.project.services[*name].data_label() == Some(false);
         if plan.relocates(name) {
             notes.push(Note::Warning(format!("Compose recreates {name} with another place for its data. The old one is not deleted.")));
-        } else if plan.has_data_here(name) && !is_expendable() {
+        } else if plan.persistence(name) == Persistence::Stateful {
             let reason = reason.as_deref().unwrap_or("its settings have changed");
             notes.push(Note::Warning(format!(
                 "Compose recreates {name}, which has data: {reason}. Its volumes stay."

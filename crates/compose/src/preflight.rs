@@ -1,6 +1,6 @@
-//! Objections to a plan that breaks the [rule on data](crate::data), or cannot work in this cluster. Pure.
+//! The preflight checks of one host: whether a plan keeps the [data rule](crate::rules::data), and can work in this cluster. Pure.
 //!
-//! One that the user has overruled is not raised again while it lasts.
+//! A check that the user has overridden does not stop later runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,11 @@ use crate::{
     data::{hazards, refusals},
     plan::Plan,
     project::container::LocalContainer,
-    rules::check::{Code, FailedCheck},
+    rules::{
+        check::{Code, FailedCheck},
+        data,
+        data::{Copying, HostFacts},
+    },
 };
 
 const PART: &str = "compose";
@@ -24,12 +28,35 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
     failed_checks.extend(stranger(plan));
     failed_checks.extend(unseen_project(plan));
     for name in plan.project.services.keys() {
-        for hazard in hazards::find(plan, name, containers) {
-            failed_checks.push(refusals::of_hazard(plan, name, hazard));
-        }
+        let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
+        let copying = if is_moving {
+            Copying::Planned
+        } else {
+            Copying::No
+        };
+        let facts = data_facts(plan, name, containers);
+        failed_checks.extend(data::apply(name, &[facts], copying).failed_checks);
     }
     failed_checks.extend(separations(plan));
     failed_checks
+}
+
+pub(crate) fn data_facts<'a>(
+    plan: &Plan<'a>,
+    name: &str,
+    containers: &'a [LocalContainer],
+) -> HostFacts<'a> {
+    let hazards = hazards::find(plan, name, containers).into_iter();
+    HostFacts {
+        title: &plan.cluster.hostname,
+        member: &plan.cluster.hostname,
+        data: hazards::data_state(plan, name),
+        home: plan.home(name).map(|home| &*home.host),
+        path: None,
+        is_placed: plan.previous.services.contains(name),
+        is_target: plan.local.contains(name),
+        risks: Vec::from_iter(hazards.map(|hazard| refusals::of_hazard(plan, name, hazard))),
+    }
 }
 
 fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
@@ -38,7 +65,9 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
         let problem = Problem::failed(PART, "the agent has no gossip key")
             .because("services on different hosts need it for their tunnels")
             .fix("run `sudo sidecar invite` on one host, and `sudo sidecar join` on the others");
-        return Some(FailedCheck::new(Code::NoGossipKey, NO_SUBJECTS, problem));
+        let check = FailedCheck::new(Code::NoGossipKey, NO_SUBJECTS, problem);
+        // `sidecar up` gives the hosts a key before its first stage.
+        return plan.stage.is_none().then_some(check);
     }
     (!status.ready).then(|| {
         let problem = Problem::failed(
@@ -143,9 +172,12 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let [local, remote] = sides.map(some_of);
         // The other things are keys of the file, in backquotes.
         let other_way = if thing.starts_with('`') {
-            ""
+            String::new()
         } else {
-            ", since they may write to it; if none does, mount it with :ro; if it may differ, give each the label SidecarData=false"
+            let hint = data::separable_hint(plan.stage.is_some());
+            format!(
+                ", since they may write to it; if none does, mount it with :ro; if it may differ, {hint}"
+            )
         };
         let problem = Problem::failed(
             PART,

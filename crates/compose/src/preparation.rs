@@ -18,6 +18,7 @@ use crate::{
     engine,
     engine::{store, store::Store, volumes},
     files::{directory::Directory, manifest::Manifest},
+    options::DeployOptions,
     override_file,
     override_file::{addresses::Addresses, unmanaged},
     plan::{ClusterFacts, Plan, choice::Choice},
@@ -160,7 +161,7 @@ impl Source {
 
 impl Facts {
     /// The services of which a move has left an unfinished copy here. Once a service has run on it, a copy is data.
-    pub fn copied(&self) -> Vec<&str> {
+    fn unfinished_copies(&self) -> Vec<&str> {
         let has_run = |name: &str| {
             self.previous
                 .as_ref()
@@ -269,30 +270,20 @@ impl Facts {
 
     /// Gives each service its role. Fails if that would lose or split data.
     pub fn plan(&self, invocation: &Invocation) -> Result<Plan<'_>, Error> {
-        let (
-            mut plan,
-            Review {
-                mut failed_checks,
-                warnings,
-            },
-        ) = self.review(invocation)?;
-        if let Some(stage) = invocation.stage() {
-            // `sidecar up` has judged the end of the run, and has printed the warnings. These belong to the time between.
-            let is_passing = |check: &FailedCheck| {
-                check.id.code == Code::Separation
-                    && !invocation.options.force
-                    && !plan.previous.has_overridden(&check.id)
-            };
-            failed_checks.retain(|check| {
-                !is_passing(check) && !stage.moving.contains(&check.problem.subject)
+        let (mut plan, mut review) = self.review(invocation)?;
+        let (options, console) = (&invocation.options, self.console);
+        if plan.stage.is_some() {
+            // `sidecar up` has checked the final placement, and has printed the warnings. Services that share files may be apart
+            // between two stages, so such a check is only recorded if the user has overridden it.
+            review.failed_checks.retain(|FailedCheck { id, .. }| {
+                id.code != Code::Separation || options.force || plan.previous.has_overridden(id)
             });
-            enforce(&mut plan, failed_checks, invocation, self.console)?;
+            enforce(&mut plan, review.failed_checks, options, console)?;
         } else {
-            self.console
-                .warn(plan.previous.change_of_files(&plan.choice.files));
-            self.console.warn(warnings);
-            enforce(&mut plan, failed_checks, invocation, self.console)?;
-            self.console.warn(plan.doubts());
+            console.warn(plan.previous.change_of_files(&plan.choice.files));
+            console.warn(review.warnings);
+            enforce(&mut plan, review.failed_checks, options, console)?;
+            console.warn(plan.doubts().into_iter().map(|doubt| doubt.problem));
         }
         plan.remember_usages();
         plan.renew_stand_ins(invocation.options.renew_stand_ins);
@@ -315,6 +306,8 @@ impl Facts {
             &self.cluster,
             containers,
         );
+        plan.stage = invocation.stage().cloned();
+        plan.unfinished_copies = self.unfinished_copies();
         plan.check_links()?;
         plan.check_labels()?;
         plan.choice.directory = files.absolute_directory().to_str().map(str::to_owned);
@@ -346,18 +339,12 @@ impl Facts {
             !invocation.options.remove_orphans || project.services.contains_key(&container.service)
         });
         warnings.extend(unmanaged::other_projects(&plan));
-        let (mut failed_checks, copied) =
-            (preflight::failed_checks(&plan, &planned), self.copied());
-        failed_checks.retain(|check| {
-            check.id.code != Code::AbandonedData || !copied.contains(&&*check.problem.subject)
-        });
-        Ok((
-            plan,
-            Review {
-                failed_checks,
-                warnings,
-            },
-        ))
+        let failed_checks = preflight::failed_checks(&plan, &planned);
+        let review = Review {
+            failed_checks,
+            warnings,
+        };
+        Ok((plan, review))
     }
 
     /// Decides which containers keep their settings, and writes the file under a temporary name.
@@ -423,31 +410,21 @@ pub async fn require_own_engine(docker: &DockerClient, agent: &impl Cluster) -> 
     Ok(())
 }
 
-/// Prints the new objections. They end the command, unless the user insists.
+/// Prints the checks that fail for the first time. They end the command, unless `--force` overrides them.
 fn enforce(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,
-    invocation: &Invocation,
+    options: &DeployOptions,
     console: Console,
 ) -> Result<(), Error> {
     let is_new = |check: &&FailedCheck| !plan.previous.has_overridden(&check.id);
     let new = Vec::from_iter(failed_checks.iter().filter(is_new));
     // Such a check can fail here for the first time, if the cluster has changed since the preflight checks of `sidecar up`.
-    let would_leave_data =
-        invocation.options.move_data && new.iter().any(|check| !check.problem.subject.is_empty());
-    let is_forced = invocation.options.force && !would_leave_data;
-    // `sidecar up` has printed those that it overrules.
-    for check in new
-        .iter()
-        .filter(|_| !is_forced || invocation.stage().is_none())
-    {
-        let problem = check.problem.clone();
-        // The user has decided, and a remedy would read like a refusal.
-        (console.problem)(if is_forced {
-            problem.demoted().fix("").run("")
-        } else {
-            problem
-        });
+    let would_leave_data = !new.iter().all(|check| check.may_override(options));
+    let is_forced = options.force && !would_leave_data;
+    // `sidecar up` has printed those that it overrides.
+    for &check in new.iter().filter(|_| !is_forced || plan.stage.is_none()) {
+        (console.problem)(check.clone().into_problem(options));
     }
     if would_leave_data {
         return Err(Error::msg(

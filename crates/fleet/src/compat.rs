@@ -1,10 +1,29 @@
-//! The request for a stage. Version 0.6.0 sends the options as command line flags, so this module converts them.
+//! The conversions for the messages of version 0.6.0, which has flags in place of options, and checks without IDs.
 
-use compose::options::{DeployOptions, Stage};
+use compose::{
+    options::{DeployOptions, Stage},
+    rules::{
+        check::{Code, FailedCheck},
+        data::{disposable_hint, separable_hint},
+    },
+};
 use host::text::values::{parse_duration, print_duration};
 use problem::Error;
 use serde::{Deserialize, Serialize};
 
+/// Completes a check from a host with version 0.6.0. There, only the checks about data have a bare service name as their subject, and all recommend a label.
+pub(crate) fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
+    if !problem.subject.is_empty() && !problem.subject.contains('/') {
+        id.code = Code::DataAtRisk;
+    }
+    let [label, key] = [false, true].map(|is_up| disposable_hint(&problem.subject, is_up));
+    problem.cause = problem.cause.replace(&label, &key);
+    problem.remedy = problem
+        .remedy
+        .replace(separable_hint(false), separable_hint(true));
+}
+
+/// Request to check or run one deploy stage.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StageRequest {

@@ -3,7 +3,10 @@
 //! Laptops and hosts upgrade at different times. So every field has a default, which has to mean what earlier versions did, and a new
 //! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
 
-use compose::files::{Mount, manifest::Manifest, rule::Conflict};
+use compose::{
+    files::{Mount, manifest::Manifest, rule::Conflict},
+    rules::{check::FailedCheck, data::Data},
+};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -136,8 +139,8 @@ pub struct HostReport {
     pub own_files: Vec<[String; 3]>,
     /// The other members that run a service of the project.
     pub other_hosts: Vec<String>,
-    /// Failures among them are objections, which `--force` overrules. One about data has its service as the subject.
-    pub problems: Vec<Problem>,
+    #[serde(rename = "problems")]
+    pub failed_checks: Vec<FailedCheck>,
     pub conflicts: Vec<Conflict>,
 }
 
@@ -165,19 +168,6 @@ pub struct Service {
     pub home: Option<String>,
     /// Where this host has its data, if that is [`Data::Here`]; otherwise where it would have it.
     pub places: Vec<Place>,
-}
-
-/// What one host knows of the data of a service.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Data {
-    #[default]
-    None,
-    /// The Compose file shows some, and this host does not have it.
-    Declared,
-    /// Callers use the data of this host.
-    Here,
-    /// They have gone on to another host.
-    HandedOver,
 }
 
 /// A volume, directory or file with data.

@@ -11,11 +11,12 @@ use crate::{
         contents::is_named_for_logs,
         storage::{Files, Usage},
     },
+    rules::check::FailedCheck,
 };
 
 impl Plan<'_> {
     /// Returns at most one warning for each service.
-    pub fn doubts(&self) -> Vec<Problem> {
+    pub fn doubts(&self) -> Vec<FailedCheck> {
         let names = self
             .project
             .services
@@ -32,7 +33,7 @@ impl Plan<'_> {
                     .or_else(|| self.unproven_copy(name))
                     .or_else(|| self.logs_left_behind(name))
             };
-            Some(doubt?.about(name))
+            Some(FailedCheck::data_at_risk(name, doubt?))
         });
         doubts.collect()
     }

@@ -15,8 +15,10 @@ use crate::{
         Mount,
         container::LocalContainer,
         contents::is_named_for_logs,
+        mount::Role,
         storage::{Contents, Files, Place, Usage},
     },
+    rules::data::Data,
 };
 
 /// Engines give the time of a volume in whole seconds, and the clocks of two hosts differ a little.
@@ -86,6 +88,28 @@ fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
     }
 }
 
+/// Whether this host has the data that the callers of a service use.
+pub fn data_state(plan: &Plan<'_>, name: &str) -> Data {
+    let (service, container) = (
+        &plan.project.services[name],
+        plan.container(name).filter(|own| !own.is_stand_in),
+    );
+    if plan.unfinished_copies.contains(&name) {
+        Data::Declared
+    } else if !plan.may_have_data(name) || service.is_hidden() {
+        // The callers of a hidden service are those of its own host.
+        Data::None
+    } else if plan.has_handed_over(name, container) {
+        Data::HandedOver
+    } else if departure(plan, name, container).is_some() {
+        Data::Here
+    } else if service.shows_data() {
+        Data::Declared
+    } else {
+        Data::None
+    }
+}
+
 /// Returns the hazards of a plan for one service. `containers` are those that stay or are replaced.
 pub(crate) fn find<'a>(
     plan: &Plan<'a>,
@@ -146,7 +170,7 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
     let copied = copies.map(|mount| project.contents(mount).files).max();
     // No command can look into the mounts of the original. So beside a copy, the others may be settings, or empty there too.
     let is_excused = |mount: &Mount| match project.contents(mount).files {
-        _ if is_for_logs_or_sockets(&mount.target) => copied.is_some(),
+        _ if mount.role == Role::Logs => copied.is_some(),
         Files::Missing => mount.is_anonymous() && copied == Some(Files::Data),
         Files::None => copied == Some(Files::Data),
         Files::Unwritten => copied.is_some(),
@@ -248,11 +272,7 @@ pub(super) fn relinked_mount<'a>(
 }
 
 /// Returns the title of the place whose data the callers would no longer see.
-pub fn departure(
-    plan: &Plan<'_>,
-    name: &str,
-    container: Option<&LocalContainer>,
-) -> Option<String> {
+fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     // Compose loses track of such a volume, wherever the callers go.
     if let Some(id) = container.and_then(|container| container.anonymous_volume.as_ref()) {
@@ -260,7 +280,7 @@ pub fn departure(
             "the anonymous volume {id}, which Compose will not use again"
         ));
     }
-    if plan.has_handed_over(name, container) {
+    if plan.has_handed_over(name, container) || plan.unfinished_copies.contains(&name) {
         return None;
     }
     let was_chosen = plan.previous.services.contains(name);

@@ -4,12 +4,16 @@
 //! choice never does, not even with `--force`: the deploy script of a returning host must not take the callers back.
 
 use catalog::HomeReason;
-use docker::is_for_logs_or_sockets;
 use documents::{Home, Instance};
 
 use crate::{
     plan::Plan,
-    project::{Mount, container::LocalContainer, storage::Files},
+    project::{
+        Mount,
+        container::LocalContainer,
+        mount::{Persistence, Role},
+        storage::Files,
+    },
     rules::check::Code,
 };
 
@@ -28,10 +32,8 @@ impl<'a> Plan<'a> {
                 && instance.project.as_ref().is_some_and(|part| !part.data)
         };
         // The image may have a volume, which only its instances show.
-        let has_data = service.data_label().unwrap_or_else(|| {
-            service.data_mount().is_some() || !self.cluster.instances.iter().any(is_without_data)
-        });
-        has_data.then_some(home)
+        let may_have_volume = !self.cluster.instances.iter().any(is_without_data);
+        (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
     }
 
     /// The same, if that is another host and the service would have other data here.
@@ -48,9 +50,7 @@ impl<'a> Plan<'a> {
             let is_kept = container.is_some_and(|own| {
                 own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
             });
-            !self.project.contents(mount).is_filled()
-                && !is_kept
-                && !is_for_logs_or_sockets(&mount.target)
+            !self.project.contents(mount).is_filled() && !is_kept && mount.role != Role::Logs
         })
     }
 

@@ -1,9 +1,8 @@
-//! The rule on data: callers never pass from data that still exists to a place without it, and no two servers begin to write to
-//! one place. Pure.
+//! The facts for the [data rule](crate::rules::data), as one host knows them. Pure.
 //!
-//! `local` and `remote` say where the data of a service is. `rule` compares that with where it will be, and `refusals` has the
-//! texts. `doubts` warns where the evidence is gone.
-//! `tests/data_model.rs` holds the rule to a model that knows where the newest data is.
+//! `local` and `remote` say where the data of a service is. `hazards` compares that with where it will be, and `refusals` has the
+//! texts. `doubts` warns where the evidence is gone. `tests/data_model.rs` tests all of it against a model that knows where the
+//! newest data is.
 
 mod doubts;
 pub mod hazards;

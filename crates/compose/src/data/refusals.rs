@@ -16,7 +16,10 @@ use crate::{
         Mount,
         storage::{Place, Usage},
     },
-    rules::check::{Code, FailedCheck},
+    rules::{
+        check::{Code, FailedCheck},
+        data::disposable_hint,
+    },
 };
 
 const PART: &str = "compose";
@@ -44,9 +47,9 @@ pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Fail
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
     };
     check.problem.subject = name.to_owned();
+    let hint = disposable_hint(name, plan.stage.is_some());
     // The remedy may end with a command.
-    check.problem.cause +=
-        &format!(" (if that is no data to keep, give {name} the label SidecarData=false)");
+    check.problem.cause += &format!(" (if that is no data to keep, {hint})");
     check
 }
 

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     plan::Plan,
-    project::{ComposeService, Project, container::LocalContainer},
+    project::{ComposeService, Project, container::LocalContainer, mount::Persistence},
 };
 
 /// The project as it is to run on this host.
@@ -125,9 +125,7 @@ impl<'a> Release<'a> {
     /// Whether a new version may have changed data that an earlier one would then read.
     pub(super) fn has_data(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {
-            Some(own) => own
-                .data_label()
-                .unwrap_or_else(|| own.shows_data() || self.has_anonymous_volume(name)),
+            Some(own) => own.persistence(self.has_anonymous_volume(name)) == Persistence::Stateful,
             None => self
                 .containers(name)
                 .any(|container| container.has_writable_mount),

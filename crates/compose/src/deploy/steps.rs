@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     options::StageKind,
-    project::{FILES_LABEL, container::LocalContainer, sections::Order},
+    project::{FILES_LABEL, container::LocalContainer, mount::Persistence, sections::Order},
 };
 
 impl<'a> Release<'a> {
@@ -204,7 +204,9 @@ impl<'a> Release<'a> {
             (Order::StopFirst, _) => "its update_config says so",
             (Order::Unstated, _) if service.shows_data() => "it has data",
             // Also with `SidecarData=false`, two servers must not write to one place.
-            (Order::Unstated, _) if self.plan.has_data_here(name) => "it has a writable mount",
+            (Order::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
+                "it has a writable mount"
+            }
             (_, Some(obstacle)) => obstacle,
             (Order::StartFirst, None) => return Way::StartFirst,
             _ if self.has_direct_callers(name) => {

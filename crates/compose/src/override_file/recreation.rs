@@ -20,7 +20,7 @@ use net::linux::stand_in::port_text;
 
 use crate::{
     plan::{Drawback, Plan, choice::Guesses, links::Meaning},
-    project::{Project, container::LocalContainer, targets::by_name},
+    project::{Project, container::LocalContainer, mount::Persistence, targets::by_name},
 };
 
 /// The containers that are recreated for a drawback.
@@ -51,7 +51,10 @@ impl<'a> Plan<'a> {
             let mut drawbacks = self.drawbacks_of(name);
             drawbacks.sort_by_key(|(recreate, _)| *recreate);
             drawbacks.dedup();
-            let has_data = self.with_joiners(name).any(|name| self.has_data_here(name));
+            // A disposable cache is worth keeping too.
+            let has_data = self
+                .with_joiners(name)
+                .any(|name| self.persistence(name) != Persistence::Stateless);
             match drawbacks.first() {
                 Some((recreate, drawback))
                     if *recreate == Recreate::All
@@ -102,18 +105,14 @@ impl<'a> Plan<'a> {
             && self.hashes.get(&container.service) == Some(&container.hash)
     }
 
-    /// Whether a local service has a container with data.
-    pub fn has_data_here(&self, name: &str) -> bool {
-        let container = self
-            .container(name)
-            .filter(|container| !container.is_stand_in && self.is_here(name));
-        container.is_some_and(|container| {
-            // A cache with `SidecarData=false` is worth keeping too.
-            let service = &self.project.services[name];
-            service.shows_data()
-                || service.data_mount().is_some()
-                || container.anonymous_volume.is_some()
-        })
+    /// The persistence of a service's present container; stateless if none stays on this host.
+    pub(crate) fn persistence(&self, name: &str) -> Persistence {
+        match self.container(name) {
+            Some(container) if !container.is_stand_in && self.is_here(name) => {
+                self.project.services[name].persistence(container.anonymous_volume.is_some())
+            }
+            _ => Persistence::Stateless,
+        }
     }
 
     /// The newest container of a service of the override file.
@@ -234,7 +233,8 @@ impl<'a> Plan<'a> {
             return Some((Recreate::All, drawback));
         }
         // A database calls few services, so it is worth a note only once.
-        let is_news = !self.has_data_here(caller) || !self.was_direct(callee);
+        let is_news =
+            self.persistence(caller) == Persistence::Stateless || !self.was_direct(callee);
         is_news.then_some((Recreate::WithoutData, drawback))
     }
 
@@ -301,7 +301,8 @@ impl<'a> Plan<'a> {
         } else {
             self.elsewhere(callee).next().map(|_| Recreate::None)?
         };
-        let is_worth_a_note = is_dependent || !self.has_data_here(&caller.service);
+        let is_worth_a_note =
+            is_dependent || self.persistence(&caller.service) == Persistence::Stateless;
         is_worth_a_note.then(|| (recreate, Drawback::NoLink(callee.to_owned())))
     }
 

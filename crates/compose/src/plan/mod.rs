@@ -24,10 +24,14 @@ use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 use problem::Problem;
 
 use self::choice::{Choice, StandInChoice};
-use crate::project::{
-    Project,
-    container::LocalContainer,
-    storage::{Usage, renew},
+use crate::{
+    options::Stage,
+    project::{
+        Project,
+        container::LocalContainer,
+        mount::Persistence,
+        storage::{Usage, renew},
+    },
 };
 
 /// Maximum length of all names in [`Choice::announced`]. Every record of the project carries them.
@@ -77,6 +81,10 @@ pub struct Plan<'a> {
     pub choice: Choice,
     /// Empty at the first call.
     pub previous: Choice,
+    /// `None` unless `sidecar up` runs the command.
+    pub stage: Option<Stage>,
+    /// The services of which a move has left an unfinished copy on this host.
+    pub(crate) unfinished_copies: Vec<&'a str>,
 }
 
 /// A drawback of the settings that a container has.
@@ -122,6 +130,8 @@ impl<'a> Plan<'a> {
             recreated: BTreeMap::new(),
             hashes: BTreeMap::new(),
             drawbacks: Vec::new(),
+            stage: None,
+            unfinished_copies: Vec::new(),
             choice: Choice {
                 project: project.name.clone(),
                 services,
@@ -311,11 +321,8 @@ impl<'a> Plan<'a> {
             return Vec::new();
         }
         let service = &self.project.services[name];
-        let is_copy = |other: &&Instance| {
-            service
-                .data_label()
-                .unwrap_or_else(|| service.data_mount().is_some() || has_data(other))
-        };
+        let is_copy =
+            |other: &&Instance| service.persistence(has_data(other)) == Persistence::Stateful;
         let copies = self.elsewhere(name).filter(is_copy);
         if let Some(home) = self.home(name) {
             return copies

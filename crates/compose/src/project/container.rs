@@ -19,8 +19,9 @@ use discovery::{
 use docker::{ContainerMount, ContainerState, Description, HealthState};
 use documents::selection::short_id;
 
+use super::mount::Role;
 use crate::project::{
-    contents::{may_hold_data, resolved},
+    contents::resolved,
     storage::{Place, Usage},
     targets,
 };
@@ -219,7 +220,7 @@ fn host_port((port, published): (&str, &str)) -> Option<String> {
 /// Returns `None` for a mount that holds no data.
 fn usage(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<Usage> {
     let source = Path::new(&mount.source);
-    let place = if mount.is_writable_bind() && may_hold_data(source) {
+    let place = if mount.is_writable_bind() && Role::of_path(source) == Role::Data {
         Place::Path(resolved(source))
     } else if !mount.is_data_volume() {
         return None;

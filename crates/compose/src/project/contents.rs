@@ -10,7 +10,6 @@ use std::{
 };
 
 use catalog::Timestamp;
-use discovery::docker::project::is_system_path;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::{
@@ -24,7 +23,8 @@ const TAR_BLOCK_BYTES: usize = 512;
 /// Extensions of the files that log rotation compresses.
 const ROTATED_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 
-/// Reads a tar archive up to its first file. One that breaks off is an error.
+/// Reads the archive of a volume up to its first file. One that breaks off is an error. Only containers write to a volume, so
+/// a `.git` or `.env` in it is data, unlike one in a project directory.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
     let mut header = [0; TAR_BLOCK_BYTES];
     for _ in 0..ENTRIES_MAX {
@@ -145,11 +145,8 @@ pub(crate) fn resolved(path: &Path) -> PathBuf {
     real.unwrap_or_else(|| path.to_owned())
 }
 
-/// Few users mark settings and sockets as read-only, so the path decides.
-pub(crate) fn may_hold_data(path: &Path) -> bool {
-    if is_system_path(path) {
-        return false;
-    }
+/// Whether a path is anything but a text file, a socket, or a directory of scripts.
+pub(super) fn may_hold_data(path: &Path) -> bool {
     match path.metadata() {
         Ok(metadata) if metadata.is_file() => {
             // A text is a setting or a script. A database is empty at first, and binary later.

@@ -23,8 +23,9 @@ use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-pub use self::mount::Mount;
+pub use self::mount::{Mount, Role};
 use self::{
+    mount::Persistence,
     sections::{
         Attachment, Build, Condition, Copied, Dependency, Deploy, Healthcheck, Hook, Network, Port,
         Volume, Volumes,
@@ -104,7 +105,7 @@ impl Project {
             .values_mut()
             .flat_map(|service| &mut service.volumes)
         {
-            mount.locate(&project.volumes);
+            mount.classify(&project.volumes);
         }
         project.document = document.to_owned();
         Ok(project)
@@ -393,7 +394,9 @@ impl Project {
 
     /// Whether two mounts lead to the same files on one host, and to different ones on two.
     pub fn are_split(&self, one: &Mount, other: &Mount) -> bool {
-        if one.kind != other.kind || one.source.is_empty() || !(one.holds_data || other.holds_data)
+        if one.kind != other.kind
+            || one.source.is_empty()
+            || !(one.holds_data() || other.holds_data())
         {
             return false;
         }
@@ -449,10 +452,19 @@ impl ComposeService {
         self.label(DATA).and_then(parse_switch)
     }
 
-    /// Whether the Compose file shows that it stores data. Its image may declare a volume too.
+    /// Only a container shows the anonymous volumes of its image.
+    pub(crate) fn persistence(&self, has_anonymous_volume: bool) -> Persistence {
+        match self.data_label() {
+            Some(true) => Persistence::Stateful,
+            _ if self.data_mount().is_none() && !has_anonymous_volume => Persistence::Stateless,
+            Some(false) => Persistence::Disposable,
+            None => Persistence::Stateful,
+        }
+    }
+
+    /// Whether the Compose file alone shows that the service is stateful.
     pub fn shows_data(&self) -> bool {
-        self.data_label()
-            .unwrap_or_else(|| self.data_mount().is_some())
+        self.persistence(false) == Persistence::Stateful
     }
 
     /// The first mount in which it may store data.
@@ -461,7 +473,7 @@ impl ComposeService {
     }
 
     pub fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
-        self.volumes.iter().filter(|mount| mount.holds_data)
+        self.volumes.iter().filter(|mount| mount.holds_data())
     }
 
     /// Whether one of them is at this path of its container.

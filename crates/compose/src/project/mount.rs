@@ -1,9 +1,10 @@
-//! An entry of a service's `volumes`.
+//! An entry of a service's `volumes`, and its classification.
 
 use std::path::{Path, PathBuf};
 
 use catalog::Timestamp;
-use docker::is_scratch_path;
+use discovery::docker::project::is_system_path;
+use docker::{is_for_logs_or_sockets, is_scratch_path};
 use serde::Deserialize;
 
 use crate::project::{
@@ -11,6 +12,42 @@ use crate::project::{
     sections::{Volumes, unescaped},
     storage::{Place, Usage},
 };
+
+/// What a mount is for. Every decision about data or sent files starts from this.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Role {
+    /// A part of the host such as Docker's socket, memory, or scratch space.
+    #[default]
+    System,
+    ReadOnly,
+    /// A text file or scripts that merely lack `:ro`.
+    Config,
+    /// A directory for logs or sockets, which a service may leave behind.
+    Logs,
+    Data,
+}
+
+impl Role {
+    /// Classifies a writable bind mount. Few users mark settings and sockets as read-only, so the files decide.
+    pub(crate) fn of_path(path: &Path) -> Self {
+        if is_system_path(path) {
+            Self::System
+        } else if may_hold_data(path) {
+            Self::Data
+        } else {
+            Self::Config
+        }
+    }
+}
+
+/// Whether a service has data to protect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Persistence {
+    Stateless,
+    /// It has a data mount, and the label `SidecarData=false`.
+    Disposable,
+    Stateful,
+}
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -21,9 +58,8 @@ pub struct Mount {
     pub(crate) source: String,
     pub target: String,
     pub read_only: bool,
-    /// Whether a program may store data in it.
     #[serde(skip)]
-    pub holds_data: bool,
+    pub role: Role,
     /// Whether it is a directory with source code: that of the project, or of its service's build.
     #[serde(skip)]
     pub is_source: bool,
@@ -33,22 +69,35 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Finds its place. `volumes` are those of the project.
-    pub(crate) fn locate(&mut self, volumes: &Volumes) {
+    /// Finds its place and its role. `volumes` are those of the project.
+    pub(crate) fn classify(&mut self, volumes: &Volumes) {
         let path = PathBuf::from(unescaped(&self.source));
-        (self.place, self.holds_data) = match &*self.kind {
-            "volume" if self.is_anonymous() => (None, !is_scratch_path(&self.target)),
+        (self.place, self.role) = match &*self.kind {
+            "volume" if self.is_anonymous() && is_scratch_path(&self.target) => {
+                (None, Role::System)
+            }
+            "volume" if self.is_anonymous() => (None, Role::Data),
             "volume" => {
                 let volume = volumes.get(&self.source);
                 let name = volume
                     .and_then(|volume| volume.name.as_ref())
                     .unwrap_or(&self.source);
-                (Some(Place::Volume(name.to_owned())), true)
+                (Some(Place::Volume(name.to_owned())), Role::Data)
             }
-            "bind" => (Some(Place::Path(resolved(&path))), may_hold_data(&path)),
-            _ => (None, false),
+            "bind" => (Some(Place::Path(resolved(&path))), Role::of_path(&path)),
+            _ => (None, Role::System),
         };
-        self.holds_data &= !self.read_only;
+        self.role = match self.role {
+            Role::System => Role::System,
+            _ if self.read_only => Role::ReadOnly,
+            Role::Data if is_for_logs_or_sockets(&self.target) => Role::Logs,
+            role => role,
+        };
+    }
+
+    /// Whether a program may store files in it.
+    pub(crate) fn holds_data(&self) -> bool {
+        matches!(self.role, Role::Data | Role::Logs)
     }
 
     /// Whether a container has it at this path.
@@ -105,7 +154,7 @@ impl Mount {
     /// Whether it shows the data of another mount.
     pub(crate) fn contains(&self, inner: &Self) -> bool {
         self.source.len() > 1
-            && inner.holds_data
+            && inner.holds_data()
             && Path::new(&inner.source).starts_with(&self.source)
     }
 

@@ -61,7 +61,7 @@ impl Project {
             };
             mounts.extend(binds.filter_map(|bind| {
                 Some(Mount {
-                    is_writable: bind.holds_data
+                    is_writable: bind.holds_data()
                         && !bind.is_source
                         && service.data_label() != Some(false),
                     may_be_empty: !bind.read_only,

@@ -1,30 +1,34 @@
-//! An objection to a plan, and the identity by which an override file remembers that the user has overruled it. Pure.
+//! A failed preflight check, and the ID by which a host remembers that the user has overridden it with `--force`.
 
 use host::text::at_most;
-use problem::Problem;
+use problem::{Problem, Severity};
 use serde::{Deserialize, Serialize};
+
+use crate::options::DeployOptions;
 
 /// Number of hosts or services that a sentence of version 0.4.0 names.
 const RELEASED_NAMED_MAX: usize = 8;
 
-/// Reason to refuse a plan.
-#[derive(Debug, Clone)]
+/// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which version 0.6.0 ignores.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FailedCheck {
+    #[serde(default)]
     pub id: CheckId,
-    /// Its text, which may be reworded.
+    /// The text, which may be reworded. If the check is about data, the subject is the service.
+    #[serde(flatten)]
     pub problem: Problem,
 }
 
-/// An objection with another code or other subjects is a new one, on which the user has to decide again.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// A check with another code or other subjects is a new one, which the user has to override again.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CheckId {
     pub code: Code,
     #[serde(default)]
     pub subjects: Vec<String>,
 }
 
-/// Kind of an objection, with the meaning of its subjects. Override files store both, so they never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The kind of a check, with the meaning of its subjects. Override files store both, so they never change.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Code {
     NoGossipKey,
@@ -49,7 +53,10 @@ pub enum Code {
     SecondWriter,
     /// The project.
     RootlessEngine,
-    /// A code of a later version.
+    /// Any other risk to data. No host stores this code.
+    DataAtRisk,
+    /// A mere warning, or a code of a later version.
+    #[default]
     #[serde(other)]
     Other,
 }
@@ -66,6 +73,47 @@ impl FailedCheck {
             problem,
         }
     }
+
+    pub fn data_at_risk(service: &str, problem: Problem) -> Self {
+        Self::new(Code::DataAtRisk, [service], problem.about(service))
+    }
+
+    pub fn is_about_data(&self) -> bool {
+        matches!(
+            self.id.code,
+            Code::SecondCopy
+                | Code::EmptyCopy
+                | Code::OutdatedCopy
+                | Code::AbandonedData
+                | Code::Relocation
+                | Code::SecondWriter
+                | Code::DataAtRisk
+        )
+    }
+
+    pub fn is_warning(&self) -> bool {
+        self.problem.severity == Severity::Warning
+    }
+
+    /// Whether `--force` would apply. A run that promises to move data never leaves it behind instead.
+    pub fn may_override(&self, options: &DeployOptions) -> bool {
+        !(options.move_data && self.is_about_data())
+    }
+
+    /// The text to print. Once the user has overridden the check, a remedy would read like a refusal.
+    pub fn into_problem(self, options: &DeployOptions) -> Problem {
+        match options.force && self.may_override(options) {
+            true => self.problem.demoted().fix("").run(""),
+            false => self.problem,
+        }
+    }
+}
+
+impl From<Problem> for FailedCheck {
+    fn from(problem: Problem) -> Self {
+        let id = CheckId::default();
+        Self { id, problem }
+    }
 }
 
 impl CheckId {
@@ -74,7 +122,7 @@ impl CheckId {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)
     }
 
-    /// The sentence by which version 0.4.0 knows the objection; `None` if it has no such objection. Never reword these.
+    /// The sentence by which version 0.4.0 knows the check; `None` if it lacks the check. Never reword these.
     pub(crate) fn released_sentence(&self) -> Option<String> {
         let list = |names: &[String]| at_most(names, RELEASED_NAMED_MAX);
         let words = |names: &str| at_most(names.split(' '), RELEASED_NAMED_MAX);

@@ -1,3 +1,4 @@
 //! The decisions that `sidecar deploy` and `sidecar up` share. Pure, and built for laptops too.
 
 pub mod check;
+pub mod data;

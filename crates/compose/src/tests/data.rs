@@ -145,7 +145,7 @@ fn logs_are_left_behind_with_a_warning() {
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
     assert_eq!(
-        plan.doubts()[0].what,
+        plan.doubts()[0].problem.what,
         "db leaves its logs behind in /srv/1/logs"
     );
 }

@@ -1,12 +1,15 @@
 //! The input of the planner.
 
-use compose::options::{DeployOptions, Stage};
-use problem::{Problem, Severity};
+use compose::{
+    options::{DeployOptions, Stage},
+    rules::data::{Data, HostFacts},
+};
+use problem::Problem;
 
 use crate::{
     compat::StageRequest,
     messages::{
-        Action, Container, Data, Description, HostReport, Place, Revision, Service, Teardown, Work,
+        Action, Container, Description, HostReport, Place, Revision, Service, Teardown, Work,
     },
 };
 
@@ -29,12 +32,6 @@ impl UpOptions {
 
     pub fn includes(&self, service: &str) -> bool {
         self.services.is_empty() || has(&self.services, service)
-    }
-
-    /// Whether `--force` applies to an objection. A run that promises to move data never leaves it behind instead.
-    pub fn may_override(&self, check: &Problem) -> bool {
-        let is_about_data = !check.subject.is_empty();
-        !(self.deploy.move_data && is_about_data)
     }
 }
 
@@ -104,10 +101,21 @@ impl Host {
         self.service(name).map_or(&[], |service| &service.places)
     }
 
-    /// Whether it has an objection about the data of a service.
-    pub(super) fn objects_to(&self, name: &str) -> bool {
-        let mut problems = self.report.problems.iter();
-        problems.any(|problem| problem.subject == name && problem.severity == Severity::Failed)
+    pub(super) fn data_facts(&self, name: &str) -> HostFacts<'_> {
+        let mut risks = self.report.failed_checks.clone();
+        risks.retain(|check| check.is_about_data() && check.problem.subject == name);
+        HostFacts {
+            title: &self.destination,
+            member: &self.description.name,
+            data: self.data(name),
+            home: self
+                .service(name)
+                .and_then(|service| service.home.as_deref()),
+            path: self.places(name).first().map(|place| &*place.target),
+            is_placed: has(&self.description.services, name),
+            is_target: has(&self.listed, name),
+            risks,
+        }
     }
 
     /// The services that it has now and not at the end. Those that the project no longer has are orphans.

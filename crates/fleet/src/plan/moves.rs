@@ -4,11 +4,12 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use compose::rules::data::Data;
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_word};
 
 use super::facts::{Host, has, services};
-use crate::messages::{Data, Extent, Place};
+use crate::messages::{Extent, Place};
 
 /// Services whose data goes from one host to another. They share files or a namespace, so they stop together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

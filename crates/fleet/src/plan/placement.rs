@@ -2,15 +2,21 @@
 
 use std::path::Path;
 
+use compose::rules::{
+    check::FailedCheck,
+    data,
+    data::{Copying, Data},
+};
 use host::text::some_of;
 use problem::Problem;
 
 use super::{
-    facts::{Host, UpOptions, has, services},
-    moves::{self, Move},
+    facts::{Host, UpOptions, services},
+    moves,
+    moves::Move,
 };
 use crate::{
-    messages::Data,
+    messages::Service,
     project::settings::{Settings, unknown},
 };
 
@@ -58,7 +64,7 @@ pub fn namesake(hosts: &[Host], project: &str, settings: &Settings) -> Option<Pr
 }
 
 /// Only containers show the directory of plain Compose. Without any, a project would leave the data in that directory behind.
-pub fn lost_directory(hosts: &[Host]) -> Option<Problem> {
+pub fn lost_directory(hosts: &[Host]) -> Option<FailedCheck> {
     if hosts
         .iter()
         .any(|host| !host.description.services.is_empty())
@@ -77,13 +83,12 @@ pub fn lost_directory(hosts: &[Host]) -> Option<Problem> {
             &host.destination,
             "the project has run here, but no container shows its directory",
         )
-        .about(&place.service)
         .because(format!(
             "{} may have data there, which {} lacks",
             place.service, place.source
         ))
         .fix("run `docker compose up -d` in that directory, and repeat this command");
-        Some(problem)
+        Some(FailedCheck::data_at_risk(&place.service, problem))
     })
 }
 
@@ -212,112 +217,28 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
         .collect()
 }
 
-/// Applies the rule on data to hosts that may not know each other yet. Adds its objections, and those of the hosts that still hold.
-pub fn moves(hosts: &[Host], options: &UpOptions, failed_checks: &mut Vec<Problem>) -> Vec<Move> {
-    let (mut moves, mut judged) = (Vec::<Move>::new(), Vec::new());
-    for name in services(hosts)
-        .into_iter()
-        .map(|service| &service.name)
-        .filter(|name| options.includes(name))
-    {
-        let those = |is_meant: &dyn Fn(&Host) -> bool| -> Vec<_> {
-            (0..hosts.len())
-                .filter(|index| is_meant(&hosts[*index]))
-                .collect()
-        };
-        let holders = those(&|host| host.data(name) == Data::Here);
-        let targets = those(&|host| has(&host.listed, name));
-        if let ([], &[target]) = (&holders[..], &targets[..]) {
-            failed_checks.extend(unlisted_home(hosts, name, &hosts[target]));
-        }
-        if keeps_its_data(hosts, name, &holders, &targets) {
+/// Applies the data rule to every service. Returns the moves, and adds the failed checks of all kinds.
+pub fn moves(hosts: &[Host], options: &UpOptions, failed: &mut Vec<FailedCheck>) -> Vec<Move> {
+    let copying = if options.deploy.move_data {
+        Copying::Requested
+    } else {
+        Copying::No
+    };
+    let mut moves = Vec::new();
+    for Service { name, .. } in services(hosts) {
+        let facts = Vec::from_iter(hosts.iter().map(|host| host.data_facts(name)));
+        // A service that the run leaves out changes no host.
+        if !options.includes(name) {
+            failed.extend(facts.into_iter().flat_map(|host| host.risks));
             continue;
         }
-        let is_copied = options.deploy.move_data && holders.len() == 1 && targets.len() == 1;
-        if !is_copied {
-            failed_checks.push(check(hosts, name, &holders, &targets));
-        }
-        // A forced move copies nothing, but must not leave two homes either.
-        if let (&[from], &[to]) = (&holders[..], &targets[..]) {
+        let decision = data::apply(name, &facts, copying);
+        failed.extend(decision.failed_checks);
+        if let Some((from, to)) = decision.change_of_home {
             moves::add(&mut moves, hosts, name, from, to);
         }
-        judged.push(name);
     }
-    for host in hosts {
-        let open = host
-            .report
-            .problems
-            .iter()
-            .filter(|problem| !judged.contains(&&problem.subject));
-        failed_checks.extend(open.map(|problem| host.own(problem)));
-    }
+    let of_hosts = hosts.iter().flat_map(|host| &host.report.failed_checks);
+    failed.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());
     moves
-}
-
-/// A host that has yet to join cannot know that a member outside this run has the data of a service.
-fn unlisted_home(hosts: &[Host], name: &str, target: &Host) -> Option<Problem> {
-    let home = hosts
-        .iter()
-        .find_map(|host| host.service(name)?.home.as_ref())?;
-    let is_unlisted = hosts.iter().all(|host| host.description.name != *home);
-    (is_unlisted && target.service(name)?.home.is_none()).then(|| {
-        Problem::failed("data", format!("{name} has its data on {home}, and would start on {} without it", target.destination))
-            .about(name)
-            .because(format!("{home} is skipped, or missing in sidecar.yaml"))
-            .fix(format!("to move the data, list `{home}: []` and run `sidecar up --move-data`; if {home} is lost, use --force without --move-data, and restore a backup"))
-    })
-}
-
-/// Whether the callers of a service go on with the data that they have. `holders` have data of it, and `targets` are to run it.
-fn keeps_its_data(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -> bool {
-    if hosts.iter().all(|host| host.data(name) == Data::None) {
-        return true;
-    }
-    match (holders, targets) {
-        ([], [_]) => true,
-        ([holder], [target]) => holder == target,
-        // The hosts know whether the user has chosen among the copies already.
-        (_, [target]) => {
-            holders.contains(target) && !hosts.iter().any(|host| host.objects_to(name))
-        }
-        // Forced copies stay, but an old volume does not become one.
-        _ => targets.iter().all(|target| {
-            holders.contains(target) && has(&hosts[*target].description.services, name)
-        }),
-    }
-}
-
-fn check(hosts: &[Host], name: &str, holders: &[usize], targets: &[usize]) -> Problem {
-    // Among several copies, this tells the user which one may be left over.
-    let title = |host: &Host| {
-        let is_idle = holders.len() > 1 && !has(&host.description.services, name);
-        let mark = if is_idle { " (not running)" } else { "" };
-        format!("{}{mark}", host.destination)
-    };
-    let from = some_of(holders.iter().map(|index| title(&hosts[*index])));
-    let to = some_of(targets.iter().map(|index| &hosts[*index].destination));
-    let (what, remedy) = match (holders, targets) {
-        ([_], [_]) => (
-            format!("{name} has its data on {from}, and would start on {to} without it"),
-            "if it has moved there, update your sidecar.yaml; to move it, add --move-data, which stops it for the copy",
-        ),
-        (_, [_]) => (
-            format!("{name} has different data on {from}, and would use only that of {to}"),
-            "list it on the host with the right data, and confirm that by a run with --force and without --move-data; all volumes stay",
-        ),
-        _ => (
-            format!("{name} would have different data on {to}"),
-            "list it on one host, or mount settings with :ro",
-        ),
-    };
-    let place = hosts
-        .iter()
-        .find_map(|host| host.service(name)?.places.first());
-    let cause = place.map(|place| format!("it may write to {}", place.target));
-    Problem::failed("data", what)
-        .about(name)
-        .because(cause.unwrap_or_default())
-        .fix(format!(
-            "{remedy}; if that is no data to keep, set `{name}: {{data: false}}` under `services`"
-        ))
 }

@@ -11,13 +11,16 @@
 
 use std::collections::BTreeSet;
 
-use compose::options::{Stage, StageKind};
+use compose::{
+    options::{Stage, StageKind},
+    rules::data::Data,
+};
 
 use super::{
     facts::{Host, UpOptions, has, services},
     moves::Move,
 };
-use crate::messages::{Action, Data, Service};
+use crate::messages::{Action, Service};
 
 #[derive(Debug)]
 pub enum Step {

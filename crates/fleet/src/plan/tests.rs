@@ -1,6 +1,9 @@
 mod moves;
 
-use compose::options::StageKind;
+use compose::{
+    options::StageKind,
+    rules::{check::FailedCheck, data::Data},
+};
 use problem::Problem;
 use proptest::prelude::*;
 
@@ -10,7 +13,7 @@ use super::{
     placement,
     schedule::{self, Step},
 };
-use crate::messages::{Action, Data, Place, Service};
+use crate::messages::{Action, Place, Service};
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 6;
@@ -186,7 +189,7 @@ fn data_has_one_host_and_moves_only_on_request() {
         );
         failed_checks
             .into_iter()
-            .map(|check| check.what)
+            .map(|check| check.problem.what)
             .collect::<String>()
     };
     assert_eq!(failed_checks(&[0], false), "");
@@ -215,9 +218,10 @@ fn accepted_run_leads_callers_to_the_only_copy() {
                 Data::Declared
             };
             if is_holder && !targets.contains(&index) {
+                let problem = Problem::failed("compose", "db has data on this host");
                 host.report
-                    .problems
-                    .push(Problem::failed("compose", "db has data on this host").about("db"));
+                    .failed_checks
+                    .push(FailedCheck::data_at_risk("db", problem));
             }
         }
         for moves_data in [false, true] {
@@ -232,8 +236,8 @@ fn accepted_run_leads_callers_to_the_only_copy() {
             let is_safe = is_copied || (holders.len() == 1 && holders == targets);
             assert_eq!(failed_checks.len(), usize::from(!is_safe), "{case}");
             for check in failed_checks {
-                assert_eq!(check.part, "data", "{case}");
-                assert_eq!(options.may_override(&check), !moves_data, "{case}");
+                assert_eq!(check.problem.part, "data", "{case}");
+                assert_eq!(check.may_override(&options.deploy), !moves_data, "{case}");
             }
         }
     }

@@ -201,18 +201,21 @@ impl Hosts {
         self.sessions.clear();
     }
 
+    pub(super) fn has_errors(&self) -> bool {
+        let mut problems = self.problems.iter();
+        problems.any(|problem| problem.severity == Severity::Failed)
+    }
+
     /// Prints the problems, and fails with this text unless all are warnings.
     pub fn conclude(&mut self, text: &str) -> Result<(), Error> {
+        let has_errors = self.has_errors();
         let mut problems = std::mem::take(&mut self.problems);
         problems.retain(|problem| {
             problem.severity == Severity::Failed || !self.printed.contains(problem)
         });
         (self.reporter.problems)(&problems);
         self.printed.extend_from_slice(&problems);
-        if problems
-            .iter()
-            .any(|problem| problem.severity == Severity::Failed)
-        {
+        if has_errors {
             return Err(Error::msg(text));
         }
         Ok(())

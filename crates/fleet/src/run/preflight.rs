@@ -5,14 +5,16 @@ use std::thread;
 use compose::{
     files::{content, git, manifest::Manifest},
     options::Stage,
+    rules::check::FailedCheck,
 };
-use problem::{Error, Problem, Severity};
+use problem::{Error, Problem};
 
 use super::{
     hosts::{Hosts, UNCHANGED},
     moves::RemoteStorage,
 };
 use crate::{
+    compat,
     messages::{Request, Revision},
     name,
     plan::{Host, UpOptions, membership, membership::Joining, moves, moves::Move, placement},
@@ -118,7 +120,15 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     };
     let is_recent = |host: &Host| host.description.revision >= revision;
     hosts.ask_some(&is_recent, &request, &mut |host, report| {
-        host.report = report;
+        {
+            host.report = report;
+            for check in &mut host.report.failed_checks {
+                check.problem.part.clone_from(&host.destination);
+                if host.description.revision < Revision::V0_7 {
+                    compat::upgrade_check(check);
+                }
+            }
+        };
     });
 }
 
@@ -133,11 +143,8 @@ fn check_data(
     moves::recognise_shared_storage(&mut hosts.facts, &mut storage);
     let mut failed_checks = Vec::from_iter(placement::lost_directory(&hosts.facts));
     let mut moves = placement::moves(&hosts.facts, options, &mut failed_checks);
-    for check in failed_checks
-        .iter_mut()
-        .filter(|check| check.severity == Severity::Failed)
-    {
-        moves::describe_copies(check, &hosts.facts, &mut storage);
+    for check in failed_checks.iter_mut().filter(|check| !check.is_warning()) {
+        moves::describe_copies(&mut check.problem, &hosts.facts, &mut storage);
     }
     if options.deploy.move_data {
         let problems = moves::preflight(&mut moves, &hosts.facts, project, &mut storage);
@@ -145,31 +152,18 @@ fn check_data(
             .problems
             .extend(problems.unwrap_or_else(|fault| vec![*fault.problem]));
     }
-    let standing = failed_checks.extract_if(.., |check| !options.may_override(check));
-    hosts.problems.extend(standing);
-    let may_force = hosts
-        .problems
-        .iter()
-        .all(|problem| problem.severity == Severity::Warning);
-    // The user has decided, and a remedy would read like a refusal.
-    let overridden = |check: Problem| check.demoted().fix("").run("");
-    hosts
-        .problems
-        .extend(failed_checks.into_iter().map(|check| {
-            if options.deploy.force {
-                overridden(check)
-            } else {
-                check
-            }
-        }));
-    hosts.conclude(&format!(
-        "{state}{}",
-        if may_force {
-            "; to insist, add --force"
-        } else {
-            ""
-        }
-    ))?;
+    let options = &options.deploy;
+    let may_pass = |check: &FailedCheck| check.is_warning() || check.may_override(options);
+    let may_force = !hosts.has_errors() && failed_checks.iter().all(may_pass);
+    let hint = if may_force {
+        "; to insist, add --force"
+    } else {
+        ""
+    };
+    for check in failed_checks {
+        hosts.problems.push(check.into_problem(options));
+    }
+    hosts.conclude(&format!("{state}{hint}"))?;
     Ok(moves)
 }
 

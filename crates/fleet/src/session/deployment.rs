@@ -18,6 +18,7 @@ use compose::{
         upload::Upload,
     },
     options::StageKind,
+    rules::check::FailedCheck,
 };
 use problem::{Error, Problem};
 
@@ -115,10 +116,12 @@ impl Deployment {
                     "data",
                     format!("{service} leaves {path} behind, to which it may have written"),
                 )
-                .about(service);
-                report.problems.push(problem.fix(format!(
+                .fix(format!(
                     "to move it too, set `{service}: {{data: true}}` and add --move-data"
-                )));
+                ));
+                report
+                    .failed_checks
+                    .push(FailedCheck::data_at_risk(service, problem));
             }
         }
         report

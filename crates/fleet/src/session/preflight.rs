@@ -8,11 +8,9 @@ use compose::{
     engine::image,
     invocation::Invocation,
     notes,
-    plan::Plan,
     preparation::{Cluster, Facts, Source},
-    rules::check::Code,
 };
-use problem::{Error, Exit, Problem};
+use problem::{Error, Exit};
 
 use super::{containers, preview, report};
 use crate::{
@@ -53,16 +51,26 @@ pub async fn run(
     )?;
     let facts = Facts::gather(source, invocation, agent, console).await?;
     facts.require_locks()?;
-    let (mut plan, mut report) = check(&facts, invocation)?;
-    let other_files = plan.previous.change_of_files(&files);
-
-    report.problems.extend(other_name);
-    report.problems.extend(other_files.map(|warning| {
+    let (mut plan, review) = facts.review(invocation)?;
+    let report = report::of_plan(&plan);
+    let mut failed_checks = review.failed_checks;
+    failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
+    failed_checks.extend(plan.doubts());
+    let other_files = plan.previous.change_of_files(&files).map(|warning| {
         warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
-    }));
+    });
+    let warnings = review
+        .warnings
+        .into_iter()
+        .chain(other_name)
+        .chain(other_files);
+    failed_checks.extend(warnings.map(|warning| warning.demoted().into()));
+    plan.accept_copies();
+    plan.renew_stand_ins(options.renew_stand_ins);
     let (draft, meant) = facts.draft(&mut plan).await?;
     answer(&Frame::of(&HostReport {
         mounts,
+        failed_checks,
         found_files,
         ..report
     }))?;
@@ -102,29 +110,6 @@ pub async fn run(
     work.warnings.extend(notes::for_up(&plan));
     answer(&Frame::of(&work))?;
     Ok(Exit::Ok)
-}
-
-fn check<'a>(facts: &'a Facts, invocation: &Invocation) -> Result<(Plan<'a>, HostReport), Error> {
-    let (mut plan, mut review) = facts.review(invocation)?;
-    // The planner sees to the key.
-    review.failed_checks.retain(|check| {
-        check.id.code != Code::NoGossipKey && !plan.previous.has_overridden(&check.id)
-    });
-    let mut report = report::of_plan(&plan, &facts.copied());
-
-    report
-        .problems
-        .extend(review.failed_checks.into_iter().map(|check| check.problem));
-    report.problems.extend(
-        review
-            .warnings
-            .into_iter()
-            .chain(plan.doubts())
-            .map(Problem::demoted),
-    );
-    plan.accept_copies();
-    plan.renew_stand_ins(invocation.options.renew_stand_ins);
-    Ok((plan, report))
 }
 
 fn answer(frame: &Frame) -> Result<(), Error> {

@@ -47,7 +47,7 @@ pub(super) fn substitute(
     {
         // These follow from files that only the view has.
         for (mount, viewed) in service.volumes.iter_mut().zip(&viewed.volumes) {
-            mount.holds_data = viewed.holds_data;
+            mount.role = viewed.role;
             mount.is_source = viewed.is_source;
         }
         service.labels = viewed.labels;

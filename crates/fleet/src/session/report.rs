@@ -4,25 +4,20 @@ use compose::{
     data::hazards,
     deploy::release::{Release, Step},
     plan::Plan,
-    project::{Project, storage::Place},
+    project::{Project, Role, storage::Place},
+    rules::data::Data,
 };
-use discovery::docker::project::is_system_path;
 use docker::is_for_logs_or_sockets;
 
 use crate::{
     messages,
-    messages::{Action, Data, HostReport, Service, Work},
+    messages::{Action, HostReport, Service, Work},
 };
 
-/// `copied` are the services of which this host has an unfinished copy.
-pub(super) fn of_plan(plan: &Plan<'_>, copied: &[&str]) -> HostReport {
+pub(super) fn of_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();
     for name in plan.project.services.keys() {
-        let data = if copied.contains(&name.as_str()) {
-            Data::Declared
-        } else {
-            data(plan, name)
-        };
+        let data = hazards::data_state(plan, name);
         report.services.push(service(plan, name, data));
         let running = plan.elsewhere(name).filter(|instance| !instance.is_gone());
         report
@@ -94,25 +89,6 @@ fn others(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec
         .collect()
 }
 
-fn data(plan: &Plan<'_>, name: &str) -> Data {
-    let (service, container) = (
-        &plan.project.services[name],
-        plan.container(name).filter(|own| !own.is_stand_in),
-    );
-    // The callers of a hidden service are those of its own host.
-    if !plan.may_have_data(name) || service.is_hidden() {
-        Data::None
-    } else if plan.has_handed_over(name, container) {
-        Data::HandedOver
-    } else if hazards::departure(plan, name, container).is_some() {
-        Data::Here
-    } else if service.shows_data() {
-        Data::Declared
-    } else {
-        Data::None
-    }
-}
-
 fn places(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::Place> {
     let usages = if data == Data::Here {
         plan.present_usages(name)
@@ -134,14 +110,8 @@ fn places(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::Place> {
         );
     }
     // A text file makes no service one with data. But a service that has data may write to it too.
-    for mount in plan.project.services[name]
-        .volumes
-        .iter()
-        .filter(|mount| !mount.read_only && !mount.holds_data)
-    {
-        if let Some(place @ Place::Path(path)) = &mount.place
-            && !is_system_path(path)
-        {
+    for mount in &plan.project.services[name].volumes {
+        if let (Role::Config, Some(place)) = (mount.role, &mount.place) {
             found.push((mount.target.trim_end_matches('/'), place));
         }
     }

@@ -83,6 +83,7 @@ fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
 fn plan(hosts: &[Host], mut disks: Disks) -> (Vec<Move>, String) {
     let (options, mut problems) = (with_move_data(true), Vec::new());
     let mut planned = placement::moves(hosts, &options, &mut problems);
+    let mut problems = Vec::from_iter(problems.into_iter().map(|check| check.problem));
     problems.extend(moves::preflight(&mut planned, hosts, "shop", &mut disks).unwrap());
     (planned, problems.iter().map(ToString::to_string).collect())
 }

@@ -1,0 +1,168 @@
+//! The data rule: a service never starts without its existing data, and its data has one host.
+//!
+//! [`apply`] is the only place that decides. `sidecar up` calls it with the facts of all hosts, which may not know each other yet.
+//! `sidecar compose` and `deploy` call it with those of their own host, whose risks cover what the agent knows of the others.
+
+use host::text::some_of;
+use problem::Problem;
+use serde::{Deserialize, Serialize};
+
+use super::check::FailedCheck;
+
+const PART: &str = "data";
+
+/// What one host knows of the data of a service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Data {
+    #[default]
+    None,
+    /// The Compose file declares data, and this host does not have it.
+    Declared,
+    /// Callers use the data of this host.
+    Here,
+    /// Callers have moved on to another host.
+    HandedOver,
+}
+
+/// What one host reports about one service.
+#[derive(Debug, Default)]
+pub struct HostFacts<'a> {
+    /// The host's name in messages, and its name in the cluster.
+    pub title: &'a str,
+    pub member: &'a str,
+    pub data: Data,
+    /// The member that this host knows as the home of the service.
+    pub home: Option<&'a str>,
+    /// A path in the container at which the service stores data.
+    pub path: Option<&'a str>,
+    /// Whether the service is placed on this host before the run, and after it.
+    pub is_placed: bool,
+    pub is_target: bool,
+    /// What would go wrong on this host if no data is copied.
+    pub risks: Vec<FailedCheck>,
+}
+
+/// Whether the data of a service follows it to another host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Copying {
+    No,
+    /// The user has passed `--move-data`.
+    Requested,
+    /// `sidecar up` has approved the move, and a single host sees only one step of it.
+    Planned,
+}
+
+#[derive(Debug, Default)]
+pub struct Decision {
+    pub failed_checks: Vec<FailedCheck>,
+    /// The positions of the old and the new home. A forced move copies nothing, but must not leave two homes either.
+    pub change_of_home: Option<(usize, usize)>,
+}
+
+pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying) -> Decision {
+    let positions = |test: fn(&HostFacts<'_>) -> bool| {
+        Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
+    };
+    let holders = positions(|host| host.data == Data::Here);
+    let targets = positions(|host| host.is_target);
+    let runs_on_data = |host: &usize| holders.contains(host) && hosts[*host].is_placed;
+    let risks = Vec::from_iter(hosts.iter().flat_map(|host| host.risks.clone()));
+    let refuse = || vec![refusal(service, hosts, &holders, &targets)];
+    let mut change_of_home = None;
+    let failed_checks = match (&holders[..], &targets[..]) {
+        _ if copying == Copying::Planned => Vec::new(),
+        ([], &[target]) => {
+            let unreached = unreached_home(service, hosts, &hosts[target]);
+            unreached.into_iter().chain(risks).collect()
+        }
+        _ if hosts.iter().all(|host| host.data == Data::None) => risks,
+        ([from], [to]) if from == to => risks,
+        (&[from], &[to]) => {
+            change_of_home = Some((from, to));
+            if copying == Copying::Requested {
+                Vec::new()
+            } else {
+                refuse()
+            }
+        }
+        // A host reports no risk for a copy that the user has given up with `--force`.
+        (_, [to]) if holders.contains(to) && risks.iter().all(FailedCheck::is_warning) => risks,
+        (_, [_]) => refuse(),
+        // Forced copies stay, but an old volume does not become one.
+        _ if targets.iter().all(runs_on_data) => risks,
+        _ => refuse(),
+    };
+    Decision {
+        failed_checks,
+        change_of_home,
+    }
+}
+
+/// How the user marks the data of a service as disposable: in `sidecar.yaml`, or by a label.
+pub fn disposable_hint(service: &str, is_up: bool) -> String {
+    match is_up {
+        true => format!("set `{service}: {{data: false}}` under `services`"),
+        false => format!("give {service} the label SidecarData=false"),
+    }
+}
+
+/// Like [`disposable_hint`], for the services that share a mount.
+pub fn separable_hint(is_up: bool) -> &'static str {
+    match is_up {
+        true => "set `data: false` for each under `services`",
+        false => "give each the label SidecarData=false",
+    }
+}
+
+/// A host that has yet to join cannot know that a member outside this run has the data.
+fn unreached_home(
+    name: &str,
+    hosts: &[HostFacts<'_>],
+    target: &HostFacts<'_>,
+) -> Option<FailedCheck> {
+    let home = hosts.iter().find_map(|host| host.home)?;
+    if target.home.is_some() || hosts.iter().any(|host| host.member == home) {
+        return None;
+    }
+    let problem = Problem::failed(PART, format!("{name} has its data on {home}, and would start on {} without it", target.title))
+        .because(format!("{home} is skipped, or missing in sidecar.yaml"))
+        .fix(format!("to move the data, list `{home}: []` and run `sidecar up --move-data`; if {home} is lost, use --force without --move-data, and restore a backup"));
+    Some(FailedCheck::data_at_risk(name, problem))
+}
+
+fn refusal(
+    name: &str,
+    hosts: &[HostFacts<'_>],
+    holders: &[usize],
+    targets: &[usize],
+) -> FailedCheck {
+    // Among several copies, this tells the user which one may be left over.
+    let title = |host: &HostFacts<'_>| {
+        let is_idle = holders.len() > 1 && !host.is_placed;
+        let mark = if is_idle { " (not running)" } else { "" };
+        format!("{}{mark}", host.title)
+    };
+    let from = some_of(holders.iter().map(|index| title(&hosts[*index])));
+    let to = some_of(targets.iter().map(|index| hosts[*index].title));
+    let (what, remedy) = match (holders, targets) {
+        ([_], [_]) => (
+            format!("{name} has its data on {from}, and would start on {to} without it"),
+            "if it has moved there, update your sidecar.yaml; to move it, add --move-data, which stops it for the copy",
+        ),
+        (_, [_]) => (
+            format!("{name} has different data on {from}, and would use only that of {to}"),
+            "list it on the host with the right data, and confirm that by a run with --force and without --move-data; all volumes stay",
+        ),
+        _ => (
+            format!("{name} would have different data on {to}"),
+            "list it on one host, or mount settings with :ro",
+        ),
+    };
+    let path = hosts.iter().find_map(|host| host.path);
+    let cause = path.map(|path| format!("it may write to {path}"));
+    let hint = disposable_hint(name, true);
+    let problem = Problem::failed(PART, what)
+        .because(cause.unwrap_or_default())
+        .fix(format!("{remedy}; if that is no data to keep, {hint}"));
+    FailedCheck::data_at_risk(name, problem)
+}
