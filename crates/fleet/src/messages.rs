@@ -5,7 +5,7 @@
 
 use compose::{
     files::{Mount, manifest::Manifest, rule::Conflict},
-    rules::{check::FailedCheck, data::Data},
+    rules::{check::FailedCheck, data::Data, order::Action},
 };
 use problem::Problem;
 use serde::{Deserialize, Serialize};
@@ -230,16 +230,6 @@ pub struct ServiceImage {
     pub reference: String,
     /// The ID and the registry digests, since the ID depends on the image store. Empty if a dry run has not pulled it.
     pub digests: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
-    /// It has the release, but has not proved healthy.
-    Check,
-    Replace,
-    Start,
-    /// For a job.
-    Run,
 }
 
 /// What `sidecar down` removes on one host.

@@ -1,8 +1,7 @@
-//! The order of the steps. Pure.
+//! The batches in which one host runs its steps. Pure.
 //!
-//! A service follows its `depends_on`. Jobs come as early as that allows, so that a failed one has replaced little. Among the
-//! others, callees come first, as far as the settings of their callers name them. Replacements of equal rank share a step, unless
-//! one service calls the other or the memory is short.
+//! [`Graph::next`] decides the order. Replacements that are due together share a step, unless one service calls the other or memory
+//! is short.
 //!
 //! Servers of the same application may be *backups* of each other behind a load balancer, as `blue` and `green` are. They are never
 //! stopped together, and one that is down comes back before another stops.
@@ -13,7 +12,10 @@ use super::{
     changes::Changes,
     release::{Release, Replacement, Step, Way},
 };
-use crate::project::container::LocalContainer;
+use crate::{
+    project::container::LocalContainer,
+    rules::order::{Action, Calls, Graph, Pending},
+};
 
 /// Number of services that are replaced at a time, unless the user names one.
 const PARALLEL_MAX: usize = 16;
@@ -30,9 +32,20 @@ pub(super) fn arrange<'a>(
     mut open: Actions<'a>,
 ) -> Vec<Step<'a>> {
     open.retain(|_, steps| !steps.is_empty());
-    let urgent = urgent(release, &open);
+    let project = release.project;
+    let graph = &Graph::new(
+        &Vec::from_iter(project.services.keys().map(String::as_str)),
+        |name, other| project.services[name].depends_on.contains_key(other),
+        |name, other| release.is_local(name) && project.names(name, other),
+        Calls::Advisory,
+    );
+    let mut urgent = graph.urgent(&pending(&open), |work| release.is_job(work.service));
+    // A stand-in that starts replaces nothing, and lets the names of a job's callees resolve.
+    let is_stand_in_start =
+        |name: &&&str| matches!(open[*name][..], [Step::Start(_)]) && !release.is_local(name);
+    urgent.extend(open.keys().filter(is_stand_in_start));
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
-    while let [name, ref equals @ ..] = next(release, changes, &open, &urgent)[..] {
+    while let [name, ref equals @ ..] = next(release, changes, graph, &open, &urgent)[..] {
         for step in open.remove(name).unwrap_or_default() {
             match step {
                 Step::Check(services) => unchecked.extend(services),
@@ -43,7 +56,7 @@ pub(super) fn arrange<'a>(
                 Step::Replace(mut together) => {
                     for other in equals {
                         if let [Step::Replace(more)] = &open[other][..]
-                            && may_join(release, changes, &together, &more[0])
+                            && may_join(release, changes, graph, &together, &more[0])
                         {
                             together.extend_from_slice(more);
                             open.remove(other);
@@ -54,7 +67,7 @@ pub(super) fn arrange<'a>(
                         is_started(&steps, other)
                             && together
                                 .iter()
-                                .any(|one| calls(release, one.services[0], other))
+                                .any(|one| graph.calls(one.services[0], other))
                     };
                     let mut awaited: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
                     for backup in together
@@ -85,13 +98,13 @@ pub(super) fn arrange<'a>(
 fn may_join(
     release: &Release<'_>,
     changes: &Changes,
+    graph: &Graph<'_>,
     others: &[Replacement<'_>],
     new: &Replacement<'_>,
 ) -> bool {
     let all = || others.iter().chain([new]);
-    let are_related = |one: &str, other: &str| {
-        one == other || calls(release, one, other) || calls(release, other, one)
-    };
+    let are_related =
+        |one: &str, other: &str| one == other || graph.calls(one, other) || graph.calls(other, one);
     let mut services = others.iter().flat_map(|other| &other.services);
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
     let backups = backups(release, changes, new);
@@ -181,88 +194,49 @@ fn is_started(steps: &[Step<'_>], name: &str) -> bool {
         .any(|step| matches!(step, Step::Start(services) if services.contains(&name)))
 }
 
-/// The jobs, and the services that they need: their dependencies, and the callees that do not run yet.
-fn urgent<'a>(release: &Release<'a>, open: &Actions<'a>) -> BTreeSet<&'a str> {
-    let mut urgent = BTreeSet::new();
-    for job in open.keys().filter(|name| release.is_job(name)) {
-        let is_missing = |other: &&str| {
-            matches!(open[other][..], [Step::Start(_)]) && calls(release, job, other)
+fn pending<'a>(open: &'a Actions<'_>) -> Vec<Pending<'a>> {
+    let work = open.iter().map(|(service, steps)| {
+        let (action, companions) = match &steps[..] {
+            [Step::Start(_)] => (Action::Start, &[][..]),
+            [Step::Job(_)] => (Action::Run, &[][..]),
+            [Step::Replace(own)] => (Action::Replace, &own[0].services[..]),
+            _ => (Action::Check, &[][..]),
         };
-        for name in open.keys().copied().filter(is_missing).chain([*job]) {
-            urgent.insert(name);
-            urgent.extend(dependencies(release, name));
+        Pending {
+            service,
+            action,
+            companions,
         }
-    }
-    urgent
+    });
+    work.collect()
 }
 
-/// The services of the highest rank.
+/// The services whose steps come next.
 fn next<'a>(
     release: &Release<'a>,
     changes: &Changes,
+    graph: &Graph<'_>,
     open: &Actions<'a>,
     urgent: &BTreeSet<&str>,
 ) -> Vec<&'a str> {
-    let waits = |name: &str, own: &[&str]| {
-        let mut dependencies = dependencies(release, name).into_iter();
-        dependencies.any(|other| open.contains_key(other) && !own.contains(&other))
-    };
-    let mut recovering: Vec<_> = open.keys().copied().collect();
+    let names = Vec::from_iter(open.keys().copied());
+    let mut recovering = names.clone();
     recovering.retain(|name| is_recovering(release, changes, name));
-    let rank = |name: &&str| {
-        let joiners_wait = open[*name].iter().any(|step| match step {
-            Step::Replace(replacements) => {
-                let services = &replacements[0].services;
-                services.iter().any(|joiner| waits(joiner, services))
-            }
-            _ => false,
-        });
-        let awaits_backup = recovering.iter().any(|other| match &open[*name][..] {
+    let preference = |work: &Pending<'_>| {
+        let name = work.service;
+        let awaits_backup = recovering.iter().any(|other| match &open[name][..] {
             [Step::Replace(own)] => backups(release, changes, &own[0]).contains(other),
             _ => false,
         });
-        let is_start = matches!(open[*name][..], [Step::Start(_)]);
-        let has_open_callee = open
-            .keys()
-            .any(|other| other != name && calls(release, name, other));
+        let is_callee = |other: &&str| *other != name && graph.calls(name, other);
         [
-            waits(name, &[]),
-            joiners_wait,
-            // A stand-in that starts replaces nothing, and lets the names of a job's callees resolve.
-            !(urgent.contains(name) || (is_start && !release.is_local(name))),
-            has_open_callee,
+            names.iter().any(is_callee),
             awaits_backup,
-            !is_start,
+            work.action != Action::Start,
             // The entrance of a project has its callees in a file that cannot be seen here.
             release.service(name).has_fixed_port(),
         ]
     };
-    let highest = open.keys().map(rank).min();
-    open.keys()
-        .copied()
-        .filter(|name| Some(rank(name)) == highest)
-        .collect()
-}
-
-/// The services in the `depends_on` of one, directly or not.
-fn dependencies<'a>(release: &Release<'a>, name: &str) -> BTreeSet<&'a str> {
-    let (mut all, mut open) = (BTreeSet::new(), vec![release.service(name)]);
-    while let Some(service) = open.pop() {
-        for other in service.depends_on.keys() {
-            if let Some(dependency) = release.project.services.get(other)
-                && all.insert(other.as_str())
-            {
-                open.push(dependency);
-            }
-        }
-    }
-    all
-}
-
-/// Whether the settings of a service show that it calls another.
-fn calls(release: &Release<'_>, caller: &str, callee: &str) -> bool {
-    let service = release.service(caller);
-    let mut names = release.project.host_names(callee).into_iter();
-    let is_dependency = dependencies(release, caller).contains(callee);
-    release.is_local(caller) && (is_dependency || names.any(|name| service.mentions(name)))
+    let next = graph.next(&pending(open), urgent, preference);
+    next.into_iter().map(|position| names[position]).collect()
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::{
     engine::image, override_file::override_entry::Entry, plan::Plan, project::Project,
-    stand_in::LOCK_COMMAND,
+    rules::order::reachable, stand_in::LOCK_COMMAND,
 };
 
 impl Plan<'_> {
@@ -68,12 +68,10 @@ pub(crate) fn add_lock(
 /// The services without which a job does not start, directly or through others. Their data decides on the hosts that have to
 /// grant its lock. Other data does not: a job may prepare a new host for a database whose old host is dead.
 fn dependencies<'a>(project: &'a Project, job: &'a str) -> BTreeSet<&'a str> {
-    let (mut all, mut open) = (BTreeSet::new(), vec![job]);
-    while let Some(name) = open.pop() {
+    let mut all = reachable(job, |name| {
         let required = project.services[name].requirements();
-        let known = required.filter(|name| project.services.contains_key(*name));
-        open.extend(known.filter(|name| all.insert(*name)));
-    }
+        required.filter(|name| project.services.contains_key(*name))
+    });
     all.retain(|name| !project.is_job(name));
     all
 }

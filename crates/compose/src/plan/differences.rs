@@ -57,10 +57,9 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
             continue;
         }
         for callee in project.callees(name) {
-            let mut hosts = project.host_names(callee).into_iter();
             if project.services[callee].image == service.image
                 && passes_stand_in(plan, callee)
-                && hosts.any(|host| service.mentions(host))
+                && project.names(name, callee)
             {
                 members.extend([name.as_str(), callee]);
             }

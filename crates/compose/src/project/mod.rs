@@ -165,7 +165,13 @@ impl Project {
         self.names_in(name, |_| true)
     }
 
-    /// The same in some of its networks.
+    /// Whether the variables or the command of a service have a name of another.
+    pub fn names(&self, caller: &str, callee: &str) -> bool {
+        let mut hosts = self.host_names(callee).into_iter();
+        hosts.any(|host| self.services[caller].mentions(host))
+    }
+
+    /// The names of a service in some of its networks.
     pub(crate) fn names_in<'a>(
         &'a self,
         name: &'a str,

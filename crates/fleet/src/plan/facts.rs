@@ -2,15 +2,16 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::data::{Data, HostFacts},
+    rules::{
+        data::{Data, HostFacts},
+        order::Action,
+    },
 };
 use problem::Problem;
 
 use crate::{
     compat::StageRequest,
-    messages::{
-        Action, Container, Description, HostReport, Place, Revision, Service, Teardown, Work,
-    },
+    messages::{Container, Description, HostReport, Place, Revision, Service, Teardown, Work},
 };
 
 /// The user's arguments.

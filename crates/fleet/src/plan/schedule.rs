@@ -1,6 +1,4 @@
-//! The order of a release across hosts.
-//!
-//! A service follows its `depends_on`, and the services that it names unless they need it too. Jobs come as early as that allows.
+//! The stages of a deploy across hosts. [`Graph::next`] decides the order of the services.
 //!
 //! What serves is replaced on one host at a time. What runs nowhere starts on all its hosts at once, and its health is awaited as
 //! late as possible, since it may depend on a later start. Nothing is removed before all else has passed.
@@ -9,18 +7,21 @@
 //! health check follows at once, while the old container still exists for a rollback. That needs its callees to be reachable.
 //! They are not while plain Compose runs them, so then moved services start together and are checked late, like any first start.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
     options::{Stage, StageKind},
-    rules::data::Data,
+    rules::{
+        data::Data,
+        order::{Action, Calls, Graph, Pending},
+    },
 };
 
 use super::{
     facts::{Host, UpOptions, has, services},
     moves::Move,
 };
-use crate::messages::{Action, Service};
+use crate::messages::Service;
 
 #[derive(Debug)]
 pub enum Step {
@@ -29,39 +30,29 @@ pub enum Step {
     Release(Vec<(usize, Stage)>),
 }
 
-/// An action, and the positions of its service and its host.
+/// An action for a service, on the host with this position.
 #[derive(Debug, Clone, Copy)]
-struct Task {
-    service: usize,
+struct Assignment<'a> {
+    service: &'a Service,
     host: usize,
     action: Action,
 }
 
-/// For each service, whether it leads to each other one, directly or not.
-type Reach = Vec<Vec<bool>>;
-
 struct Scheduler<'a> {
     hosts: &'a [Host],
-    services: Vec<&'a Service>,
-    /// By `depends_on`.
-    requires: Reach,
-    /// By that, or by a name in its settings.
-    uses: Reach,
+    graph: Graph<'a>,
     moves: &'a [Move],
     open_moves: Vec<&'a Move>,
     /// The moves whose services start and are checked before any other work.
     active_moves: Vec<&'a Move>,
-    unchecked: Vec<Task>,
+    unchecked: Vec<Assignment<'a>>,
     steps: Vec<Step>,
 }
 
 pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<Step> {
-    let services = services(hosts);
     let mut scheduler = Scheduler {
         hosts,
-        requires: reach(&services, requires),
-        uses: reach(&services, uses),
-        services,
+        graph: graph(services(hosts)),
         moves,
         open_moves: moves.iter().collect(),
         active_moves: Vec::new(),
@@ -96,20 +87,12 @@ pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<Step> {
 
 /// The services that `sidecar down` removes, in groups that stop together. Callers come before their callees, on whichever hosts they run.
 pub fn teardown(hosts: &[Host]) -> Vec<Vec<String>> {
-    let mut services: Vec<_> = hosts
-        .iter()
-        .flat_map(|host| &host.teardown.dependencies)
-        .collect();
-    services.sort_by_key(|service| &service.name);
-    services.dedup_by_key(|service| &service.name);
-    let (requires, uses) = (reach(&services, requires), reach(&services, uses));
-    let position = |name: &str| services.iter().position(|service| service.name == name);
-    let stops_before = |caller: &str, callee: &str| match (position(caller), position(callee)) {
-        (Some(caller), Some(callee)) => [&requires, &uses]
-            .iter()
-            .any(|reach| reach[caller][callee] && !reach[callee][caller]),
-        // Nothing depends on an orphan.
-        (caller, callee) => caller.is_none() && callee.is_some(),
+    let services = || hosts.iter().flat_map(|host| &host.teardown.dependencies);
+    let graph = graph(services());
+    // Nothing depends on an orphan.
+    let is_orphan = |name: &str| services().all(|service| service.name != name);
+    let stops_before = |caller: &str, callee: &str| {
+        graph.follows(caller, callee) || (is_orphan(caller) && !is_orphan(callee))
     };
     let mut open: BTreeSet<_> = hosts
         .iter()
@@ -126,71 +109,41 @@ pub fn teardown(hosts: &[Host]) -> Vec<Vec<String>> {
     groups
 }
 
-fn requires(service: &Service, other: &str) -> bool {
-    has(&service.depends_on, other)
+fn graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> Graph<'a> {
+    let services = BTreeMap::from_iter(services.into_iter().map(|one| (&*one.name, one)));
+    Graph::new(
+        &Vec::from_iter(services.keys().copied()),
+        |name, other| has(&services[name].depends_on, other),
+        |name, other| has(&services[name].calls, other),
+        Calls::Binding,
+    )
 }
 
-fn uses(service: &Service, other: &str) -> bool {
-    requires(service, other) || has(&service.calls, other)
-}
-
-fn reach(services: &[&Service], leads_to: fn(&Service, &str) -> bool) -> Reach {
-    let row = |service: &&Service| {
-        services
-            .iter()
-            .map(|other| leads_to(service, &other.name))
-            .collect()
-    };
-    let mut reach: Reach = services.iter().map(row).collect();
-    for between in 0..services.len() {
-        let further = reach[between].clone();
-        for row in reach.iter_mut().filter(|row| row[between]) {
-            row.iter_mut()
-                .zip(&further)
-                .for_each(|(leads, more)| *leads |= more);
-        }
-    }
-    reach
-}
-
-impl Scheduler<'_> {
-    fn tasks(&self, options: &UpOptions) -> Vec<Task> {
-        let named: Vec<_> = (0..self.services.len())
-            .filter(|service| options.includes(&self.services[*service].name))
-            .collect();
-        let mut tasks = Vec::new();
-        for &service in named
-            .iter()
-            .filter(|service| !self.services[**service].is_job)
-        {
+impl<'a> Scheduler<'a> {
+    fn tasks(&self, options: &UpOptions) -> Vec<Assignment<'a>> {
+        let (all, mut tasks) = (services(self.hosts), Vec::new());
+        let named = || all.iter().filter(|service| options.includes(&service.name));
+        for service in named().filter(|service| !service.is_job) {
             for (host, facts) in self.hosts.iter().enumerate() {
-                tasks.extend(
-                    facts
-                        .action(&self.services[service].name)
-                        .map(|action| Task {
-                            service,
-                            host,
-                            action,
-                        }),
-                );
+                tasks.extend(facts.action(&service.name).map(|action| Assignment {
+                    service,
+                    host,
+                    action,
+                }));
             }
         }
         let has_changes = tasks.iter().any(|task| task.action != Action::Check);
-        for (service, job) in self
-            .services
-            .iter()
-            .enumerate()
-            .filter(|(_, job)| job.is_job && !options.deploy.no_jobs)
-        {
-            let is_wanted = named
-                .iter()
-                .any(|&other| other == service || self.requires[other][service]);
+        let is_wanted = |job: &str| {
+            !options.deploy.no_jobs
+                && named().any(|other| other.name == job || self.graph.requires(&other.name, job))
+        };
+        for job in all.iter().filter(|job| job.is_job && is_wanted(&job.name)) {
             for host in self.hosts_of_job(job) {
                 let is_due = has_changes
                     || self.hosts[host].action(&job.name).is_some()
                     || has(&options.services, &job.name);
-                tasks.extend((is_wanted && is_due).then_some(Task {
-                    service,
+                tasks.extend(is_due.then_some(Assignment {
+                    service: job,
                     host,
                     action: Action::Run,
                 }));
@@ -215,39 +168,26 @@ impl Scheduler<'_> {
         able.collect()
     }
 
-    fn take_ready(&self, open: &mut Vec<Task>) -> Vec<Task> {
-        let all = open.clone();
-        // As on one host, a job does not wait for the replacement of a service that it merely names.
-        let waits_for = |task: &Task, other: &Task| {
-            let (own, theirs) = (task.service, other.service);
-            let is_excused = self.uses[theirs][own]
-                || (task.action == Action::Run && other.action == Action::Replace);
-            (self.requires[own][theirs] && !self.requires[theirs][own])
-                || (self.uses[own][theirs] && !is_excused)
+    fn take_ready(&self, open: &mut Vec<Assignment<'a>>) -> Vec<Assignment<'a>> {
+        let pending = Vec::from_iter(open.iter().map(|task| Pending {
+            service: &task.service.name,
+            action: task.action,
+            companions: &[],
+        }));
+        let is_goal = |work: &Pending<'_>| match self.active_moves[..] {
+            [] => work.action == Action::Run,
+            _ => self.is_stopped_for_move(work.service),
         };
-        let is_ready = |task: &Task| !all.iter().any(|other| waits_for(task, other));
-        let is_goal = |task: &Task| match self.active_moves[..] {
-            [] => task.action == Action::Run,
-            _ => self.is_stopped_for_move(task),
-        };
-        let is_urgent = |task: &Task| {
-            let is_awaited = |goal: &Task| {
-                all.iter()
-                    .any(|same| same.service == task.service && waits_for(goal, same))
-            };
-            is_goal(task) || all.iter().any(|goal| is_goal(goal) && is_awaited(goal))
-        };
-        let has_urgent = all.iter().any(|task| is_ready(task) && is_urgent(task));
-        open.extract_if(.., |task| {
-            is_ready(task) && (is_urgent(task) || !has_urgent)
-        })
-        .collect()
+        let urgent = self.graph.urgent(&pending, is_goal);
+        let next = self.graph.next(&pending, &urgent, |_| ());
+        let mut is_next = (0..).map(|position| next.contains(&position));
+        Vec::from_iter(open.extract_if(.., |_| is_next.next() == Some(true)))
     }
 
     /// The position of the first open move that one of these tasks needs.
-    fn due_move(&self, tasks: &[Task]) -> Option<usize> {
+    fn due_move(&self, tasks: &[Assignment<'a>]) -> Option<usize> {
         let is_concerned = |name: &String| {
-            let mut services = tasks.iter().map(|task| self.services[task.service]);
+            let mut services = tasks.iter().map(|task| task.service);
             services.any(|service| service.name == *name || service.shares.contains(name))
         };
         self.open_moves
@@ -255,7 +195,7 @@ impl Scheduler<'_> {
             .position(|open| open.services.iter().any(is_concerned))
     }
 
-    fn begin_move(&mut self, position: usize, ready: &mut Vec<Task>) {
+    fn begin_move(&mut self, position: usize, ready: &mut Vec<Assignment<'a>>) {
         let planned = self.open_moves[position];
         let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
@@ -267,29 +207,26 @@ impl Scheduler<'_> {
         self.steps.push(Step::Move(planned.clone()));
     }
 
-    fn is_stopped_for_move(&self, task: &Task) -> bool {
-        let name = &self.services[task.service].name;
+    fn is_stopped_for_move(&self, name: &str) -> bool {
         self.active_moves
             .iter()
-            .any(|active| active.services.contains(name))
+            .any(|active| has(&active.services, name))
     }
 
     /// Checks the moved services once all of them have started.
-    fn check_moves(&mut self, open: &[Task]) {
-        if open.iter().any(|task| self.is_stopped_for_move(task)) {
+    fn check_moves(&mut self, open: &[Assignment<'a>]) {
+        let is_moved = |task: &Assignment<'a>| self.is_stopped_for_move(&task.service.name);
+        if open.iter().any(is_moved) {
             return;
         }
-        let (moved, others): (Vec<_>, Vec<_>) = self
-            .unchecked
-            .iter()
-            .partition(|task| self.is_stopped_for_move(task));
+        let (moved, others): (Vec<_>, Vec<_>) = self.unchecked.iter().copied().partition(is_moved);
         self.unchecked = others;
         self.add_step(StageKind::Check, &moved);
         self.active_moves.clear();
     }
 
     /// Takes out the tasks that start a service which runs nowhere, unless they wait for a move.
-    fn add_first_starts(&mut self, tasks: &mut Vec<Task>) {
+    fn add_first_starts(&mut self, tasks: &mut Vec<Assignment<'a>>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
                 task.action == Action::Start
@@ -301,7 +238,7 @@ impl Scheduler<'_> {
         self.unchecked.extend(starts);
     }
 
-    fn add(&mut self, mut tasks: Vec<Task>) {
+    fn add(&mut self, mut tasks: Vec<Assignment<'a>>) {
         self.add_first_starts(&mut tasks);
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == Action::Check));
@@ -312,10 +249,11 @@ impl Scheduler<'_> {
                 let turn: Vec<_> = tasks
                     .extract_if(.., |task| (task.host, task.action) == (host, action))
                     .collect();
-                let is_needed = |other: &mut Task| {
+                let is_needed = |other: &mut Assignment<'a>| {
                     action == Action::Replace
                         && turn.iter().any(|task| {
-                            task.service == other.service || self.uses[task.service][other.service]
+                            let (own, theirs) = (&task.service.name, &other.service.name);
+                            own == theirs || self.graph.uses(own, theirs)
                         })
                 };
                 let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
@@ -326,8 +264,7 @@ impl Scheduler<'_> {
     }
 
     /// Whether a host has an instance that takes calls until the new ones do.
-    fn serves(&self, service: usize) -> bool {
-        let name = &self.services[service].name;
+    fn serves(&self, Service { name, .. }: &Service) -> bool {
         let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
         let runs = |host: &Host| {
             host.description.services.contains(name)
@@ -336,13 +273,11 @@ impl Scheduler<'_> {
         !is_moved && self.hosts.iter().any(runs)
     }
 
-    fn add_step(&mut self, kind: StageKind, tasks: &[Task]) {
+    fn add_step(&mut self, kind: StageKind, tasks: &[Assignment<'a>]) {
         let mut stages = Vec::new();
         for host in 0..self.hosts.len() {
             let own = tasks.iter().filter(|task| task.host == host);
-            let subjects: Vec<_> = own
-                .map(|task| self.services[task.service].name.clone())
-                .collect();
+            let subjects: Vec<_> = own.map(|task| task.service.name.clone()).collect();
             if !subjects.is_empty() {
                 stages.push((host, self.stage(host, kind, subjects)));
             }

@@ -2,7 +2,7 @@ mod moves;
 
 use compose::{
     options::StageKind,
-    rules::{check::FailedCheck, data::Data},
+    rules::{check::FailedCheck, data::Data, order::Action},
 };
 use problem::Problem;
 use proptest::prelude::*;
@@ -13,7 +13,7 @@ use super::{
     placement,
     schedule::{self, Step},
 };
-use crate::messages::{Action, Place, Service};
+use crate::messages::{Place, Service};
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 6;

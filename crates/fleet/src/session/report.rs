@@ -5,13 +5,13 @@ use compose::{
     deploy::release::{Release, Step},
     plan::Plan,
     project::{Project, Role, storage::Place},
-    rules::data::Data,
+    rules::{data::Data, order::Action},
 };
 use docker::is_for_logs_or_sockets;
 
 use crate::{
     messages,
-    messages::{Action, HostReport, Service, Work},
+    messages::{HostReport, Service, Work},
 };
 
 pub(super) fn of_plan(plan: &Plan<'_>) -> HostReport {
@@ -71,11 +71,7 @@ pub(super) fn dependencies(project: &Project, name: &str) -> Service {
         name: name.to_owned(),
         depends_on: service.depends_on.keys().cloned().collect(),
         calls: others(project, name, |other| {
-            project.joins(other, name)
-                || project
-                    .host_names(other)
-                    .iter()
-                    .any(|host| service.mentions(host))
+            project.joins(other, name) || project.names(name, other)
         }),
         ..Service::default()
     }

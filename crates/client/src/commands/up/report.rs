@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use compose::options::StageKind;
+use compose::{options::StageKind, rules::order::Action};
 use fleet::{
-    messages::Action,
     plan::{Host, facts::UpOptions, moves::size, schedule::Step},
     run::up::Schedule,
 };

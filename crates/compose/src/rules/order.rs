@@ -1,0 +1,173 @@
+//! The order in which services are deployed, on one host and across hosts.
+//!
+//! A service follows its `depends_on`. Jobs come as early as that allows, so that little has been replaced when one fails. Callees
+//! come before their callers, as far as the callers' settings name them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    /// The service runs the new version, but has not proved healthy.
+    Check,
+    Replace,
+    Start,
+    /// For a job.
+    Run,
+}
+
+/// The work that is left for a service.
+#[derive(Debug, Clone, Copy)]
+pub struct Pending<'a> {
+    pub service: &'a str,
+    pub action: Action,
+    /// All services that are replaced in the same step, since they share a namespace.
+    pub companions: &'a [&'a str],
+}
+
+/// The weight of a call that no `depends_on` declares.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Calls {
+    /// `sidecar deploy` only breaks ties by it.
+    Advisory,
+    /// Under `sidecar up`, a callee has the new version on all hosts before its caller gets it on any.
+    Binding,
+}
+
+type Edges<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
+/// The dependencies among the services of a project.
+#[derive(Debug)]
+pub struct Graph<'a> {
+    /// By `depends_on`, directly or not.
+    requires: Edges<'a>,
+    /// By a name in the caller's own settings.
+    names: Edges<'a>,
+    /// By any chain of both.
+    uses: Edges<'a>,
+    calls: Calls,
+}
+
+/// Returns all nodes at the end of one or more edges from `start`.
+pub fn reachable<'a, I: IntoIterator<Item = &'a str>>(
+    start: &'a str,
+    edges: impl Fn(&'a str) -> I,
+) -> BTreeSet<&'a str> {
+    let (mut found, mut open) = (BTreeSet::new(), vec![start]);
+    while let Some(node) = open.pop() {
+        open.extend(edges(node).into_iter().filter(|next| found.insert(*next)));
+    }
+    found
+}
+
+fn has_edge(edges: &Edges<'_>, from: &str, to: &str) -> bool {
+    edges.get(from).is_some_and(|ends| ends.contains(to))
+}
+
+/// Services in a cycle have no order.
+fn leads_one_way(edges: &Edges<'_>, from: &str, to: &str) -> bool {
+    has_edge(edges, from, to) && !has_edge(edges, to, from)
+}
+
+impl<'a> Graph<'a> {
+    /// Both functions take a service and a possible dependency.
+    pub fn new(
+        services: &[&'a str],
+        depends_on: impl Fn(&str, &str) -> bool,
+        names: impl Fn(&str, &str) -> bool,
+        calls: Calls,
+    ) -> Self {
+        let all = || services.iter().copied();
+        let direct = |test: &dyn Fn(&str, &str) -> bool| {
+            Edges::from_iter(all().map(|from| (from, all().filter(|to| test(from, to)).collect())))
+        };
+        let (depends_on, names) = (direct(&depends_on), direct(&names));
+        let required = |from| reachable(from, |node| depends_on[node].clone());
+        let used = |from| reachable(from, |node| &depends_on[node] | &names[node]);
+        Self {
+            requires: all().map(|from| (from, required(from))).collect(),
+            uses: all().map(|from| (from, used(from))).collect(),
+            names,
+            calls,
+        }
+    }
+
+    pub fn requires(&self, service: &str, other: &str) -> bool {
+        has_edge(&self.requires, service, other)
+    }
+
+    pub fn calls(&self, caller: &str, callee: &str) -> bool {
+        self.requires(caller, callee) || has_edge(&self.names, caller, callee)
+    }
+
+    pub fn uses(&self, caller: &str, callee: &str) -> bool {
+        has_edge(&self.uses, caller, callee)
+    }
+
+    /// Whether a service starts after another, and stops before it.
+    pub fn follows(&self, service: &str, other: &str) -> bool {
+        leads_one_way(&self.requires, service, other)
+            || (self.calls == Calls::Binding && leads_one_way(&self.uses, service, other))
+    }
+
+    fn waits_for(&self, work: &Pending<'_>, other: &Pending<'_>) -> bool {
+        match (work.action, other.action) {
+            // A job does not wait for the replacement of a service that it merely names.
+            (Action::Run, Action::Replace) => {
+                leads_one_way(&self.requires, work.service, other.service)
+            }
+            _ => self.follows(work.service, other.service),
+        }
+    }
+
+    /// The services that come before unrelated work: the goals, such as jobs, and everything that they need.
+    pub fn urgent(
+        &self,
+        open: &[Pending<'_>],
+        is_goal: impl Fn(&Pending<'_>) -> bool,
+    ) -> BTreeSet<&'a str> {
+        let needs = |goal: &Pending<'_>, other: &Pending<'_>| match self.calls {
+            _ if goal.service == other.service => true,
+            Calls::Advisory => {
+                other.action == Action::Start && self.calls(goal.service, other.service)
+            }
+            Calls::Binding => self.waits_for(goal, other),
+        };
+        let mut urgent = BTreeSet::new();
+        for work in open {
+            if open.iter().any(|goal| is_goal(goal) && needs(goal, work))
+                && let Some((service, dependencies)) = self.requires.get_key_value(work.service)
+            {
+                urgent.extend(dependencies.iter().chain([service]));
+            }
+        }
+        urgent
+    }
+
+    /// Returns the positions of the work that comes next; at least one, unless nothing is `open`. Among equals, the lowest
+    /// `preference` wins.
+    pub fn next<P: Ord>(
+        &self,
+        open: &[Pending<'_>],
+        urgent: &BTreeSet<&str>,
+        preference: impl Fn(&Pending<'_>) -> P,
+    ) -> Vec<usize> {
+        let rank = |work: &Pending<'_>| {
+            let delays_companion = |other: &Pending<'_>| {
+                let mut companions = work.companions.iter();
+                !work.companions.contains(&other.service)
+                    && companions.any(|companion| self.follows(companion, other.service))
+            };
+            (
+                open.iter().any(|other| self.waits_for(work, other)),
+                open.iter().any(delays_companion),
+                !urgent.contains(work.service),
+                preference(work),
+            )
+        };
+        let ranks = Vec::from_iter(open.iter().map(rank));
+        let best = ranks.iter().min();
+        Vec::from_iter((0..open.len()).filter(|position| ranks.get(*position) == best))
+    }
+}
