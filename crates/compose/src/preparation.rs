@@ -173,7 +173,7 @@ impl Facts {
         };
         let copies = self.source.sent.iter().flat_map(|sent| &sent.record.copies);
         copies
-            .map(|[service, _]| service.as_str())
+            .map(|copy| copy.service.as_str())
             .filter(|name| !has_run(name))
             .collect()
     }

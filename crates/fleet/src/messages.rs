@@ -135,13 +135,22 @@ pub struct HostReport {
     pub mounts: Vec<Mount>,
     /// The Compose files and the `.env` that Compose has found.
     pub found_files: Vec<String>,
-    /// The env files and secrets that only the hosts have, each with the ID of its content and its sender, if it had one.
-    pub own_files: Vec<[String; 3]>,
+    pub own_files: Vec<HostFile>,
     /// The other members that run a service of the project.
     pub other_hosts: Vec<String>,
     #[serde(rename = "problems")]
     pub failed_checks: Vec<FailedCheck>,
     pub conflicts: Vec<Conflict>,
+}
+
+compose::tuple_struct! {
+    /// An env file or secret that only the hosts have.
+    pub struct HostFile {
+        pub path: String,
+        pub content_id: String,
+        /// The checkout that once sent it; empty if none did.
+        pub sender: String,
+    }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

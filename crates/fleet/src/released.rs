@@ -39,7 +39,10 @@ fn every_key_of_sidecar_yaml_keeps_its_meaning() {
             ["admin", "SidecarData", "false"],
             ["db", "SidecarData", "true"],
         ];
-        assert_eq!(settings.labels, labels);
+        assert_eq!(
+            json::encode_text(&settings.labels),
+            json::encode_text(&labels)
+        );
     }
 }
 

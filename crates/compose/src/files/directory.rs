@@ -38,11 +38,18 @@ const CONTENTS: &str = "contents";
 pub struct Record {
     pub manifest: Manifest,
     pub(super) changes: Vec<Change>,
-    /// The services whose data a move has begun to copy to this host, each with a place.
-    pub copies: Vec<[String; 2]>,
+    pub copies: Vec<UnfinishedCopy>,
     /// By volume or directory: the fingerprint of such a copy as the move left it. The next attempt replaces only an unchanged one.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub fingerprints: BTreeMap<String, String>,
+}
+
+crate::tuple_struct! {
+    /// A volume or directory that a move has begun to fill.
+    pub struct UnfinishedCopy {
+        pub service: String,
+        pub source: String,
+    }
 }
 
 /// `None` stands for a missing file.
@@ -168,8 +175,8 @@ impl Directory {
             ..
         } = &mut self.record;
         let count = copies.len();
-        for [_, source] in copies.extract_if(.., |[service, _]| services.contains(service)) {
-            fingerprints.remove(&source);
+        for copy in copies.extract_if(.., |copy| services.contains(&copy.service)) {
+            fingerprints.remove(&copy.source);
         }
         if copies.len() == count {
             Ok(())

@@ -17,16 +17,31 @@ pub struct Manifest {
     /// The values of `-f` and `--env-file`.
     pub files: Vec<String>,
     pub env_files: Vec<String>,
-    /// From `sidecar.yaml`: a service, a label and its value.
-    pub labels: Vec<[String; 3]>,
+    pub labels: Vec<Label>,
     /// In the order of their paths.
     pub entries: Vec<Entry>,
     /// Env files and secrets that the sender lacks. A host keeps its own.
     pub absent: Vec<String>,
-    /// The symbolic links that lead to another path of the project, each with that.
-    pub links: Vec<[String; 2]>,
+    pub links: Vec<Link>,
     /// Paths that are neither sent nor deleted.
     pub excluded: Vec<String>,
+}
+
+crate::tuple_struct! {
+    /// A label that follows from `sidecar.yaml`.
+    pub struct Label {
+        pub service: String,
+        pub name: String,
+        pub value: String,
+    }
+}
+
+crate::tuple_struct! {
+    /// A symbolic link to another path of the project.
+    pub struct Link {
+        pub path: String,
+        pub target: String,
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +82,7 @@ impl Manifest {
 
     /// The path in the project to which a link leads, if this path passes one.
     fn behind_link(&self, path: &str) -> Option<String> {
-        self.links.iter().find_map(|[link, target]| {
+        self.links.iter().find_map(|Link { path: link, target }| {
             let rest = below(Path::new(link), Path::new(path))?;
             Some(format!("{target}/{rest}").trim_matches('/').to_owned())
         })

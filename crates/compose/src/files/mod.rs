@@ -16,6 +16,7 @@ pub mod scratch;
 #[cfg(test)]
 mod tests;
 pub mod tree;
+mod tuple;
 pub mod upload;
 
 pub use self::mount::Mount;

@@ -14,7 +14,7 @@ use super::{
     Mount,
     content::{self, Content},
     directory::{Directory, Event},
-    manifest::{Entry, Manifest},
+    manifest::{Entry, Link, Manifest},
     scratch::Scratch,
     tree::{OWN_DIRECTORY, below, walk},
     upload::Upload,
@@ -317,7 +317,10 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
         });
         let manifest = Manifest {
             entries: entries.into(),
-            links: Vec::from_iter(is_inside.then(|| ["secrets".into(), target.into()])),
+            links: Vec::from_iter(is_inside.then(|| Link {
+                path: "secrets".into(),
+                target: target.into(),
+            })),
             ..Manifest::default()
         };
         let mut upload = site.receive(manifest, &laptop.root());

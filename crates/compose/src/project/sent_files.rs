@@ -11,12 +11,11 @@ use crate::{
 impl Project {
     pub fn add_labels(&mut self, directory: &Directory, variables: &Variables) {
         let manifest = &directory.record.manifest;
-        for [name, label, value] in &manifest.labels {
-            if let Some(service) = self.services.get_mut(name) {
-                service.labels.insert(label.clone(), value.as_str().into());
-                service
-                    .added_labels
-                    .insert(label.clone(), value.as_str().into());
+        for label in &manifest.labels {
+            if let Some(service) = self.services.get_mut(&label.service) {
+                for labels in [&mut service.labels, &mut service.added_labels] {
+                    labels.insert(label.name.clone(), label.value.as_str().into());
+                }
             }
         }
         let mounts = self.mounts_in(directory);

@@ -16,7 +16,7 @@ use super::{
     moves::Move,
 };
 use crate::{
-    messages::Service,
+    messages::{HostFile, Service},
     project::settings::{Settings, unknown},
 };
 
@@ -147,13 +147,13 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
             );
             problems.push(problem.fix(format!("copy that file here, and `git add` it unless it is an env file; or put one into {} there", host.description.directory)));
         }
-        for [path, id, _] in &host.report.own_files {
+        for own @ HostFile { path, .. } in &host.report.own_files {
             let differs = |other: &&Host| {
                 other
                     .report
                     .own_files
                     .iter()
-                    .any(|theirs| theirs[0] == *path && theirs[1] != *id)
+                    .any(|theirs| theirs.path == *path && theirs.content_id != own.content_id)
             };
             problems.extend(hosts[..index].iter().find(differs).map(|other| {
                 Problem::warning(

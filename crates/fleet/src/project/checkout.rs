@@ -9,7 +9,7 @@ use std::{
 use compose::files::{
     content::{Content, EXECUTABLE, LINK},
     git,
-    manifest::{Entry, Manifest},
+    manifest::{Entry, Link, Manifest},
     names::OVERRIDE_HEAD,
     tree::{OWN_DIRECTORY, at, below, files},
 };
@@ -112,9 +112,10 @@ impl Checkout {
                     .canonicalize()
                     .ok()
                     .and_then(|target| below(&self.root, &target));
-                manifest
-                    .links
-                    .extend(target.map(|target| [path.clone(), target]));
+                manifest.links.extend(target.map(|target| Link {
+                    path: path.clone(),
+                    target,
+                }));
             }
             // As in Git, so that the umasks of two users make no release.
             if is_tracked && content.mode != LINK {

@@ -1,5 +1,6 @@
 //! `sidecar.yaml`. Pure.
 
+use compose::files::manifest::Label;
 use host::text::suggest::similar;
 use problem::Problem;
 
@@ -28,8 +29,7 @@ const HOSTS_MAX: usize = 64;
 pub struct Settings {
     /// Destinations of `ssh`, each with its services.
     pub hosts: Vec<(String, Vec<String>)>,
-    /// A service, a label and its value.
-    pub labels: Vec<[String; 3]>,
+    pub labels: Vec<Label>,
     pub name: Option<String>,
     pub files: Vec<String>,
     pub env_files: Vec<String>,
@@ -115,9 +115,11 @@ impl Settings {
                             word(value).unwrap_or_default()
                         ),
                     ),
-                    (Some((_, label, values)), Some(is_set)) => self
-                        .labels
-                        .push([&service, *label, values[usize::from(is_set)]].map(str::to_owned)),
+                    (Some((_, label, values)), Some(is_set)) => self.labels.push(Label {
+                        service: service.clone(),
+                        name: (*label).to_owned(),
+                        value: values[usize::from(is_set)].to_owned(),
+                    }),
                 }
             }
         }
@@ -183,12 +185,9 @@ impl Settings {
             faults
                 .extend(unknown.map(|name| self.unknown("service", &["hosts", host, name], known)));
         }
-        let unknown = self
-            .labels
-            .iter()
-            .filter(|[name, ..]| !known.contains(&name.as_str()));
-        faults
-            .extend(unknown.map(|[name, ..]| self.unknown("service", &["services", name], known)));
+        let labelled = self.labels.iter().map(|label| &label.service);
+        let unknown = labelled.filter(|name| !known.contains(&name.as_str()));
+        faults.extend(unknown.map(|name| self.unknown("service", &["services", name], known)));
         faults
     }
 

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     compat,
-    messages::{Request, Revision},
+    messages::{HostFile, Request, Revision},
     name,
     plan::{Host, UpOptions, membership, membership::Joining, moves, moves::Move, placement},
     project::{checkout::Checkout, references::NameSource},
@@ -211,9 +211,10 @@ fn faults_of_files(
             || git::has(&checkout.root, &conflict.id);
         faults.extend((!is_settled).then(|| conflict.problem.clone()));
     }
-    for [path, ..] in host.report.own_files.iter().filter(|[path, _, sender]| {
-        *sender == checkout.sender() && !checkout.root.join(path).exists()
-    }) {
+    let was_deleted = |file: &&HostFile| {
+        file.sender == checkout.sender() && !checkout.root.join(&file.path).exists()
+    };
+    for HostFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
         let problem = Problem::warning(
             "files",
             format!("{path} is gone here, but stays in use there, since that may be its only copy"),

@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use compose::files::tree::{at, below};
+use compose::files::{
+    directory::UnfinishedCopy,
+    tree::{at, below},
+};
 use docker::{DockerClient, EngineError};
 use problem::{Error, shell_word};
 
@@ -133,10 +136,11 @@ pub(super) fn record_copy(
 ) -> io::Result<String> {
     let (mut directory, fingerprint) =
         (deployment.install()?, fingerprint(path).unwrap_or_default());
-    let (record, copy) = (
-        &mut directory.record,
-        [place.service.clone(), place.source.clone()],
-    );
+    let copy = UnfinishedCopy {
+        service: place.service.clone(),
+        source: place.source.clone(),
+    };
+    let record = &mut directory.record;
     if !record.copies.contains(&copy) {
         record.copies.push(copy);
     }

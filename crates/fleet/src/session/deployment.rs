@@ -25,7 +25,7 @@ use problem::{Error, Problem};
 use super::description::PROJECTS;
 use crate::{
     compat::StageRequest,
-    messages::{Description, HostReport, Opening, Request, Service, Work},
+    messages::{Description, HostFile, HostReport, Opening, Request, Service, Work},
     transport::{frames::Frame, inbox::Inbox},
 };
 
@@ -139,7 +139,11 @@ impl Deployment {
         report.own_files = self
             .upload
             .own_files()
-            .map(|(path, content)| [path.clone(), content.id, sender(path).unwrap_or_default()])
+            .map(|(path, content)| HostFile {
+                path: path.clone(),
+                content_id: content.id,
+                sender: sender(path).unwrap_or_default(),
+            })
             .collect();
         self.services.clone_from(&report.services);
         Ok(report)

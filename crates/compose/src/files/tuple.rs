@@ -1,0 +1,17 @@
+//! Structs that released files and messages store as JSON arrays.
+
+/// Defines a struct of strings whose JSON is an array of its fields. Serde reads that form by itself.
+#[macro_export]
+macro_rules! tuple_struct {
+    ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: String,)+ }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, PartialEq, Eq, serde::Deserialize)]
+        pub struct $name { $($(#[$field_doc])* pub $field: String,)+ }
+
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_seq([$(&self.$field),+])
+            }
+        }
+    };
+}
