@@ -2,17 +2,26 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use catalog::ProxyMode;
+use discovery::docker::project::{DIRECT, INGRESS};
 use documents::Mode;
 use host::text::some_of;
 use problem::{Problem, printable};
 
 use crate::{
+    data::{
+        homes::new_homes,
+        local::{empty_mount, has_files, relocates},
+    },
     deploy::{
         changes::Changes,
         release::{Release, services_of},
     },
     engine::image,
-    override_file::unmanaged,
+    override_file::{
+        renewal::{keeps_earlier_image, outdated_stand_ins},
+        unmanaged,
+    },
     plan::{Drawback, Plan, differences},
     project::mount::Persistence,
 };
@@ -60,7 +69,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan));
     notes.extend(differences::notes(plan));
-    if plan.keeps_earlier_image() {
+    if keeps_earlier_image(plan) {
         notes.push(format!(
             "New stand-ins and jobs need the image {}, which `docker system prune -a` may remove. Repeat this command after that.",
             image::NAME
@@ -149,9 +158,9 @@ fn notes_on_new_labels(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for name in &plan.local {
         if gets_ingress(plan, name) {
-            notes.extend(plan.note_on_ingress(name));
+            notes.extend(note_on_ingress(plan, name));
         }
-        notes.extend(plan.note_on_direct(name));
+        notes.extend(note_on_direct(plan, name));
     }
     notes
 }
@@ -165,8 +174,8 @@ fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
 fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
     plan.home(name)
         .filter(|home| home.host == plan.cluster.hostname)?;
-    let mount = plan.empty_mount(name)?.title();
-    let effect = if plan.has_files(name) {
+    let mount = empty_mount(plan, name)?.title();
+    let effect = if has_files(plan, name) {
         ""
     } else {
         " It starts empty."
@@ -177,7 +186,7 @@ fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
 }
 
 fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
-    let outdated = plan.outdated_stand_ins();
+    let outdated = outdated_stand_ins(plan);
     let running = outdated.iter().filter(|stand_in| stand_in.is_running);
     let names: Vec<_> = running.map(|stand_in| &stand_in.service).collect();
     (!names.is_empty()).then(|| {
@@ -225,7 +234,7 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
     let mut notes = Vec::new();
     for (name, drawback) in &plan.recreated {
         let reason = drawback.as_ref().map(explained);
-        if plan.relocates(name) {
+        if relocates(plan, name) {
             notes.push(Note::Warning(format!("Compose recreates {name} with another place for its data. The old one is not deleted.")));
         } else if plan.persistence(name) == Persistence::Stateful {
             let reason = reason.as_deref().unwrap_or("its settings have changed");
@@ -319,7 +328,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     // The report of a move names them, too.
     if let Some(older) = &cluster.older_agents
         && has_data
-        && plan.new_homes().is_empty()
+        && new_homes(plan).is_empty()
     {
         notes.push(Note::Warning(format!("{older}.")));
     }
@@ -345,7 +354,7 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     }
     // A new one is among the cautions.
     if !gets_ingress(plan, name) {
-        notes.extend(plan.note_on_ingress(name));
+        notes.extend(note_on_ingress(plan, name));
     }
     if let Some(label) = service.label("ServiceName") {
         notes.push(format!(
@@ -394,4 +403,40 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
         );
     }
     warnings
+}
+
+/// Tells the price of the label, when it begins to apply. A guest pays none.
+fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
+    (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
+        format!(
+            "With the label {DIRECT}, the containers of this host call only their own {name}. These calls fail while it is \
+             down or being replaced, and `sidecar top` does not count them."
+        )
+    })
+}
+
+/// Tells the effect of the label on a local service.
+pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
+    if !plan.has_ingress(name) {
+        return plan.asks_for_ingress(name).then(|| {
+            format!("The label {INGRESS} of {name} has no effect here: it needs `ports`, a replica, and a host that is no guest.")
+        });
+    }
+    let label = plan.project.services[name].label("ProxyMode");
+    let (is_http, remedy) = match label.map(ProxyMode::parse) {
+        Some(mode) => (mode != Some(ProxyMode::Tcp), "ProxyMode=http".to_owned()),
+        None => (plan.choice.http.contains(name), format!("`--http {name}`")),
+    };
+    let address = if is_http {
+        "The visitor's address is the last in X-Forwarded-For; TLS and other protocols lose it"
+            .to_owned()
+    } else {
+        format!(
+            "Mode tcp loses the visitor's address; for plain HTTP, {remedy} appends it to X-Forwarded-For"
+        )
+    };
+    Some(format!(
+        "{} publishes the ports of {name}, which sees all visitors come from a private address of its host. {address}.",
+        plan.ingress_of(name)
+    ))
 }

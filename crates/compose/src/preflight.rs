@@ -9,7 +9,7 @@ use problem::Problem;
 
 use crate::{
     data::{hazards, refusals},
-    plan::Plan,
+    plan::{Plan, engine_kind::rootless_engine},
     project::container::LocalContainer,
     rules::{
         check::{Code, FailedCheck},
@@ -24,7 +24,7 @@ const NO_SUBJECTS: [&str; 0] = [];
 /// `containers` lack those that go before any service starts.
 pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
     let mut failed_checks = Vec::from_iter(unfit_agent(plan));
-    failed_checks.extend(plan.rootless_engine());
+    failed_checks.extend(rootless_engine(plan));
     failed_checks.extend(stranger(plan));
     failed_checks.extend(unseen_project(plan));
     for name in plan.project.services.keys() {

@@ -14,14 +14,21 @@ use problem::{Error, Problem};
 use super::invocation::Invocation;
 use crate::{
     console::Console,
+    data::{
+        doubts::doubts,
+        homes::{accept_copies, new_homes},
+        local::remember_usages,
+    },
     deploy::engine::DockerEngine,
     engine,
     engine::{store, store::Store, volumes},
     files::{directory::Directory, manifest::Manifest},
     options::DeployOptions,
     override_file,
-    override_file::{addresses::Addresses, unmanaged},
-    plan::{ClusterFacts, Plan, choice::Choice},
+    override_file::{
+        addresses::Addresses, recreation::foresee, renewal::renew_stand_ins, unmanaged,
+    },
+    plan::{ClusterFacts, Plan, choice::Choice, engine_kind::check_links, labels::check_labels},
     preflight,
     programs::{
         Compose,
@@ -283,10 +290,10 @@ impl Facts {
             console.warn(plan.previous.change_of_files(&plan.choice.files));
             console.warn(review.warnings);
             enforce(&mut plan, review.failed_checks, options, console)?;
-            console.warn(plan.doubts().into_iter().map(|doubt| doubt.problem));
+            console.warn(doubts(&plan).into_iter().map(|doubt| doubt.problem));
         }
-        plan.remember_usages();
-        plan.renew_stand_ins(invocation.options.renew_stand_ins);
+        remember_usages(&mut plan);
+        renew_stand_ins(&mut plan, invocation.options.renew_stand_ins);
         Ok(plan)
     }
 
@@ -308,8 +315,8 @@ impl Facts {
         );
         plan.stage = invocation.stage().cloned();
         plan.unfinished_copies = self.unfinished_copies();
-        plan.check_links()?;
-        plan.check_labels()?;
+        check_links(&plan)?;
+        check_labels(&plan)?;
         plan.choice.directory = files.absolute_directory().to_str().map(str::to_owned);
         plan.choice.sets_name = self.source.sent.is_some();
         plan.choice.files = files.names();
@@ -353,7 +360,7 @@ impl Facts {
         let checked = self.checked_draft(&kept).await?;
         if !self.containers.is_empty() {
             let hashes = self.source.compose.hashes(&checked.1).await;
-            plan.foresee(hashes.as_ref().unwrap_or(&BTreeMap::new()));
+            foresee(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
             self.console.warn_if_failed(hashes.map(drop));
         }
         Addresses::of(plan).check()?;
@@ -388,7 +395,7 @@ impl Facts {
     ) -> Result<Vec<HomeChange>, Error> {
         // Before the file: with the service in it, a repetition would no longer move the home.
         let mut moved = Vec::new();
-        for (name, reason) in plan.new_homes() {
+        for (name, reason) in new_homes(plan) {
             let (service, host) = (plan.project.qualified(name), &self.cluster.hostname);
             moved.push(agent.choose_home(&service, host, reason, false).await?);
         }
@@ -437,6 +444,6 @@ fn enforce(
     for check in failed_checks {
         plan.choice.override_check(check.id);
     }
-    plan.accept_copies();
+    accept_copies(plan);
     Ok(())
 }

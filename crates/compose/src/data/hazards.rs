@@ -8,7 +8,11 @@ use std::{path::Path, time::Duration};
 use catalog::Timestamp;
 use docker::is_for_logs_or_sockets;
 
-use super::remote::RemoteData;
+use super::{
+    homes::{has_handed_over, was_home},
+    local::{lost_mount, may_have_data, present_usages, was_used},
+    remote::{RemoteData, remote_data},
+};
 use crate::{
     plan::Plan,
     project::{
@@ -96,10 +100,10 @@ pub fn data_state(plan: &Plan<'_>, name: &str) -> Data {
     );
     if plan.unfinished_copies.contains(&name) {
         Data::Declared
-    } else if !plan.may_have_data(name) || service.is_hidden() {
+    } else if !may_have_data(plan, name) || service.is_hidden() {
         // The callers of a hidden service are those of its own host.
         Data::None
-    } else if plan.has_handed_over(name, container) {
+    } else if has_handed_over(plan, name, container) {
         Data::HandedOver
     } else if departure(plan, name, container).is_some() {
         Data::Here
@@ -120,18 +124,18 @@ pub(crate) fn find<'a>(
         .iter()
         .find(|container| container.service == name && !container.is_stand_in);
     let mut hazards = Vec::new();
-    if !plan.may_have_data(name) {
+    if !may_have_data(plan, name) {
         return hazards;
     }
     if !plan.local.contains(name) {
         hazards.extend(departure(plan, name, container).map(Hazard::Departure));
     } else if !plan.cluster.is_guest {
         // The cluster's callers never reach the services of a guest.
-        match plan.remote_data(name) {
+        match remote_data(plan, name) {
             Some(from) => hazards.extend(arrival(plan, name, from)),
             None => {
                 hazards.extend(
-                    plan.present_usages(name)
+                    present_usages(plan, name)
                         .into_iter()
                         .filter_map(|from| relocation(plan, name, from)),
                 );
@@ -154,13 +158,13 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
         is_running: from.service.is_running,
         last_run: from.service.last_run,
     };
-    let was_here = plan.previous.services.contains(name) || plan.was_home(name);
+    let was_here = plan.previous.services.contains(name) || was_home(plan, name);
     let gap_of = |mount: &Mount| {
         let was_used = was_here
             || mount
                 .place
                 .as_ref()
-                .is_some_and(|place| plan.was_used(place));
+                .is_some_and(|place| was_used(plan, place));
         gap(original, project.contents(mount), was_used)
     };
     // The best evidence of a copy among the mounts.
@@ -223,7 +227,7 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>
     let gap = gap(
         original,
         copy,
-        to.as_ref().is_some_and(|place| plan.was_used(place)),
+        to.as_ref().is_some_and(|place| was_used(plan, place)),
     )?;
     is_at_stake.then_some(Hazard::Relocation { from, to, gap })
 }
@@ -280,7 +284,7 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
             "the anonymous volume {id}, which Compose will not use again"
         ));
     }
-    if plan.has_handed_over(name, container) || plan.unfinished_copies.contains(&name) {
+    if has_handed_over(plan, name, container) || plan.unfinished_copies.contains(&name) {
         return None;
     }
     let was_chosen = plan.previous.services.contains(name);
@@ -308,7 +312,7 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
         };
         (is_called || had_plain_compose) && project.scan.of(Some(&usage.place)).files == Files::Data
     };
-    match plan.present_usages(name).into_iter().find(is_left) {
+    match present_usages(plan, name).into_iter().find(is_left) {
         Some(usage) => Some(format!("{} at {}", usage.place, usage.path)),
         None => container
             .and_then(|_| service.data_label())
@@ -364,5 +368,5 @@ fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
         .any(|other| plan.elsewhere(other).next().is_some());
     let is_unexpected =
         has_callers && plan.home(name).is_some() && !plan.previous.services.contains(name);
-    plan.lost_mount(name).filter(|_| is_unexpected)
+    lost_mount(plan, name).filter(|_| is_unexpected)
 }

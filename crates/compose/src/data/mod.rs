@@ -4,9 +4,9 @@
 //! texts. `doubts` warns where the evidence is gone. `tests/data_model.rs` tests all of it against a model that knows where the
 //! newest data is.
 
-mod doubts;
+pub mod doubts;
 pub mod hazards;
-pub(crate) mod homes;
-mod local;
+pub mod homes;
+pub mod local;
 pub(crate) mod refusals;
 mod remote;

@@ -8,6 +8,8 @@ use problem::{Problem, shell_word};
 
 use super::{
     hazards::{Gap, Hazard},
+    homes::{has_handed_over, has_outdated_copy, has_working_copy, was_home},
+    local::{present_usages, was_used},
     remote::RemoteData,
 };
 use crate::{
@@ -32,7 +34,7 @@ pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Fail
                 (None, Some(path)) => format!("a volume at {path}"),
                 (None, None) => "a volume of its image".to_owned(),
             };
-            if plan.has_outdated_copy(name) {
+            if has_outdated_copy(plan, name) {
                 former_home(plan, name, &place)
             } else if from.service.is_running {
                 second_copy(plan, name, &from, &place)
@@ -66,7 +68,7 @@ fn explained(gap: Gap) -> &'static str {
 /// The command that makes this host the home.
 fn home_command(plan: &Plan<'_>, name: &str) -> String {
     let (service, own) = (plan.project.qualified(name), &plan.cluster.hostname);
-    let flag = if plan.was_home(name) { "" } else { " --force" };
+    let flag = if was_home(plan, name) { "" } else { " --force" };
     format!(
         "sidecar home {} {}{flag}",
         shell_word(&service),
@@ -110,9 +112,9 @@ fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> F
     let problem = Problem::failed(PART, what).because(format!(
         "it may write to {place}, and this host would have other data"
     ));
-    let problem = if !instances.is_empty() && !plan.has_working_copy(name) {
+    let problem = if !instances.is_empty() && !has_working_copy(plan, name) {
         problem.fix("that copy does not work; if its data is lost, insist, which makes this host its home, and then restore a backup")
-    } else if !instances.is_empty() && !plan.present_usages(name).is_empty() {
+    } else if !instances.is_empty() && !present_usages(plan, name).is_empty() {
         problem
             .fix("leave it out here; only if this host has the right data")
             .run(home_command(plan, name))
@@ -196,7 +198,7 @@ fn relocation(
                 "if the new place has the right data",
             ),
         };
-        let end = if plan.was_used(to) {
+        let end = if was_used(plan, to) {
             ", and insist"
         } else {
             ""
@@ -241,7 +243,7 @@ fn departure(plan: &Plan<'_>, name: &str, place: &str) -> FailedCheck {
     let cause = format!("its callers would no longer see what it may write to {place}");
     let problem = match plan.home_elsewhere(name) {
         None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first; if another host has the right data, insist, which keeps all volumes")),
-        Some(home) if plan.has_handed_over(name, plan.container(name)) => problem
+        Some(home) if has_handed_over(plan, name, plan.container(name)) => problem
             .because(format!("its home is {} now, and it may write to {place}", home.host))
             .fix("save what you still need from that volume, and then insist"),
         Some(home) => problem

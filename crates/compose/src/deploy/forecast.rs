@@ -11,7 +11,8 @@ use problem::{Error, Problem};
 
 use super::{changes::Changes, engine::DockerEngine, release::Release};
 use crate::{
-    errors::failure, programs::process::run_for_messages, project::container::LocalContainer,
+    errors::failure, override_file::recreation::has_settings, programs::process::run_for_messages,
+    project::container::LocalContainer,
 };
 
 /// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.
@@ -76,7 +77,7 @@ async fn is_unchanged(
             && !release.is_job(other)
             && !release.is_announced(other)
     });
-    release.plan.has_settings(container)
+    has_settings(release.plan, container)
         && !calls_directly
         && !has_temporary_name(container)
         && image_id(engine, release, name).await.as_ref() == Some(&container.image_id)

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::{
     errors::{engine_failure, failure},
-    plan::{Plan, choice::Choice},
+    plan::{Plan, choice::Choice, links::called_stand_in},
     programs::process::TIMEOUT,
     project::{Project, container::LocalContainer, storage::Place},
 };
@@ -150,7 +150,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
         ..ChoiceBody::default()
     };
     for (name, service) in &plan.project.services {
-        let stand_in = plan.called_stand_in(name).filter(|_| plan.is_active(name));
+        let stand_in = called_stand_in(plan, name).filter(|_| plan.is_active(name));
         if stand_in.is_some() || plan.local.contains(name.as_str()) {
             let networks = service.networks.keys().cloned().collect();
             body.peers.push(Peer {

@@ -8,22 +8,11 @@ use std::collections::BTreeSet;
 use discovery::docker::project::JOB;
 use serde_json::json;
 
+use super::renewal::image_of;
 use crate::{
     engine::image, override_file::override_entry::Entry, plan::Plan, project::Project,
     rules::order::reachable, stand_in::LOCK_COMMAND,
 };
-
-impl Plan<'_> {
-    /// Whether a service is a job that runs here, and takes its lock first.
-    pub fn takes_lock(&self, name: &str) -> bool {
-        self.cluster.has_locks && self.is_here(name) && self.project.is_job(name)
-    }
-
-    /// Name of the service that waits for the lock of a job.
-    pub fn lock_of(&self, job: &str) -> String {
-        self.added_name(job, "lock")
-    }
-}
 
 /// Makes a job wait for its lock container, and returns the settings of that.
 ///
@@ -44,7 +33,7 @@ pub(crate) fn add_lock(
         cluster_name(project, name),
     ];
     container.entrypoint.extend_from_slice(&dependencies);
-    container.image = Some(plan.image_of(&plan.lock_of(name)).to_owned());
+    container.image = Some(image_of(plan, &plan.lock_of(name)).to_owned());
     container.network_mode = Some("none");
     container.restart = Some("no");
     // It waits for all that the job waits for, so that the job starts as soon as this host has the lock.

@@ -7,18 +7,27 @@ pub mod addresses;
 pub(crate) mod builds;
 pub(crate) mod jobs;
 pub(crate) mod override_entry;
-pub(crate) mod recreation;
-mod renewal;
+pub mod recreation;
+pub mod renewal;
 pub mod unmanaged;
 
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::{PARTNER, PARTNERS_MAX, port_text};
 use serde_json::json;
 
-use self::{addresses::Addresses, override_entry::Entry};
+use self::{
+    addresses::Addresses,
+    override_entry::Entry,
+    recreation::is_recreated_by_plan,
+    renewal::{grace_period_of, has_earlier_program, image_of},
+};
 use crate::{
     engine::image,
-    plan::{Plan, choice::StandInChoice},
+    plan::{
+        Plan,
+        choice::StandInChoice,
+        links::{is_linked_in_place, link_aliases, links},
+    },
     project::{
         Project,
         targets::{PROJECT_VARIABLE, sides},
@@ -100,7 +109,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     };
     let mut settings = Entry {
         labels: service.added_labels.clone(),
-        external_links: plan.links(name),
+        external_links: links(plan, name),
         expose: guesses.ports.clone(),
         build: Some(builds::additions(plan, name)),
         ..Entry::default()
@@ -123,7 +132,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     if plan.tools.contains(name) {
         // It has no stand-in, but the others link its name.
         for network in service.networks.keys() {
-            settings.set_aliases(network, plan.link_aliases(name, network));
+            settings.set_aliases(network, link_aliases(plan, name, network));
         }
     }
     leave_ports_to_ingress(&mut settings, plan, name);
@@ -145,7 +154,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     for (callee, _) in service.links.iter().map(|link| sides(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.doubles.contains(callee)
-            && (!plan.is_here(callee) || plan.is_recreated_by_plan(callee))
+            && (!plan.is_here(callee) || is_recreated_by_plan(plan, callee))
         {
             let mut copy = dependency.whole.clone();
             copy["restart"] = json!(false);
@@ -213,8 +222,8 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
 
 /// `name` is that of a stand-in that serves clients.
 fn set_program(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
-    settings.image = Some(plan.image_of(name).to_owned());
-    let period = plan.grace_period_of(name);
+    settings.image = Some(image_of(plan, name).to_owned());
+    let period = grace_period_of(plan, name);
     settings.stop_grace_period = period.map(|period| format!("{}s", period.as_secs()));
 }
 
@@ -256,8 +265,8 @@ fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandI
                 .insert(network.clone(), attachment.whole.clone());
         }
         let mut names = Vec::from_iter(attachment.aliases().chain(shared_name).map(str::to_owned));
-        if plan.is_linked_in_place(name) {
-            names.extend(plan.link_aliases(name, network));
+        if is_linked_in_place(plan, name) {
+            names.extend(link_aliases(plan, name, network));
         }
         settings.set_aliases(network, names);
     }
@@ -272,7 +281,7 @@ fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandI
     }
     if choice.has_check {
         // An earlier program reports a failure only once.
-        let retries = if plan.has_earlier_program(name) {
+        let retries = if has_earlier_program(plan, name) {
             1
         } else {
             CHECK_RETRIES
@@ -287,7 +296,7 @@ fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandI
 fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let service = &plan.project.services[name];
     for network in service.networks.keys() {
-        settings.set_aliases(network, plan.link_aliases(name, network));
+        settings.set_aliases(network, link_aliases(plan, name, network));
     }
     set_program(&mut settings, plan, &plan.double_of(name));
     let words = &mut settings.entrypoint;
@@ -344,7 +353,7 @@ fn partners(project: &Project, name: &str) -> Vec<String> {
 
 /// A container that succeeds at once, in the place of a job.
 fn completed(mut settings: Entry, plan: &Plan<'_>, job: &str) -> Entry {
-    settings.image = Some(plan.image_of(job).to_owned());
+    settings.image = Some(image_of(plan, job).to_owned());
     settings.network_mode = Some("none");
     settings.entrypoint = [image::PROGRAM, JOB_COMMAND, job].map(str::to_owned).into();
     settings.restart = Some("no");

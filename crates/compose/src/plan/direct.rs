@@ -4,8 +4,6 @@
 //! keep the address. So a deploy gives the new container the address of the old one, and the callers are recreated when the
 //! service loses the label or leaves the host.
 
-use discovery::docker::project::DIRECT;
-
 use crate::plan::Plan;
 
 impl Plan<'_> {
@@ -18,15 +16,5 @@ impl Plan<'_> {
     pub(crate) fn was_direct(&self, name: &str) -> bool {
         let mut containers = self.containers.iter();
         containers.any(|own| own.service == name && own.is_direct && !own.is_stand_in)
-    }
-
-    /// Tells the price of the label, when it begins to apply. A guest pays none.
-    pub fn note_on_direct(&self, name: &str) -> Option<String> {
-        (self.is_direct(name) && !self.was_direct(name) && !self.cluster.is_guest).then(|| {
-            format!(
-                "With the label {DIRECT}, the containers of this host call only their own {name}. These calls fail while it is \
-                 down or being replaced, and `sidecar top` does not count them."
-            )
-        })
     }
 }

@@ -3,7 +3,6 @@
 //! Only one container can publish a port of the host. So an *ingress*, a stand-in that no release replaces, publishes the ports
 //! of such a service on each host that runs it.
 
-use catalog::ProxyMode;
 use discovery::{
     docker::project::{INGRESS, PORTS_MAX},
     parse_switch,
@@ -28,33 +27,7 @@ impl Plan<'_> {
             .is_some_and(|container| container.is_stand_in)
     }
 
-    /// Tells the effect of the label on a local service.
-    pub fn note_on_ingress(&self, name: &str) -> Option<String> {
-        if !self.has_ingress(name) {
-            return self.asks_for_ingress(name).then(|| {
-                format!("The label {INGRESS} of {name} has no effect here: it needs `ports`, a replica, and a host that is no guest.")
-            });
-        }
-        let label = self.project.services[name].label("ProxyMode");
-        let (is_http, remedy) = match label.map(ProxyMode::parse) {
-            Some(mode) => (mode != Some(ProxyMode::Tcp), "ProxyMode=http".to_owned()),
-            None => (self.choice.http.contains(name), format!("`--http {name}`")),
-        };
-        let address = if is_http {
-            "The visitor's address is the last in X-Forwarded-For; TLS and other protocols lose it"
-                .to_owned()
-        } else {
-            format!(
-                "Mode tcp loses the visitor's address; for plain HTTP, {remedy} appends it to X-Forwarded-For"
-            )
-        };
-        Some(format!(
-            "{} publishes the ports of {name}, which sees all visitors come from a private address of its host. {address}.",
-            self.ingress_of(name)
-        ))
-    }
-
-    fn asks_for_ingress(&self, name: &str) -> bool {
+    pub(crate) fn asks_for_ingress(&self, name: &str) -> bool {
         let label = self.project.services[name].label(INGRESS);
         label.and_then(parse_switch) == Some(true)
     }

@@ -8,32 +8,30 @@ use problem::{Error, Problem};
 
 use crate::plan::Plan;
 
-impl Plan<'_> {
-    /// Fails if such a label has an invalid value, or cannot have its effect.
-    pub fn check_labels(&self) -> Result<(), Error> {
-        for name in &self.local {
-            for label in [INGRESS, DIRECT] {
-                if let Some(cause) = self.obstacle_to_label(name, label) {
-                    let what =
-                        format!("the label {label} of {name} cannot work, so nothing was changed");
-                    let problem = Problem::failed("compose", what).because(cause);
-                    return Err(Error::from(problem.fix("change that, or remove the label")));
-                }
+/// Fails if such a label has an invalid value, or cannot have its effect.
+pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
+    for name in &plan.local {
+        for label in [INGRESS, DIRECT] {
+            if let Some(cause) = obstacle_to_label(plan, name, label) {
+                let what =
+                    format!("the label {label} of {name} cannot work, so nothing was changed");
+                let problem = Problem::failed("compose", what).because(cause);
+                return Err(Error::from(problem.fix("change that, or remove the label")));
             }
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    fn obstacle_to_label(&self, name: &str, label: &str) -> Option<String> {
-        // An unset variable leaves it empty.
-        let value = self.project.services[name].label(label);
-        let value = value.filter(|value| !value.is_empty())?;
-        match parse_switch(value) {
-            None => Some(format!("its value is {value:?}, expected true or false")),
-            Some(true) if label == INGRESS && self.publishes_for_cluster(name) => {
-                self.obstacle_to_ingress(name)
-            }
-            Some(_) => None,
+fn obstacle_to_label(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
+    // An unset variable leaves it empty.
+    let value = plan.project.services[name].label(label);
+    let value = value.filter(|value| !value.is_empty())?;
+    match parse_switch(value) {
+        None => Some(format!("its value is {value:?}, expected true or false")),
+        Some(true) if label == INGRESS && plan.publishes_for_cluster(name) => {
+            plan.obstacle_to_ingress(name)
         }
+        Some(_) => None,
     }
 }

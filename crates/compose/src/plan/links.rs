@@ -24,93 +24,94 @@ pub(crate) struct Meaning<'a> {
     pub(crate) target: Option<String>,
 }
 
-impl<'a> Plan<'a> {
-    /// The names by which a service can call services other than jobs.
-    pub(crate) fn meanings(&self, caller: &'a str) -> BTreeMap<&'a str, Meaning<'a>> {
-        let (project, service) = (self.project, &self.project.services[caller]);
-        let is_shared = |network: &str| service.networks.contains_key(network);
-        let mut meanings = BTreeMap::<&str, Meaning<'_>>::new();
-        for (callee, other) in &project.services {
-            if other.networks.keys().any(|network| is_shared(network)) && !project.is_job(callee) {
-                for name in project.names_in(callee, is_shared) {
-                    meanings.entry(name).or_default().services.insert(callee);
-                }
+/// The names by which a service can call services other than jobs.
+pub(crate) fn meanings<'a>(plan: &Plan<'a>, caller: &'a str) -> BTreeMap<&'a str, Meaning<'a>> {
+    let (project, service) = (plan.project, &plan.project.services[caller]);
+    let is_shared = |network: &str| service.networks.contains_key(network);
+    let mut meanings = BTreeMap::<&str, Meaning<'_>>::new();
+    for (callee, other) in &project.services {
+        if other.networks.keys().any(|network| is_shared(network)) && !project.is_job(callee) {
+            for name in project.names_in(callee, is_shared) {
+                meanings.entry(name).or_default().services.insert(callee);
             }
         }
-        let mut callees = BTreeSet::from_iter(project.callees(caller));
-        callees.retain(|callee| !self.is_called_directly(callee));
-        for (name, Meaning { services, target }) in &mut meanings {
-            *target = match services.first() {
-                _ if !services.is_subset(&callees) => None,
-                _ if services.iter().all(|callee| self.has_named_targets(callee)) => {
-                    Some(by_name(name))
-                }
-                Some(only) if services.len() == 1 => Some((*only).to_owned()),
-                _ => None,
-            };
-        }
-        for (callee, name) in service.links.iter().map(|link| sides(link)) {
-            if callees.contains(callee) {
-                let (services, target) = ([callee].into(), Some(callee.to_owned()));
-                meanings.insert(name, Meaning { services, target });
-            }
-        }
-        for (_, name) in service.external_links.iter().map(|link| sides(link)) {
-            meanings.remove(name);
-        }
-        meanings
     }
-
-    /// The `external_links` of a local service or tool.
-    pub(crate) fn links(&self, caller: &'a str) -> Vec<String> {
-        let link = |name: &str, target: &str| format!("{}:{name}", alias(target));
-        if let Some(container) = self.lasting(caller) {
-            return container
-                .links
+    let mut callees = BTreeSet::from_iter(project.callees(caller));
+    callees.retain(|callee| !plan.is_called_directly(callee));
+    for (name, Meaning { services, target }) in &mut meanings {
+        *target = match services.first() {
+            _ if !services.is_subset(&callees) => None,
+            _ if services
                 .iter()
-                .map(|(name, target)| link(name, target))
-                .collect();
-        }
-        let meanings = self.meanings(caller).into_iter();
-        meanings
-            .filter_map(|(name, meaning)| Some(link(name, &meaning.target?)))
-            .collect()
-    }
-
-    /// The aliases in one network by which links find a service.
-    pub(crate) fn link_aliases(&self, name: &str, network: &str) -> Vec<String> {
-        let mut aliases = vec![alias(name)];
-        if self.has_named_targets(name) {
-            let names = self.project.names_in(name, |other| other == network);
-            aliases.extend(names.into_iter().map(|name| alias(&by_name(name))));
-        }
-        aliases
-    }
-
-    /// Whether links lead to the stand-in in the place of a service. So it is on a guest, and with a container of 0.4.0, whose
-    /// address the callers may have cached.
-    pub(crate) fn is_linked_in_place(&self, name: &str) -> bool {
-        let has_target = self
-            .lasting(name)
-            .is_some_and(|container| container.targets.contains(name));
-        self.choice.stand_ins.contains_key(name)
-            && (self.cluster.is_guest || (has_target && !self.previous.doubled.contains(name)))
-    }
-
-    /// The service of the override file to which the links to a service lead.
-    pub(crate) fn called_stand_in(&self, name: &str) -> Option<String> {
-        match self.doubles.contains(name) {
-            true => Some(self.double_of(name)),
-            false => self.is_linked_in_place(name).then(|| name.to_owned()),
-        }
-    }
-
-    /// A container of 0.4.0 is not recreated for them.
-    fn has_named_targets(&self, name: &str) -> bool {
-        let container = match self.doubles.contains(name) {
-            true => self.lasting(&self.double_of(name)),
-            false => self.lasting(name),
+                .all(|callee| has_named_targets(plan, callee)) =>
+            {
+                Some(by_name(name))
+            }
+            Some(only) if services.len() == 1 => Some((*only).to_owned()),
+            _ => None,
         };
-        container.is_none_or(|container| container.targets.contains(&by_name(name)))
     }
+    for (callee, name) in service.links.iter().map(|link| sides(link)) {
+        if callees.contains(callee) {
+            let (services, target) = ([callee].into(), Some(callee.to_owned()));
+            meanings.insert(name, Meaning { services, target });
+        }
+    }
+    for (_, name) in service.external_links.iter().map(|link| sides(link)) {
+        meanings.remove(name);
+    }
+    meanings
+}
+
+/// The `external_links` of a local service or tool.
+pub(crate) fn links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String> {
+    let link = |name: &str, target: &str| format!("{}:{name}", alias(target));
+    if let Some(container) = plan.lasting(caller) {
+        return container
+            .links
+            .iter()
+            .map(|(name, target)| link(name, target))
+            .collect();
+    }
+    let meanings = meanings(plan, caller).into_iter();
+    meanings
+        .filter_map(|(name, meaning)| Some(link(name, &meaning.target?)))
+        .collect()
+}
+
+/// The aliases in one network by which links find a service.
+pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<String> {
+    let mut aliases = vec![alias(name)];
+    if has_named_targets(plan, name) {
+        let names = plan.project.names_in(name, |other| other == network);
+        aliases.extend(names.into_iter().map(|name| alias(&by_name(name))));
+    }
+    aliases
+}
+
+/// Whether links lead to the stand-in in the place of a service. So it is on a guest, and with a container of 0.4.0, whose
+/// address the callers may have cached.
+pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
+    let has_target = plan
+        .lasting(name)
+        .is_some_and(|container| container.targets.contains(name));
+    plan.choice.stand_ins.contains_key(name)
+        && (plan.cluster.is_guest || (has_target && !plan.previous.doubled.contains(name)))
+}
+
+/// The service of the override file to which the links to a service lead.
+pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
+    match plan.doubles.contains(name) {
+        true => Some(plan.double_of(name)),
+        false => is_linked_in_place(plan, name).then(|| name.to_owned()),
+    }
+}
+
+/// A container of 0.4.0 is not recreated for them.
+fn has_named_targets(plan: &Plan<'_>, name: &str) -> bool {
+    let container = match plan.doubles.contains(name) {
+        true => plan.lasting(&plan.double_of(name)),
+        false => plan.lasting(name),
+    };
+    container.is_none_or(|container| container.targets.contains(&by_name(name)))
 }

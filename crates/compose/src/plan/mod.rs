@@ -9,11 +9,13 @@
 //! The services of a guest are no part of the cluster. They call each other directly, and leave the cluster's jobs to it.
 
 pub mod choice;
+mod containers;
 pub mod differences;
 mod direct;
-mod engine_kind;
+pub(crate) mod engine_kind;
+mod homes;
 mod ingress;
-mod labels;
+pub(crate) mod labels;
 pub(crate) mod links;
 pub(crate) mod profiles;
 
@@ -23,13 +25,15 @@ use docker::EngineKind;
 use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 use problem::Problem;
 
-use self::choice::{Choice, StandInChoice};
+use self::{
+    choice::{Choice, StandInChoice},
+    links::is_linked_in_place,
+};
 use crate::{
     options::Stage,
     project::{
         Project,
         container::LocalContainer,
-        mount::Persistence,
         storage::{Usage, renew},
     },
 };
@@ -185,7 +189,7 @@ impl<'a> Plan<'a> {
                 !self.is_direct(name) || self.container(&self.double_of(name)).is_some();
             if has_container
                 && may_be_linked
-                && !self.is_linked_in_place(name)
+                && !is_linked_in_place(self, name)
                 && self.has_caller(name)
             {
                 self.doubles.insert(name);
@@ -235,6 +239,20 @@ impl<'a> Plan<'a> {
     /// Name of the stand-in that publishes the ports of a service with the label `SidecarIngress`.
     pub fn ingress_of(&self, name: &str) -> String {
         self.added_name(name, "ingress")
+    }
+
+    /// Whether a service is a job that runs here, and takes its lock first.
+    pub fn takes_lock(&self, name: &str) -> bool {
+        self.cluster.has_locks && self.is_here(name) && self.project.is_job(name)
+    }
+
+    /// Name of the service that waits for the lock of a job.
+    pub fn lock_of(&self, job: &str) -> String {
+        self.added_name(job, "lock")
+    }
+
+    pub(crate) fn is_first_call(&self) -> bool {
+        self.previous.project.is_empty()
     }
 
     /// Name of a service that the override file adds for another.
@@ -314,56 +332,6 @@ impl<'a> Plan<'a> {
         self.records(name).filter(|instance| !instance.is_removed())
     }
 
-    /// Instances on other hosts that have other data than this host would have, unless this host has the home. Without a
-    /// recorded one, that is the host of the oldest instance.
-    pub fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
-        if self.cluster.is_guest {
-            return Vec::new();
-        }
-        let service = &self.project.services[name];
-        let is_copy =
-            |other: &&Instance| service.persistence(has_data(other)) == Persistence::Stateful;
-        let copies = self.elsewhere(name).filter(is_copy);
-        if let Some(home) = self.home(name) {
-            return copies
-                .filter(|_| home.host != self.cluster.hostname)
-                .collect();
-        }
-        let qualified = self.project.qualified(name);
-        let own = self.cluster.instances.iter().filter(|own| {
-            own.name == qualified && own.hostname == self.cluster.hostname && !own.is_gone()
-        });
-        let oldest = own.map(|own| (&own.created, &own.hostname)).min();
-        let is_older =
-            |other: &&Instance| oldest.is_none_or(|own| (&other.created, &other.hostname) < own);
-        copies.filter(is_older).collect()
-    }
-
-    /// The other host that has the data of a service: its home, or else the host on which it was last seen with data.
-    pub fn data_host(&self, name: &str) -> Option<&str> {
-        if let Some(home) = self.home(name) {
-            return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
-        }
-        // What an earlier release or agent took for data is of no account any more.
-        let mut running = self.elsewhere(name).peekable();
-        if running.peek().is_some() && !running.any(has_data) {
-            return None;
-        }
-        // The record of a removed instance outlasts `sidecar down --volumes`.
-        let is_deleted = |record: &Instance| {
-            let inventory = self.cluster.inventories.of(&record.hostname);
-            record.is_removed()
-                && inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
-        };
-        let records = self
-            .records(name)
-            .filter(|record| has_data(record) && !is_deleted(record));
-        match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
-            Some(record) => Some(&record.hostname),
-            None => self.previous.stand_ins.get(name)?.data_host.as_deref(),
-        }
-    }
-
     /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
     fn stand_in(&self, name: &'a str) -> Option<StandInChoice> {
         let (project, service) = (self.project, &self.project.services[name]);
@@ -437,10 +405,6 @@ fn with_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a s
         }
     }
     all
-}
-
-fn has_data(instance: &Instance) -> bool {
-    instance.project.as_ref().is_some_and(|part| part.data)
 }
 
 /// The names stay while all of them exist, so that a new service changes no label.

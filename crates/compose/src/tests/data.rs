@@ -4,7 +4,13 @@ use catalog::Timestamp;
 use discovery::docker::{choice::DataService, inventory::Inventory};
 
 use super::*;
-use crate::project::storage::Usage;
+use crate::{
+    data::{
+        doubts::doubts,
+        local::{relocates, remember_usages},
+    },
+    project::storage::Usage,
+};
 
 /// A source with a slash is a directory, and an empty one an anonymous volume.
 fn place(source: &str) -> Place {
@@ -145,7 +151,7 @@ fn logs_are_left_behind_with_a_warning() {
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
     assert_eq!(
-        plan.doubts()[0].problem.what,
+        doubts(&plan,)[0].problem.what,
         "db leaves its logs behind in /srv/1/logs"
     );
 }
@@ -159,7 +165,7 @@ fn changed_link_with_an_unknown_old_target_is_accepted_only_for_logs() {
         let (cluster, containers) = (cluster(&[]), [running(&target)]);
         assert_eq!(is_refused(&project, &cluster, &containers), is_data);
         let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
-        assert_eq!(plan.doubts().is_empty(), is_data);
+        assert_eq!(doubts(&plan,).is_empty(), is_data);
     }
 }
 
@@ -188,8 +194,8 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
     let mut previous = None;
     for _ in 0..2 {
         let mut plan = Plan::new(&project, names("db"), previous.as_ref(), &cluster, &stopped);
-        assert!(preflight::failed_checks(&plan, &stopped).is_empty() && plan.relocates("db"));
-        plan.remember_usages();
+        assert!(preflight::failed_checks(&plan, &stopped).is_empty() && relocates(&plan, "db"));
+        remember_usages(&mut plan);
         previous = Some(plan.choice);
     }
 }

@@ -4,7 +4,7 @@ use super::{
     recreation::{Host, containers_of},
     *,
 };
-use crate::plan::differences;
+use crate::plan::{differences, labels::check_labels};
 
 /// `web` has no data, `shop` names `bus`, and `db` does not.
 fn callers_of_bus(label: &str) -> Project {
@@ -65,7 +65,7 @@ fn new_direct_service_has_no_stand_in_on_its_host() {
 fn invalid_value_is_refused() {
     let (project, cluster) = (callers_of_bus("ture"), cluster(&[]));
     let plan = Plan::new(&project, names("bus"), None, &cluster, &[]);
-    let failure = plan.check_labels().unwrap_err().to_string();
+    let failure = check_labels(&plan).unwrap_err().to_string();
     assert!(
         failure.contains("SidecarDirect of bus") && failure.contains("\"ture\", expected true"),
         "{failure}"

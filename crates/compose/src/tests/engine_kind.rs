@@ -1,6 +1,7 @@
 //! Podman and rootless engines.
 
 use super::*;
+use crate::plan::engine_kind::{check_links, rootless_engine};
 
 #[test]
 fn podman_runs_only_what_needs_no_link() {
@@ -10,7 +11,7 @@ fn podman_runs_only_what_needs_no_link() {
     {
         cluster.engine.is_podman = is_podman;
         let plan = Plan::new(&project, names(chosen), None, &cluster, &[]);
-        assert_eq!(plan.check_links().is_ok(), is_accepted, "{chosen}");
+        assert_eq!(check_links(&plan,).is_ok(), is_accepted, "{chosen}");
     }
 }
 
@@ -23,7 +24,7 @@ fn rootless_engine_runs_only_what_gets_no_calls() {
 
     let containers = recreation::containers_of(&file(&project, "worker", ""));
     let plan = Plan::new(&project, names("worker"), None, &cluster, &containers);
-    assert!(plan.rootless_engine().is_none());
+    assert!(rootless_engine(&plan,).is_none());
 
     cluster.is_guest = true;
     assert!(!failed_checks(&project, "db", &cluster, &[]).contains("rootless"));

@@ -5,9 +5,15 @@ use docker::ContainerState;
 use documents::{Home, Homes};
 
 use super::*;
-use crate::deploy::{
-    changes::Changes,
-    release::{Release, Step},
+use crate::{
+    data::{
+        homes::{accept_copies, new_homes},
+        local::empty_mount,
+    },
+    deploy::{
+        changes::Changes,
+        release::{Release, Step},
+    },
 };
 
 /// A project whose database has data on this host, or none.
@@ -58,8 +64,8 @@ fn outcome(
     let mut plan = Plan::new(project, names(now), Some(&previous), cluster, &[]);
     let failed_checks = preflight::failed_checks(&plan, &[]).into_iter();
     let codes = failed_checks.map(|check| check.id.code).collect();
-    plan.accept_copies();
-    let reason = plan.new_homes().first().map(|(_, reason)| *reason);
+    accept_copies(&mut plan);
+    let reason = new_homes(&plan).first().map(|(_, reason)| *reason);
     (codes, reason, plan.choice.copies.contains("db"))
 }
 
@@ -201,7 +207,7 @@ fn only_a_service_that_starts_without_data_has_an_empty_mount() {
             ..LocalContainer::default()
         }];
         let plan = Plan::new(project, names("db"), None, &cluster, &containers);
-        assert_eq!(plan.empty_mount("db").is_some(), expected);
+        assert_eq!(empty_mount(&plan, "db").is_some(), expected);
     }
 }
 

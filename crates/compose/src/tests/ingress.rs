@@ -3,6 +3,7 @@
 use problem::Error;
 
 use super::*;
+use crate::{notes::note_on_ingress, plan::labels::check_labels};
 
 /// A project whose `web` has the label and two ports, unless `changes` replaces them.
 fn shop(changes: &Value) -> Project {
@@ -77,11 +78,11 @@ fn label_that_cannot_work_is_refused() {
     ] {
         let (project, cluster) = (shop(&changes), cluster(&[]));
         let plan = |chosen| Plan::new(&project, names(chosen), None, &cluster, &[]);
-        let Err(Error { problem, .. }) = plan("web").check_labels() else {
+        let Err(Error { problem, .. }) = check_labels(&plan("web")) else {
             panic!("{changes} is accepted");
         };
         assert!(problem.to_string().contains(cause), "{problem}");
-        plan("db").check_labels().unwrap();
+        check_labels(&plan("db")).unwrap();
     }
 }
 
@@ -95,7 +96,7 @@ fn label_has_no_effect_on_a_guest_or_without_a_port_to_publish() {
         let (project, mut cluster) = (shop(&changes), cluster(&[]));
         cluster.is_guest = is_guest;
         let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
-        plan.check_labels().unwrap();
-        assert!(plan.note_on_ingress("web").unwrap().contains("no effect"));
+        check_labels(&plan).unwrap();
+        assert!(note_on_ingress(&plan, "web").unwrap().contains("no effect"));
     }
 }

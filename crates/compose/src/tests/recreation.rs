@@ -2,6 +2,10 @@
 
 use super::*;
 use crate::{
+    override_file::{
+        recreation::foresee,
+        renewal::{has_earlier_program, renew_stand_ins},
+    },
     plan::Drawback,
     project::targets::{self, PROJECT_VARIABLE},
 };
@@ -74,9 +78,10 @@ impl Host {
             &cluster,
             &containers,
         );
-        plan.renew_stand_ins(self.renews);
+        renew_stand_ins(&mut plan, self.renews);
         let render = |plan: &Plan<'_>| override_file::render(plan, "/run/alpha/stand-ins");
-        plan.foresee(&hashes(&render(&plan)));
+        let kept = hashes(&render(&plan));
+        foresee(&mut plan, &kept);
         let mut changed = hashes(&self.file);
         self.file = render(&plan);
         let after = hashes(&self.file);
@@ -261,7 +266,7 @@ fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
             ..LocalContainer::default()
         }];
         let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);
-        plan.renew_stand_ins(false);
-        assert_eq!(plan.has_earlier_program("db"), is_kept);
+        renew_stand_ins(&mut plan, false);
+        assert_eq!(has_earlier_program(&plan, "db"), is_kept);
     }
 }

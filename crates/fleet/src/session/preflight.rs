@@ -4,10 +4,12 @@ use std::{io, path::Path};
 
 use compose::{
     console::Console,
+    data::{doubts::doubts, homes::accept_copies},
     deploy::{effects::Progress, images, inspect, release::Release},
     engine::image,
     invocation::Invocation,
     notes,
+    override_file::renewal::renew_stand_ins,
     preparation::{Cluster, Facts, Source},
 };
 use problem::{Error, Exit};
@@ -55,7 +57,7 @@ pub async fn run(
     let report = report::of_plan(&plan);
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
-    failed_checks.extend(plan.doubts());
+    failed_checks.extend(doubts(&plan));
     let other_files = plan.previous.change_of_files(&files).map(|warning| {
         warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
     });
@@ -65,8 +67,8 @@ pub async fn run(
         .chain(other_name)
         .chain(other_files);
     failed_checks.extend(warnings.map(|warning| warning.demoted().into()));
-    plan.accept_copies();
-    plan.renew_stand_ins(options.renew_stand_ins);
+    accept_copies(&mut plan);
+    renew_stand_ins(&mut plan, options.renew_stand_ins);
     let (draft, meant) = facts.draft(&mut plan).await?;
     answer(&Frame::of(&HostReport {
         mounts,

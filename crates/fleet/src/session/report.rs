@@ -1,7 +1,7 @@
 //! A plan and its steps, in the terms of `fleet::messages`. Pure.
 
 use compose::{
-    data::hazards,
+    data::{hazards, local::present_usages},
     deploy::release::{Release, Step},
     plan::Plan,
     project::{Project, Role, storage::Place},
@@ -87,7 +87,7 @@ fn others(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec
 
 fn places(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::Place> {
     let usages = if data == Data::Here {
-        plan.present_usages(name)
+        present_usages(plan, name)
     } else {
         Vec::new()
     };

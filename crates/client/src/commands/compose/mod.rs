@@ -12,7 +12,7 @@ use compose::{
     files::directory::Event,
     notes,
     options::DeployOptions,
-    override_file::unmanaged,
+    override_file::{recreation::foresee_dependents, unmanaged},
     preparation,
     preparation::{Facts, Source},
     programs::files::Selection,
@@ -75,7 +75,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     CONSOLE.warn(displacement.clone());
     CONSOLE.warn(unmanaged::unnamed_in_profiles(&plan));
     if compose.hashes_dependencies {
-        plan.foresee_dependents(&meant);
+        foresee_dependents(&mut plan, &meant);
     }
 
     output.table(&report::table(&plan))?;

@@ -8,6 +8,11 @@ use documents::{Home, Homes};
 
 use super::*;
 use crate::{
+    data::{
+        doubts::doubts,
+        homes::{accept_copies, new_homes},
+        local::remember_usages,
+    },
     engine::{store, volumes},
     override_file::unmanaged::is_stray,
     plan,
@@ -183,10 +188,10 @@ impl World {
         {
             return Err(check.id.code);
         }
-        self.has_warned = names_database && !plan.doubts().is_empty();
-        plan.accept_copies();
-        plan.remember_usages();
-        for (_, reason) in plan.new_homes() {
+        self.has_warned = names_database && !doubts(&plan).is_empty();
+        accept_copies(&mut plan);
+        remember_usages(&mut plan);
+        for (_, reason) in new_homes(&plan) {
             self.decide(host, reason);
             self.hosts[1 - host].plain_place = None;
         }

@@ -1,0 +1,70 @@
+//! The existing containers of a plan, and the guessed settings that they keep. Pure.
+
+use net::linux::stand_in::port_text;
+
+use super::{Plan, choice::Guesses};
+use crate::project::{container::LocalContainer, mount::Persistence};
+
+impl<'a> Plan<'a> {
+    /// The newest container of a service of the override file.
+    pub fn container(&self, name: &str) -> Option<&'a LocalContainer> {
+        let own = self
+            .containers
+            .iter()
+            .filter(|container| container.service == name);
+        own.max_by_key(|container| &container.created)
+    }
+
+    /// The same, if it keeps its role and its settings.
+    pub(crate) fn lasting(&self, name: &str) -> Option<&'a LocalContainer> {
+        self.container(name).filter(|container| {
+            !container.is_uncovered() && !self.is_moving(name) && !self.recreated.contains_key(name)
+        })
+    }
+
+    /// Whether a stand-in takes the place of the service's container, or the reverse.
+    pub(crate) fn is_moving(&self, name: &str) -> bool {
+        self.container(name)
+            .is_some_and(|container| container.is_stand_in == self.is_here(name))
+    }
+
+    /// The persistence of a service's present container; stateless if none stays on this host.
+    pub(crate) fn persistence(&self, name: &str) -> Persistence {
+        match self.container(name) {
+            Some(container) if !container.is_stand_in && self.is_here(name) => {
+                self.project.services[name].persistence(container.anonymous_volume.is_some())
+            }
+            _ => Persistence::Stateless,
+        }
+    }
+
+    pub(crate) fn choose_guesses(&mut self) {
+        for name in &self.local | &self.tools {
+            let guesses = match self
+                .lasting(name)
+                .and_then(|_| self.previous.guesses.get(name))
+            {
+                Some(kept) => kept.clone(),
+                None => Guesses {
+                    ports: self.implied_ports(name),
+                    is_worker: self.project.is_worker(name),
+                },
+            };
+            // The label would hide a check that the user has added.
+            let is_worker = guesses.is_worker && !self.project.services[name].has_check();
+            self.choice.guesses.insert(
+                name.to_owned(),
+                Guesses {
+                    is_worker,
+                    ..guesses
+                },
+            );
+        }
+    }
+
+    pub(crate) fn implied_ports(&self, name: &str) -> Vec<String> {
+        let has_network = !self.project.services[name].networks.is_empty();
+        let ports = self.project.implied_ports(name).into_iter();
+        ports.filter(|_| has_network).map(port_text).collect()
+    }
+}

@@ -1,0 +1,144 @@
+//! The hosts that have the data of a service, as far as the cluster knows. Pure.
+
+use discovery::docker::{choice::DataService, inventory::Inventory};
+use documents::{Home, Instance};
+
+use super::Plan;
+use crate::project::{mount::Persistence, storage::Place};
+
+impl<'a> Plan<'a> {
+    /// The recorded home of a service, unless the service has no data any more.
+    pub fn home(&self, name: &str) -> Option<&'a Home> {
+        let home = self
+            .cluster
+            .homes
+            .as_ref()?
+            .of(&self.project.qualified(name))?;
+        let service = &self.project.services[name];
+        let is_without_data = |instance: &Instance| {
+            (&instance.name, &instance.hostname) == (&home.service, &home.host)
+                && !instance.is_gone()
+                && instance.project.as_ref().is_some_and(|part| !part.data)
+        };
+        // The image may have a volume, which only its instances show.
+        let may_have_volume = !self.cluster.instances.iter().any(is_without_data);
+        (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
+    }
+
+    /// The same, if that is another host and the service would have other data here.
+    pub fn home_elsewhere(&self, name: &str) -> Option<&'a Home> {
+        let home = self.home(name).filter(|_| self.is_announced(name))?;
+        (home.host != self.cluster.hostname).then_some(home)
+    }
+
+    /// Whether the cluster would learn of an instance on this host.
+    pub(crate) fn is_announced(&self, name: &str) -> bool {
+        !self.cluster.is_guest && !self.project.is_job(name)
+    }
+
+    /// Instances on other hosts that have other data than this host would have, unless this host has the home. Without a
+    /// recorded one, that is the host of the oldest instance.
+    pub fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
+        if self.cluster.is_guest {
+            return Vec::new();
+        }
+        let service = &self.project.services[name];
+        let is_copy =
+            |other: &&Instance| service.persistence(has_data(other)) == Persistence::Stateful;
+        let copies = self.elsewhere(name).filter(is_copy);
+        if let Some(home) = self.home(name) {
+            return copies
+                .filter(|_| home.host != self.cluster.hostname)
+                .collect();
+        }
+        let qualified = self.project.qualified(name);
+        let own = self.cluster.instances.iter().filter(|own| {
+            own.name == qualified && own.hostname == self.cluster.hostname && !own.is_gone()
+        });
+        let oldest = own.map(|own| (&own.created, &own.hostname)).min();
+        let is_older =
+            |other: &&Instance| oldest.is_none_or(|own| (&other.created, &other.hostname) < own);
+        copies.filter(is_older).collect()
+    }
+
+    /// The other host that has the data of a service: its home, or else the host on which it was last seen with data.
+    pub fn data_host(&self, name: &str) -> Option<&str> {
+        if let Some(home) = self.home(name) {
+            return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
+        }
+        // What an earlier release or agent took for data is of no account any more.
+        let mut running = self.elsewhere(name).peekable();
+        if running.peek().is_some() && !running.any(has_data) {
+            return None;
+        }
+        // The record of a removed instance outlasts `sidecar down --volumes`.
+        let is_deleted = |record: &Instance| {
+            let inventory = self.cluster.inventories.of(&record.hostname);
+            record.is_removed()
+                && inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
+        };
+        let records = self
+            .records(name)
+            .filter(|record| has_data(record) && !is_deleted(record));
+        match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
+            Some(record) => Some(&record.hostname),
+            None => self.previous.stand_ins.get(name)?.data_host.as_deref(),
+        }
+    }
+
+    /// Whether the host of an inventory has data of a service, or is meant to run it.
+    pub(crate) fn has_trace(&self, name: &str, inventory: &Inventory) -> bool {
+        inventory.chosen.iter().any(|chosen| chosen == name)
+            || self.trace(name, inventory).is_some()
+    }
+
+    /// What an inventory shows of a service, under this name or one that the file no longer has.
+    pub(crate) fn trace(&self, name: &str, inventory: &Inventory) -> Option<DataService> {
+        let (project, service) = (self.project, &self.project.services[name]);
+        let is_meant = |other: &&DataService| {
+            let mut paths = other.volume_paths.iter().chain(&other.directory_paths);
+            if other.service == name {
+                service.shows_data() || !other.volume_paths.is_empty()
+            } else {
+                !project.services.contains_key(&other.service)
+                    && paths.any(|path| service.stores_at(path))
+            }
+        };
+        let meant = inventory.services.iter().filter(is_meant);
+        if let Some(latest) = meant.max_by_key(|other| (other.is_running, other.last_run)) {
+            return Some(latest.clone());
+        }
+        // Only volumes outlast a plain `down`. One that the file has dropped may be that of any service.
+        let may_be_own = |volume: &String| {
+            let place = Place::Volume(volume.clone());
+            let is_spare = inventory.services.is_empty() && !project.mounts(&place);
+            service.data_mounts().any(|mount| {
+                mount.place.as_ref() == Some(&place) || (is_spare && mount.is_named_volume())
+            })
+        };
+        inventory
+            .volumes
+            .iter()
+            .any(may_be_own)
+            .then(|| DataService {
+                service: name.to_owned(),
+                ..DataService::default()
+            })
+    }
+
+    /// The home of a service, which the file need not have any more.
+    pub(crate) fn recorded_home(&self, name: &str) -> Option<&'a String> {
+        Some(
+            &self
+                .cluster
+                .homes
+                .as_ref()?
+                .of(&self.project.qualified(name))?
+                .host,
+        )
+    }
+}
+
+fn has_data(instance: &Instance) -> bool {
+    instance.project.as_ref().is_some_and(|part| part.data)
+}
