@@ -12,9 +12,15 @@ const QUOTATIONS: [&str; 3] = [
     "Invalid template",
 ];
 
-/// Returns the failure of a request to the engine.
-pub fn engine_failure(what: &str, error: &EngineError) -> Error {
-    failure(what, &cause_of(error))
+/// Says what a failed request to the engine was for.
+pub trait Context<T> {
+    fn context(self, what: impl AsRef<str>) -> Result<T, Error>;
+}
+
+impl<T> Context<T> for Result<T, EngineError> {
+    fn context(self, what: impl AsRef<str>) -> Result<T, Error> {
+        self.map_err(|error| failure(what.as_ref(), &cause_of(&error)))
+    }
 }
 
 /// Has the engine's whole message, whose end is often the reason, and not the path of the request.

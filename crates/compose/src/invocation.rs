@@ -8,7 +8,7 @@ use problem::Error;
 use crate::{
     console::Console,
     options::{DeployOptions, Stage},
-    plan::choice::Choice,
+    plan::Choice,
     project::Project,
 };
 

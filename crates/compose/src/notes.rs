@@ -13,10 +13,7 @@ use crate::{
         homes::new_homes,
         local::{empty_mount, has_files, relocates},
     },
-    deploy::{
-        changes::Changes,
-        release::{Release, services_of},
-    },
+    deploy::{Changes, Release, release::services_of},
     engine::image,
     override_file::{
         renewal::{keeps_earlier_image, outdated_stand_ins},
@@ -46,12 +43,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     for name in plan.local.iter().filter(|name| plan.is_active(name)) {
         notes.extend(notes_on_local(plan, name, compose));
     }
-    for name in plan
-        .project
-        .services
-        .keys()
-        .filter(|name| plan.is_skipped_job(name))
-    {
+    for name in plan.names().filter(|name| plan.is_skipped_job(name)) {
         notes.push(format!(
             "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
         ));
@@ -83,7 +75,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let mut awaited = Vec::new();
     for (name, stand_in) in &plan.choice.stand_ins {
         let service = &plan.project.services[name];
-        let is_missing = plan.elsewhere(name).next().is_none();
+        let is_missing = !plan.runs_elsewhere(name);
         if let Some(note) = note_on_hidden(plan, name) {
             notes.push(note);
         } else if !stand_in.is_active {
@@ -280,7 +272,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
             "{successor} has taken over a name of {name}. Repeat this command once a host runs {name} again."
         ))
     };
-    let mut notes = Vec::from_iter(plan.project.services.keys().filter_map(|name| note(name)));
+    let mut notes = Vec::from_iter(plan.names().filter_map(|name| note(name)));
     // Only its image may show that one is a server.
     if !plan.tools.is_empty() {
         notes.push(format!(
@@ -311,7 +303,7 @@ fn notes_on_sources(plan: &Plan<'_>) -> Vec<String> {
 
 fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     let (cluster, mut notes) = (plan.cluster, Vec::new());
-    let names = plan.project.services.keys();
+    let names = plan.names();
     for (name, home) in names.filter_map(|name| Some((name, plan.home(name)?))) {
         if home.host != cluster.hostname {
             continue;

@@ -10,12 +10,8 @@ use problem::Problem;
 use crate::{
     data::{hazards, refusals},
     plan::{Plan, engine_kind::rootless_engine},
-    project::container::LocalContainer,
-    rules::{
-        check::{Code, FailedCheck},
-        data,
-        data::{Copying, HostFacts},
-    },
+    project::LocalContainer,
+    rules::{Code, Copying, FailedCheck, HostFacts, data},
 };
 
 const PART: &str = "compose";
@@ -27,7 +23,7 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
     failed_checks.extend(rootless_engine(plan));
     failed_checks.extend(stranger(plan));
     failed_checks.extend(unseen_project(plan));
-    for name in plan.project.services.keys() {
+    for name in plan.names() {
         let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
         let copying = if is_moving {
             Copying::Planned
@@ -120,8 +116,8 @@ fn stranger(plan: &Plan<'_>) -> Option<FailedCheck> {
 
 /// A project of a guest of which the cluster runs nothing. Most often its directory has another name than on the hosts.
 fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
-    let (project, mut names) = (plan.project, plan.project.services.keys());
-    if !plan.cluster.is_guest || names.any(|name| plan.elsewhere(name).next().is_some()) {
+    let (project, mut names) = (plan.project, plan.names());
+    if !plan.cluster.is_guest || names.any(|name| plan.runs_elsewhere(name)) {
         return None;
     }
     let parts = plan

@@ -19,23 +19,20 @@ use crate::{
         homes::{accept_copies, new_homes},
         local::remember_usages,
     },
-    deploy::engine::DockerEngine,
+    deploy::DockerEngine,
     engine,
-    engine::{store, store::Store, volumes},
-    files::{directory::Directory, manifest::Manifest},
+    engine::{Store, store, volumes},
+    files::{Directory, Manifest},
     options::DeployOptions,
     override_file,
     override_file::{
         addresses::Addresses, recreation::foresee, renewal::renew_stand_ins, unmanaged,
     },
-    plan::{ClusterFacts, Plan, choice::Choice, engine_kind::check_links, labels::check_labels},
+    plan::{Choice, ClusterFacts, Plan, engine_kind::check_links, labels::check_labels},
     preflight,
-    programs::{
-        Compose,
-        files::{Files, OverrideFile},
-    },
-    project::{Project, container::LocalContainer},
-    rules::check::{Code, FailedCheck},
+    programs::{Compose, Files, OverrideFile},
+    project::{LocalContainer, Project},
+    rules::{Code, FailedCheck},
 };
 
 /// The cluster, as this host's agent knows it. Services have their names in the cluster.

@@ -19,14 +19,10 @@ use serde_json::{Value, json};
 use crate::{
     override_file,
     override_file::addresses,
-    plan::{ClusterFacts, Plan, choice::Choice},
+    plan::{Choice, ClusterFacts, Plan},
     preflight,
-    project::{
-        Project,
-        container::LocalContainer,
-        storage::{Contents, Files, Place},
-    },
-    rules::check::{CheckId, Code},
+    project::{Contents, Files, LocalContainer, Place, Project},
+    rules::{CheckId, Code},
 };
 
 /// Services are in the default network unless they name others.

@@ -3,7 +3,7 @@
 use compose::{
     options::{DeployOptions, Stage},
     rules::{
-        check::{Code, FailedCheck},
+        Code, FailedCheck,
         data::{disposable_hint, separable_hint},
     },
 };

@@ -13,8 +13,9 @@ use std::{
 };
 
 use compose::files::{
+    at,
     content::{add_to_hash, make_directory},
-    tree::{at, files, walk},
+    tree::{files, walk},
 };
 use data_encoding::HEXLOWER;
 use problem::Error;
@@ -23,8 +24,8 @@ use ring::digest::{Context, SHA256};
 use crate::{
     messages::Extent,
     transport::{
-        frames::{Frame, next_chunk, stream},
-        inbox::Inbox,
+        Frame, Inbox,
+        frames::{next_chunk, stream},
     },
 };
 

@@ -4,8 +4,8 @@
 //! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
 
 use compose::{
-    files::{Mount, manifest::Manifest, rule::Conflict},
-    rules::{check::FailedCheck, data::Data, order::Action},
+    files::{Conflict, Manifest, Mount},
+    rules::{Action, Data, FailedCheck},
 };
 use problem::Problem;
 use serde::{Deserialize, Serialize};

@@ -2,15 +2,14 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use compose::files::manifest::Manifest;
+use compose::files::Manifest;
 use problem::Problem;
 
 use crate::{
     plan::Host,
     project::{
-        checkout::Checkout,
-        references::{NAME_VARIABLE, NameSource, References},
-        settings::{Settings, project_name},
+        Checkout, NameSource, References, Settings, references::NAME_VARIABLE,
+        settings::project_name,
     },
 };
 

@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, fs, process::Command};
 
-use compose::files::directory::{Directory, Event};
+use compose::files::{Directory, Event};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use host::{
     json,
@@ -13,8 +13,11 @@ use serde_json::Value;
 
 use crate::{
     messages::{Description, Extent, HostReport, Opening, Request, Work},
-    project::settings::Settings,
-    transport::frames::{Frame, GREETING, PROTOCOL},
+    project::Settings,
+    transport::{
+        Frame,
+        frames::{GREETING, PROTOCOL},
+    },
 };
 
 #[test]

@@ -12,19 +12,14 @@ use super::{
 };
 use crate::{
     plan::Plan,
-    project::{
-        contents::is_named_for_logs,
-        storage::{Files, Usage},
-    },
-    rules::check::FailedCheck,
+    project::{Files, Usage, contents::is_named_for_logs},
+    rules::FailedCheck,
 };
 
 /// Returns at most one warning for each service.
 pub fn doubts(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let names = plan
-        .project
-        .services
-        .keys()
+        .names()
         .filter(|name| may_have_data(plan, name) && !plan.cluster.is_guest);
     let doubts = names.filter_map(|name| {
         let doubt = if !plan.local.contains(name.as_str()) {
@@ -64,12 +59,7 @@ fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 /// Replicas may share uploads, but not the files of a database. Nothing shows which it is.
 fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let service = &plan.project.services[name];
-    let is_single = plan
-        .containers
-        .iter()
-        .filter(|container| container.service == name)
-        .count()
-        == 1;
+    let is_single = plan.containers_of(name).count() == 1;
     let mount = service
         .data_mounts()
         .find(|mount| plan.project.contents(mount).files == Files::Data)?;

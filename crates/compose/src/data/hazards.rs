@@ -16,13 +16,10 @@ use super::{
 use crate::{
     plan::Plan,
     project::{
-        Mount,
-        container::LocalContainer,
-        contents::is_named_for_logs,
+        Contents, Files, LocalContainer, Mount, Place, Usage, contents::is_named_for_logs,
         mount::Role,
-        storage::{Contents, Files, Place, Usage},
     },
-    rules::data::Data,
+    rules::Data,
 };
 
 /// Engines give the time of a volume in whole seconds, and the clocks of two hosts differ a little.
@@ -94,10 +91,7 @@ fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
 
 /// Whether this host has the data that the callers of a service use.
 pub fn data_state(plan: &Plan<'_>, name: &str) -> Data {
-    let (service, container) = (
-        &plan.project.services[name],
-        plan.container(name).filter(|own| !own.is_stand_in),
-    );
+    let (service, container) = (&plan.project.services[name], plan.service_container(name));
     if plan.unfinished_copies.contains(&name) {
         Data::Declared
     } else if !may_have_data(plan, name) || service.is_hidden() {
@@ -361,11 +355,7 @@ fn second_writer<'a>(
 
 /// After `down -v`, the choice still has the service, and the user knows that it starts empty.
 fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
-    let has_callers = plan
-        .project
-        .services
-        .keys()
-        .any(|other| plan.elsewhere(other).next().is_some());
+    let has_callers = plan.names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected =
         has_callers && plan.home(name).is_some() && !plan.previous.services.contains(name);
     lost_mount(plan, name).filter(|_| is_unexpected)

@@ -6,7 +6,7 @@
 use catalog::HomeReason;
 
 use super::{local::has_files, remote::remote_data};
-use crate::{plan::Plan, project::container::LocalContainer, rules::check::Code};
+use crate::{plan::Plan, project::LocalContainer, rules::Code};
 
 /// Whether this host was the home of a service before another one.
 pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
@@ -80,8 +80,7 @@ fn reason_to_move(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
         return None;
     }
     remote_data(plan, name)?;
-    let is_lost = plan.home(name).is_some_and(|home| !home.is_member)
-        || plan.elsewhere(name).next().is_some();
+    let is_lost = plan.home(name).is_some_and(|home| !home.is_member) || plan.runs_elsewhere(name);
     let is_copied = has_files(plan, name)
         && !plan
             .choice

@@ -3,9 +3,9 @@
 use crate::{
     plan::Plan,
     project::{
-        Project,
+        Files, Place, Project, Usage,
         mount::{Mount, Role},
-        storage::{Files, Place, Usage, renew},
+        storage::renew,
     },
 };
 
@@ -49,7 +49,7 @@ fn succeeds(plan: &Plan<'_>, name: &str, usage: &Usage) -> bool {
     let service = &plan.project.services[name];
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
-        && plan.elsewhere(name).next().is_none();
+        && !plan.runs_elsewhere(name);
     // The file does not show the volumes of an image.
     let has_same_image = || {
         let image = plan
@@ -115,7 +115,7 @@ pub fn relocates(plan: &Plan<'_>, name: &str) -> bool {
 /// The mount in which a local service would start without data. One that runs does not start, and an anonymous volume
 /// stays with the container.
 pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
-    let container = plan.container(name).filter(|own| !own.is_stand_in);
+    let container = plan.service_container(name);
     plan.project.services[name].data_mounts().find(|mount| {
         let is_kept = container.is_some_and(|own| {
             own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())

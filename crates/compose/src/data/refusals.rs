@@ -14,14 +14,8 @@ use super::{
 };
 use crate::{
     plan::Plan,
-    project::{
-        Mount,
-        storage::{Place, Usage},
-    },
-    rules::{
-        check::{Code, FailedCheck},
-        data::disposable_hint,
-    },
+    project::{Mount, Place, Usage},
+    rules::{Code, FailedCheck, data::disposable_hint},
 };
 
 const PART: &str = "compose";

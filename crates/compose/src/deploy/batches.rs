@@ -13,8 +13,8 @@ use super::{
     release::{Release, Replacement, Step, Way},
 };
 use crate::{
-    project::container::LocalContainer,
-    rules::order::{Action, Calls, Graph, Pending},
+    project::LocalContainer,
+    rules::{Action, Calls, Graph, Pending},
 };
 
 /// Number of services that are replaced at a time, unless the user names one.

@@ -13,8 +13,8 @@ use problem::Error;
 
 use super::{record::Record, snapshots::Snapshot};
 use crate::{
-    files::directory::Event,
-    project::{ComposeService, container::LocalContainer},
+    files::Event,
+    project::{ComposeService, LocalContainer},
 };
 
 /// The containers of one project on this host.
@@ -141,4 +141,10 @@ pub enum Ending<'a> {
     Failed,
     /// It has proved nothing, for this reason.
     Inconclusive(&'a str),
+}
+
+impl Ending<'_> {
+    pub(crate) fn of<T>(outcome: &Result<T, Error>) -> Self {
+        outcome.as_ref().map_or(Self::Failed, |_| Self::Done)
+    }
 }

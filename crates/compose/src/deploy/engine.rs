@@ -20,11 +20,11 @@ use super::{
 };
 use crate::{
     engine,
-    engine::{placeholder::Placeholder, store::Store},
-    errors::{engine_failure, failure},
-    files::directory::{Directory, Event},
+    engine::{Store, placeholder::Placeholder},
+    errors::{Context as _, failure},
+    files::{Directory, Event},
     programs::{Compose, process::run_to_end},
-    project::{ComposeService, container::LocalContainer},
+    project::{ComposeService, LocalContainer},
 };
 
 /// Number of lines of a failed container's log that are shown.
@@ -98,8 +98,7 @@ impl Engine for DockerEngine {
 
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error> {
         let described = self.docker.describe(id).await;
-        let described =
-            described.map_err(|error| engine_failure("cannot inspect a container", &error))?;
+        let described = described.context("cannot inspect a container")?;
         Ok(LocalContainer::new(&self.project, &described))
     }
 
@@ -131,7 +130,7 @@ impl Engine for DockerEngine {
         self.docker
             .start(id)
             .await
-            .map_err(|error| engine_failure("`docker start` has failed", &error))
+            .context("`docker start` has failed")
     }
 
     async fn stop(
@@ -143,24 +142,19 @@ impl Engine for DockerEngine {
         self.docker
             .stop(&container.id)
             .await
-            .map_err(|error| engine_failure("`docker stop` has failed", &error))
+            .context("`docker stop` has failed")
     }
 
     async fn remove(&self, id: &str) -> Result<(), Error> {
         self.docker
             .remove(id)
             .await
-            .map_err(|error| engine_failure("`docker rm` has failed", &error))
+            .context("`docker rm` has failed")
     }
 
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error> {
         let renamed = self.docker.rename(id, name).await;
-        renamed.map_err(|error| {
-            engine_failure(
-                &format!("cannot rename the new container to {name}"),
-                &error,
-            )
-        })
+        renamed.context(format!("cannot rename the new container to {name}"))
     }
 
     async fn has_image_of(&self, container: &LocalContainer) -> bool {
@@ -169,7 +163,7 @@ impl Engine for DockerEngine {
 
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let taken = Snapshot::take(&self.docker, container).await;
-        taken.map_err(|error| engine_failure(&format!("cannot save {}", container.name), &error))
+        taken.context(format!("cannot save {}", container.name))
     }
 
     async fn create(
@@ -178,12 +172,7 @@ impl Engine for DockerEngine {
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, Error> {
         let created = snapshot.create(&self.docker, returned).await;
-        let id = created.map_err(|error| {
-            engine_failure(
-                &format!("cannot bring back {}", snapshot.container.name),
-                &error,
-            )
-        })?;
+        let id = created.context(format!("cannot bring back {}", snapshot.container.name))?;
         // Its image is about to lose the snapshot's name. The end of the command repeats this, and reports a failure.
         let _ = snapshots::keep_images(&self.docker, &self.project).await;
         Ok(id)
@@ -191,12 +180,7 @@ impl Engine for DockerEngine {
 
     async fn discard(&self, snapshot: &Snapshot) -> Result<(), Error> {
         let removed = self.docker.remove_image(&snapshot.image).await;
-        removed.map_err(|error| {
-            engine_failure(
-                &format!("cannot remove the image {}", snapshot.image),
-                &error,
-            )
-        })
+        removed.context(format!("cannot remove the image {}", snapshot.image))
     }
 
     async fn occupy(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Error> {

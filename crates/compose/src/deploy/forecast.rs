@@ -12,7 +12,7 @@ use problem::{Error, Problem};
 use super::{changes::Changes, engine::DockerEngine, release::Release};
 use crate::{
     errors::failure, override_file::recreation::has_settings, programs::process::run_for_messages,
-    project::container::LocalContainer,
+    project::LocalContainer,
 };
 
 /// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.

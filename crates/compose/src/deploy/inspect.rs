@@ -6,7 +6,7 @@ use super::{
     changes::Changes, effects::Engine as _, engine::DockerEngine, forecast, memory, neighbours,
     record::Record, release::Release, snapshots,
 };
-use crate::{engine::store::Store, errors::engine_failure, options::DeployOptions};
+use crate::{engine::Store, errors::Context as _, options::DeployOptions};
 
 pub async fn changes(
     engine: &DockerEngine,
@@ -40,8 +40,7 @@ pub async fn changes(
     if !changes.outdated.is_empty() || has_direct || !changes.record.pending_addresses.is_empty() {
         changes.memory = memory::measure(containers);
         let found = neighbours::find(docker, release, &changes.record).await;
-        changes.shared_networks =
-            found.map_err(|error| engine_failure("cannot inspect the networks", &error))?;
+        changes.shared_networks = found.context("cannot inspect the networks")?;
     }
     Ok(changes)
 }

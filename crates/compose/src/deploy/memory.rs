@@ -4,7 +4,7 @@
 use std::fs;
 
 use super::changes::Memory;
-use crate::project::container::LocalContainer;
+use crate::project::LocalContainer;
 
 /// Blocks.
 pub(super) fn measure(containers: &[LocalContainer]) -> Memory {

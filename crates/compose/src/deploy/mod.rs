@@ -25,3 +25,10 @@ mod settings;
 pub mod snapshots;
 mod stage;
 mod steps;
+
+pub use self::{
+    changes::Changes,
+    engine::DockerEngine,
+    release::{Release, Replacement, Step, Way},
+    rollout::Rollout,
+};

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     plan::Plan,
-    project::{ComposeService, Project, container::LocalContainer, mount::Persistence},
+    project::{ComposeService, LocalContainer, Project, mount::Persistence},
 };
 
 /// The project as it is to run on this host.
@@ -217,8 +217,7 @@ impl<'a> Release<'a> {
         &self,
         name: &'name str,
     ) -> impl Iterator<Item = &'a LocalContainer> + Clone + use<'a, 'name> {
-        let all = self.plan.containers.iter();
-        all.filter(move |container| container.service == name)
+        self.plan.containers_of(name)
     }
 
     /// The instance that a container was at the beginning of the run.

@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use crate::{
     engine,
     engine::project_label,
-    errors::engine_failure,
-    project::{container::LocalContainer, storage::Place},
+    errors::Context as _,
+    project::{LocalContainer, Place},
 };
 
 /// Beginning of the names of the images.
@@ -38,12 +38,12 @@ pub struct Snapshot {
 
 /// The snapshots of a project. They exist only during a replacement, and after a killed one.
 pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Error> {
-    let fail = |error| engine_failure("cannot list the images of this host", &error);
+    let what = "cannot list the images of this host";
     let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(project));
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
     let mut snapshots = Vec::new();
-    for name in docker.image_names(&filters).await.map_err(fail)? {
-        let image = docker.image(&name).await.map_err(fail)?;
+    for name in docker.image_names(&filters).await.context(what)? {
+        let image = docker.image(&name).await.context(what)?;
         snapshots.extend(Snapshot::parse(
             &name,
             image.label(LABEL).unwrap_or_default(),
@@ -54,8 +54,8 @@ pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Sna
 
 /// Keeps the images of a project's containers where the engine would not.
 pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
-    let fail = |error| engine_failure("cannot keep the images of the running containers", &error);
-    if !docker.info().await.map_err(fail)?.has_containerd_store() {
+    let what = "cannot keep the images of the running containers";
+    if !docker.info().await.context(what)?.has_containerd_store() {
         return Ok(());
     }
     let containers = engine::containers(docker, project).await?;
@@ -63,7 +63,7 @@ pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Err
         match docker.tag(&container.image_id, KEPT, &container.id).await {
             // It is lost already, which matters only for a snapshot.
             Err(EngineError::NotFound { .. }) => {}
-            tagged => tagged.map_err(fail)?,
+            tagged => tagged.context(what)?,
         }
     }
     Ok(())
@@ -71,12 +71,12 @@ pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Err
 
 /// Ends that for the removed containers of all projects, unless they have a snapshot.
 pub async fn release_images(docker: &DockerClient) -> Result<(), Error> {
-    let fail = |error| engine_failure("cannot release the images of removed containers", &error);
+    let what = "cannot release the images of removed containers";
     let pattern = format!("{REPOSITORY}/*");
     let names = docker
         .image_names(&[Filter::Reference(KEPT), Filter::Reference(&pattern)])
         .await
-        .map_err(fail)?;
+        .context(what)?;
     for name in &names {
         if let Some((KEPT, id)) = name.split_once(':')
             && !names
@@ -84,7 +84,7 @@ pub async fn release_images(docker: &DockerClient) -> Result<(), Error> {
                 .any(|other| other.starts_with(&format!("{REPOSITORY}/{id}")))
             && let Err(EngineError::NotFound { .. }) = docker.describe(id).await
         {
-            docker.remove_image(name).await.map_err(fail)?;
+            docker.remove_image(name).await.context(what)?;
         }
     }
     Ok(())

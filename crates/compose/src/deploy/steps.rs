@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     options::StageKind,
-    project::{FILES_LABEL, container::LocalContainer, mount::Persistence, sections::Order},
+    project::{FILES_LABEL, LocalContainer, mount::Persistence, sections::Order},
 };
 
 impl<'a> Release<'a> {
@@ -122,12 +122,7 @@ impl<'a> Release<'a> {
 
     /// The time at which data of the project last came to another host. It may be an older backup.
     fn last_change_of_home(&self) -> Option<Timestamp> {
-        let homes = self
-            .plan
-            .project
-            .services
-            .keys()
-            .filter_map(|name| self.plan.home(name));
+        let homes = self.plan.names().filter_map(|name| self.plan.home(name));
         let changed = homes
             .filter(|home| !matches!(home.reason, HomeReason::FirstStart | HomeReason::Oldest));
         changed.filter_map(|home| home.since.parse().ok()).max()
@@ -294,7 +289,7 @@ impl<'a> Release<'a> {
 
     /// The services that run here and on no other host, and that the new choice leaves out.
     pub fn abandoned(&self) -> Vec<&'a str> {
-        let (plan, names) = (self.plan, self.plan.project.services.keys());
+        let (plan, names) = (self.plan, self.plan.names());
         let is_abandoned = |name: &&'a str| {
             plan.previous.services.contains(*name)
                 && !plan.local.contains(name)

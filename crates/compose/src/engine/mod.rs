@@ -8,15 +8,16 @@ pub mod volumes;
 use std::{net::SocketAddr, path::Path};
 
 use discovery::docker::compose::{PROJECT, SERVICE};
-use docker::{Container, Description, DockerClient, Filter};
+use docker::{Container, Description, DockerClient, Filter, Volume};
 use documents::StandInDirectory;
 use net::container_sockets::ContainerProcess;
 use problem::{Error, Problem};
 
+pub use self::store::Store;
 use crate::{
-    errors::engine_failure,
+    errors::Context as _,
     programs::process::TIMEOUT,
-    project::{ComposeService, Project, container::LocalContainer},
+    project::{ComposeService, LocalContainer, Project},
 };
 
 /// Leaves out the containers of `docker compose run`.
@@ -36,21 +37,7 @@ pub fn project_label(project: &str) -> String {
 /// Lists the containers of all projects, with one request.
 pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Error> {
     let listed = docker.list_labelled(OF_UP).await;
-    listed.map_err(|error| engine_failure("cannot list the containers of this host", &error))
-}
-
-/// Whether Compose has created a volume for a project.
-pub async fn has_volumes(docker: &DockerClient, project: &str) -> Result<bool, Error> {
-    match docker
-        .volumes(&[Filter::Label(&project_label(project))])
-        .await
-    {
-        Ok(volumes) => Ok(!volumes.is_empty()),
-        Err(error) => Err(engine_failure(
-            "cannot list the volumes of this host",
-            &error,
-        )),
-    }
+    listed.context("cannot list the containers of this host")
 }
 
 pub async fn containers(
@@ -153,7 +140,7 @@ pub async fn describe_all(
     filters: &[Filter<'_>],
 ) -> Result<Vec<Description>, Error> {
     let described = docker.describe_all(filters).await;
-    described.map_err(|error| engine_failure("cannot list the containers of this host", &error))
+    described.context("cannot list the containers of this host")
 }
 
 /// Runs the `pre_stop` hooks of a service. Failures are ignored: an old container may lack the program of a new hook.
@@ -172,4 +159,15 @@ pub async fn run_stop_hooks(
 pub fn listeners(container: &LocalContainer) -> Option<Vec<SocketAddr>> {
     let process = ContainerProcess::find(&container.id, container.process.map(ContainerProcess))?;
     Some(process.sockets(&container.id)?.tcp)
+}
+
+/// The volumes that pass these filters, sorted by name so that each run has the same messages.
+pub async fn list_volumes(
+    docker: &DockerClient,
+    filters: &[Filter<'_>],
+) -> Result<Vec<Volume>, Error> {
+    let listed = docker.volumes(filters).await;
+    let mut volumes = listed.context("cannot list the volumes of this host")?;
+    volumes.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(volumes)
 }

@@ -13,11 +13,12 @@ use problem::Error;
 use serde::Deserialize as _;
 use serde_json::json;
 
+use super::list_volumes;
 use crate::{
-    errors::{engine_failure, failure},
-    plan::{Plan, choice::Choice, links::called_stand_in},
+    errors::{Context as _, failure},
+    plan::{Choice, Plan, links::called_stand_in},
     programs::process::TIMEOUT,
-    project::{Project, container::LocalContainer, storage::Place},
+    project::{LocalContainer, Place, Project},
 };
 
 /// The volumes with choices for one project.
@@ -30,10 +31,7 @@ pub struct Store {
 
 impl Store {
     pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Error> {
-        let mut described = docker
-            .volumes(&[Filter::Label(LABEL)])
-            .await
-            .map_err(|error| engine_failure("cannot list the volumes of this host", &error))?;
+        let mut described = list_volumes(docker, &[Filter::Label(LABEL)]).await?;
         described.retain(|volume| {
             StoredChoice::of_volume(volume).is_some_and(|choice| choice.head.project == project)
         });
@@ -117,7 +115,7 @@ impl Store {
             self.docker.create_volume(&name, &[(LABEL, &label)]),
         )
         .await
-        .map_err(|error| engine_failure("cannot store the choice in the engine", &error))?;
+        .context("cannot store the choice in the engine")?;
         self.clear().await
     }
 
@@ -126,7 +124,7 @@ impl Store {
         for volume in &self.volumes {
             within(TIMEOUT, self.docker.remove_volume(volume))
                 .await
-                .map_err(|error| engine_failure("cannot remove the earlier choice", &error))?;
+                .context("cannot remove the earlier choice")?;
         }
         Ok(())
     }

@@ -3,31 +3,29 @@
 use std::{collections::BTreeSet, time::SystemTime};
 
 use catalog::Timestamp;
-use docker::{DockerClient, Filter, within};
+use discovery::docker::compose::PROJECT;
+use docker::{DockerClient, within};
 use problem::{Error, Problem};
 use serde_json::json;
 use tokio::time::timeout;
 
 use crate::{
     engine,
-    engine::{image, project_label},
-    errors::{cause_of, engine_failure},
+    engine::image,
+    errors::cause_of,
     plan,
-    plan::choice::Choice,
+    plan::Choice,
     programs::process::TIMEOUT,
     project::{
-        Project,
-        container::LocalContainer,
-        contents,
+        Contents, Files, LocalContainer, Place, Project, Scan, Usage, contents,
         contents::{archive_has_data, has_only_logs, is_named_for_logs},
-        storage::{Contents, Files, Place, Scan, Usage},
     },
 };
 
 /// Path of a volume in the container through which it is read.
 const MOUNT: &str = "/volume";
 
-/// Gives a project its survey. Returns a warning for each volume that cannot be read, and so counts as filled.
+/// Gives a project its scan. Returns a warning for each volume that cannot be read, and so counts as filled.
 pub async fn find_data(
     docker: &DockerClient,
     project: &mut Project,
@@ -47,13 +45,9 @@ pub async fn find_data(
         match &place {
             Place::Path(_) => look_into_path(project, place, &usages, &mut scan),
             // A look takes a container, so it is not spent on a volume that stays where it is.
-            _ if stays(project, &place, containers) => scan.contents.push((
-                place,
-                Contents {
-                    files: Files::Data,
-                    ..Contents::default()
-                },
-            )),
+            _ if stays(project, &place, containers) => {
+                scan.contents.push((place, Files::Data.into()));
+            }
             _ => doubtful.push(place),
         }
     }
@@ -189,13 +183,7 @@ fn look_into_path(project: &Project, place: Place, usages: &[Usage], scan: &mut 
             && directory.is_dir()
             && matches!(directory.join(file).try_exists(), Ok(false))
         {
-            scan.contents.push((
-                next,
-                Contents {
-                    files: Files::None,
-                    ..Contents::default()
-                },
-            ));
+            scan.contents.push((next, Files::None.into()));
         }
     }
     scan.contents.push((place, contents));
@@ -213,10 +201,9 @@ async fn look_into_volumes(
     if wanted.is_empty() {
         return Ok(warnings);
     }
-    let of_compose = volume_names(docker, &[Filter::Label(&project_label(project))]).await?;
     let mut has_image = false;
-    for name in &volume_names(docker, &[]).await? {
-        let shows_use = of_compose.contains(name);
+    for volume in &engine::list_volumes(docker, &[]).await? {
+        let (name, shows_use) = (&volume.name, volume.label(PROJECT) == Some(project));
         let place = match wanted.iter().find(|place| matches!(place, Place::Volume(other) | Place::Anonymous(other) if other == name)) {
             Some(place) => place.clone(),
             None if shows_use && seeks_spares => Place::Volume(name.to_owned()),
@@ -248,19 +235,6 @@ async fn look_into_volumes(
         ));
     }
     Ok(warnings)
-}
-
-/// Sorted, so that each run has the same messages.
-async fn volume_names(
-    docker: &DockerClient,
-    filters: &[Filter<'_>],
-) -> Result<BTreeSet<String>, Error> {
-    let listed = docker.volumes(filters).await;
-    let listed =
-        listed.map_err(|error| engine_failure("cannot list the volumes of this host", &error))?;
-    let mut names = BTreeSet::new();
-    names.extend(listed.into_iter().map(|volume| volume.name));
-    Ok(names)
 }
 
 /// The time at which a volume was filled. A user who cannot open its files learns only that of its creation.

@@ -9,14 +9,23 @@ pub mod git;
 pub mod manifest;
 mod mount;
 pub mod names;
-pub mod parent;
+mod parent;
 mod root;
-pub mod rule;
+mod rule;
 pub mod scratch;
 #[cfg(test)]
 mod tests;
 pub mod tree;
 mod tuple;
-pub mod upload;
+mod upload;
 
-pub use self::mount::Mount;
+pub use self::{
+    directory::{Directory, Event, UnfinishedCopy},
+    manifest::{Entry, Label, Link, Manifest},
+    mount::Mount,
+    parent::Parent,
+    rule::Conflict,
+    scratch::Scratch,
+    tree::{OWN_DIRECTORY, at, below},
+    upload::Upload,
+};

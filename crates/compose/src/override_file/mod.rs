@@ -24,8 +24,7 @@ use self::{
 use crate::{
     engine::image,
     plan::{
-        Plan,
-        choice::StandInChoice,
+        Plan, StandInChoice,
         links::{is_linked_in_place, link_aliases, links},
     },
     project::{

@@ -22,7 +22,7 @@ use crate::{
         Drawback, Plan,
         links::{Meaning, meanings},
     },
-    project::{Project, container::LocalContainer, mount::Persistence, targets::by_name},
+    project::{LocalContainer, Project, mount::Persistence, targets::by_name},
 };
 
 /// The containers that are recreated for a drawback.

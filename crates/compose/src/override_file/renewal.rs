@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::{
     engine::image,
     plan::Plan,
-    project::{ComposeService, container::LocalContainer},
+    project::{ComposeService, LocalContainer},
 };
 
 /// Time for a stand-in to end after its last caller.

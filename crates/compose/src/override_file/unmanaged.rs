@@ -6,9 +6,9 @@ use discovery::docker::project::{NAME, STAND_IN};
 use problem::Problem;
 
 use crate::{
-    plan::{Plan, choice::Choice},
-    programs::files::{Files, OverrideFile, Selection},
-    project::{ComposeService, Mount, Project, container::LocalContainer},
+    plan::{Choice, Plan},
+    programs::{Files, OverrideFile, Selection},
+    project::{ComposeService, LocalContainer, Mount, Project},
 };
 
 /// Marks the services that run without being asked for, although they are in a profile. They need a name like all others.
@@ -151,7 +151,7 @@ pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
     let is_alone = project
         .services
         .keys()
-        .all(|name| plan.elsewhere(name).next().is_none());
+        .all(|name| !plan.runs_elsewhere(name));
     for (name, service) in &project.services {
         // A service may be left out on purpose, as in staging. So later calls name only those that this host needs.
         let is_wanted = match plan.choice.stand_ins.get(name) {
@@ -159,7 +159,7 @@ pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
             _ if plan.local.contains(name.as_str()) && !service.shows_data() => false,
             _ => is_first_call && is_alone,
         };
-        if !is_wanted || plan.elsewhere(name).next().is_some() || plan.data_host(name).is_some() {
+        if !is_wanted || plan.runs_elsewhere(name) || plan.data_host(name).is_some() {
             continue;
         }
         let qualified = project.qualified(name);

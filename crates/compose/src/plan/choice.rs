@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     files::names::OVERRIDE_HEAD,
-    project::storage::{Place, Usage},
-    rules::check::CheckId,
+    project::{Place, Usage},
+    rules::CheckId,
 };
 
 /// Beginning of the line with the choice. A later format needs to read this one.

@@ -3,19 +3,30 @@
 use net::linux::stand_in::port_text;
 
 use super::{Plan, choice::Guesses};
-use crate::project::{container::LocalContainer, mount::Persistence};
+use crate::project::{LocalContainer, mount::Persistence};
 
 impl<'a> Plan<'a> {
+    /// The containers of a service at the beginning of the run.
+    pub fn containers_of<'name>(
+        &self,
+        name: &'name str,
+    ) -> impl Iterator<Item = &'a LocalContainer> + Clone + use<'a, 'name> {
+        let all = self.containers.iter();
+        all.filter(move |container| container.service == name)
+    }
+
     /// The newest container of a service of the override file.
     pub fn container(&self, name: &str) -> Option<&'a LocalContainer> {
-        let own = self
-            .containers
-            .iter()
-            .filter(|container| container.service == name);
+        let own = self.containers_of(name);
         own.max_by_key(|container| &container.created)
     }
 
-    /// The same, if it keeps its role and its settings.
+    /// The newest container of a service, unless that is a stand-in.
+    pub fn service_container(&self, name: &str) -> Option<&'a LocalContainer> {
+        self.container(name).filter(|own| !own.is_stand_in)
+    }
+
+    /// The newest container of a service, if it keeps its role and its settings.
     pub(crate) fn lasting(&self, name: &str) -> Option<&'a LocalContainer> {
         self.container(name).filter(|container| {
             !container.is_uncovered() && !self.is_moving(name) && !self.recreated.contains_key(name)

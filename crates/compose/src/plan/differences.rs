@@ -16,7 +16,7 @@ const DIRECT: &str = "run it on the host of its callers, with the label SidecarD
 pub fn notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::from_iter(allow_lists(plan));
     notes.extend(clusters(plan));
-    for name in plan.project.services.keys() {
+    for name in plan.names() {
         notes.extend(passive_ftp(plan, name));
         notes.extend(host_network(plan, name));
     }

@@ -5,7 +5,7 @@ use problem::{Error, Problem};
 use super::links::links;
 use crate::{
     plan::Plan,
-    rules::check::{Code, FailedCheck},
+    rules::{Code, FailedCheck},
 };
 
 /// Fails if the engine would reject a container for its links. `up` would find that out halfway.

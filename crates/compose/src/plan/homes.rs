@@ -4,7 +4,7 @@ use discovery::docker::{choice::DataService, inventory::Inventory};
 use documents::{Home, Instance};
 
 use super::Plan;
-use crate::project::{mount::Persistence, storage::Place};
+use crate::project::{Place, mount::Persistence};
 
 impl<'a> Plan<'a> {
     /// The recorded home of a service, unless the service has no data any more.

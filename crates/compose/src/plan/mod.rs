@@ -25,17 +25,12 @@ use docker::EngineKind;
 use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 use problem::Problem;
 
-use self::{
-    choice::{Choice, StandInChoice},
-    links::is_linked_in_place,
-};
+pub use self::choice::{Choice, StandInChoice};
+use self::links::is_linked_in_place;
 use crate::{
     options::Stage,
-    project::{
-        Project,
-        container::LocalContainer,
-        storage::{Usage, renew},
-    },
+    project::{LocalContainer, Project, Usage, storage::renew},
+    rules::order::reachable,
 };
 
 /// Maximum length of all names in [`Choice::announced`]. Every record of the project carries them.
@@ -267,22 +262,15 @@ impl<'a> Plan<'a> {
     /// Whether a service starts without its profiles: it is chosen, or a local service that starts requires it. An optional
     /// job of an inactive profile is local too, but does not start.
     pub fn is_wanted(&self, name: &str) -> bool {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
-        while let Some(name) = open.pop() {
-            if self.choice.services.contains(name) {
-                return true;
-            }
-            for local in &self.local {
-                let service = &self.project.services[*local];
-                if service.requirements().any(|required| required == name) && seen.insert(*local) {
-                    if service.profiles.is_empty() || service.is_switched_on {
-                        return true;
-                    }
-                    open.push(local);
-                }
-            }
-        }
-        false
+        let services = &self.project.services;
+        let dependants = |name| {
+            let requires =
+                move |local: &&str| services[*local].requirements().any(|own| own == name);
+            self.local.iter().copied().filter(requires)
+        };
+        let is_placed = |name: &str| self.choice.services.contains(name);
+        let starts = |name: &str| is_placed(name) || services[name].is_enabled();
+        is_placed(name) || reachable(name, dependants).into_iter().any(starts)
     }
 
     /// The services of the project that no host runs, as after a commit that has added one.
@@ -296,7 +284,7 @@ impl<'a> Plan<'a> {
                 && self.is_active(name)
                 && service.replicas() > 0
                 && !self.is_here(name)
-                && self.elsewhere(name).next().is_none()
+                && !self.runs_elsewhere(name)
                 && !self.may_have_finished(name)
         };
         names.map(String::as_str).filter(is_unplaced).collect()
@@ -332,6 +320,15 @@ impl<'a> Plan<'a> {
         self.records(name).filter(|instance| !instance.is_removed())
     }
 
+    pub(crate) fn runs_elsewhere(&self, name: &str) -> bool {
+        self.elsewhere(name).next().is_some()
+    }
+
+    /// The names of all services in the user's files.
+    pub fn names(&self) -> impl Iterator<Item = &'a String> + use<'a> {
+        self.project.services.keys()
+    }
+
     /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
     fn stand_in(&self, name: &'a str) -> Option<StandInChoice> {
         let (project, service) = (self.project, &self.project.services[name]);
@@ -350,7 +347,7 @@ impl<'a> Plan<'a> {
         if project.is_job(name) || !(is_awaited || is_for_strangers || self.has_caller(name)) {
             return None;
         }
-        let is_running = self.elsewhere(name).next().is_some();
+        let is_running = self.runs_elsewhere(name);
         // `up --wait` waits for every check, so a service that may never run gets one only if it is needed.
         let new = || StandInChoice {
             has_check: is_running,

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::plan::Plan;
+use crate::{plan::Plan, rules::order::reachable};
 
 impl<'a> Plan<'a> {
     /// Whether a service counts as part of the running project. One in a profile may never run.
@@ -66,10 +66,7 @@ impl<'a> Plan<'a> {
 
     fn is_in_use(&self, name: &str) -> bool {
         let service = &self.project.services[name];
-        service.profiles.is_empty()
-            || service.is_switched_on
-            || self.is_wanted(name)
-            || self.elsewhere(name).next().is_some()
+        service.is_enabled() || self.is_wanted(name) || self.runs_elsewhere(name)
     }
 
     /// Compose replaces only the containers of active services, so a service stays active.
@@ -102,17 +99,16 @@ impl<'a> Plan<'a> {
                 && !is_server()
                 && !self.is_addressed(name)
         });
-        let mut open = Vec::from_iter(
-            project
-                .services
-                .keys()
-                .filter(|name| !commands.contains(name.as_str())),
-        );
-        while let Some(name) = open.pop() {
-            let dependencies = project.services[name].depends_on.keys();
-            open.extend(dependencies.filter(|dependency| commands.remove(dependency.as_str())));
-        }
-        commands
+        let depends_on = |name: &str| project.services[name].depends_on.keys().map(String::as_str);
+        let servers = self
+            .names()
+            .filter(|name| !commands.contains(name.as_str()));
+        let needed = servers.flat_map(|server| {
+            reachable(server, |name| {
+                depends_on(name).filter(|other| commands.contains(other))
+            })
+        });
+        &commands - &needed.collect()
     }
 
     /// Whether another service has the address of this one in its settings. One that has run here as a tool stays one, since no

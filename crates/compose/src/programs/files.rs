@@ -14,7 +14,7 @@ use problem::{Error, Problem};
 
 use crate::{
     files::names::{MAIN_NAMES, OVERRIDE_NAMES},
-    plan::choice::Choice,
+    plan::Choice,
     programs::variables::Variables,
 };
 

@@ -13,7 +13,11 @@ use discovery::docker::project::STAND_IN;
 use host::programs::shell_words;
 use problem::{Error, Problem};
 
-use self::{files::Files, process::run, variables::Variables};
+use self::process::run;
+pub use self::{
+    files::{Files, OverrideFile, Selection},
+    variables::Variables,
+};
 use crate::{errors::failure, project::Project};
 
 /// First version of Compose that knows `!override`.

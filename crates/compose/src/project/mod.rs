@@ -1,11 +1,11 @@
 //! A project, as `docker compose config --format json` prints it. Texts keep Compose's `$$` for a dollar sign.
 
-pub mod container;
+pub(crate) mod container;
 pub(crate) mod contents;
 pub(crate) mod mount;
 pub mod sections;
 mod sent_files;
-pub mod storage;
+pub(crate) mod storage;
 pub(crate) mod targets;
 
 use std::{
@@ -23,14 +23,17 @@ use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-pub use self::mount::{Mount, Role};
+pub use self::{
+    container::LocalContainer,
+    mount::{Mount, Role},
+    storage::{Contents, Files, Place, Scan, Usage},
+};
 use self::{
     mount::Persistence,
     sections::{
         Attachment, Build, Condition, Copied, Dependency, Deploy, Healthcheck, Hook, Network, Port,
         Volume, Volumes,
     },
-    storage::{Contents, Place, Scan},
 };
 
 /// A checksum of a service's secrets, configs and mounted files, as `sidecar up` has sent them.
@@ -425,6 +428,11 @@ impl ComposeService {
 
     pub fn is_hidden(&self) -> bool {
         self.label("SidecarDiscover").and_then(parse_switch) == Some(false)
+    }
+
+    /// Whether plain Compose would start it: it has no profile, or an active one.
+    pub fn is_enabled(&self) -> bool {
+        self.profiles.is_empty() || self.is_switched_on
     }
 
     pub(crate) fn is_direct(&self) -> bool {

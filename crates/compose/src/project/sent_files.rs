@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use crate::{
-    files::{Mount, directory::Directory, tree::below},
-    programs::variables::Variables,
+    files::{Directory, Mount, below},
+    programs::Variables,
     project::{FILES_LABEL, Project, sections::unescaped},
 };
 

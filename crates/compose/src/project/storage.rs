@@ -32,7 +32,7 @@ pub struct Usage {
 
 /// What a look into a place has shown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Contents {
+pub struct Contents {
     pub(crate) files: Files,
     /// Whether it is no mere copy: Compose has created the volume, or a program has written the data in this very directory.
     pub(crate) shows_use: bool,
@@ -41,7 +41,7 @@ pub(crate) struct Contents {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Files {
+pub enum Files {
     /// The place does not exist.
     #[default]
     Missing,
@@ -53,7 +53,7 @@ pub(crate) enum Files {
 
 /// The places that matter for a call.
 #[derive(Debug, Default)]
-pub(crate) struct Scan {
+pub struct Scan {
     /// The time of the look.
     pub(crate) at: Option<Timestamp>,
     pub(crate) contents: Vec<(Place, Contents)>,
@@ -81,6 +81,15 @@ impl Scan {
 impl Contents {
     pub(crate) fn is_filled(self) -> bool {
         self.files > Files::None
+    }
+}
+
+impl From<Files> for Contents {
+    fn from(files: Files) -> Self {
+        Self {
+            files,
+            ..Self::default()
+        }
     }
 }
 

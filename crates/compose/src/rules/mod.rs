@@ -1,5 +1,11 @@
 //! The decisions that `sidecar deploy` and `sidecar up` share. Pure, and built for laptops too.
 
-pub mod check;
+mod check;
 pub mod data;
 pub mod order;
+
+pub use self::{
+    check::{CheckId, Code, FailedCheck},
+    data::{Copying, Data, HostFacts},
+    order::{Action, Calls, Graph, Pending},
+};

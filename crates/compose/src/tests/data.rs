@@ -9,7 +9,7 @@ use crate::{
         doubts::doubts,
         local::{relocates, remember_usages},
     },
-    project::storage::Usage,
+    project::Usage,
 };
 
 /// A source with a slash is a directory, and an empty one an anonymous volume.

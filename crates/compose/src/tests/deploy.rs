@@ -4,11 +4,7 @@ use docker::{ContainerState, Exec};
 
 use super::*;
 use crate::{
-    deploy::{
-        changes::{Changes, SharedNetwork},
-        forecast,
-        release::{Release, Replacement, Step, Way},
-    },
+    deploy::{Changes, Release, Replacement, Step, Way, changes::SharedNetwork, forecast},
     options::{Stage, StageKind},
 };
 

@@ -10,10 +10,7 @@ use crate::{
         homes::{accept_copies, new_homes},
         local::empty_mount,
     },
-    deploy::{
-        changes::Changes,
-        release::{Release, Step},
-    },
+    deploy::{Changes, Release, Step},
 };
 
 /// A project whose database has data on this host, or none.

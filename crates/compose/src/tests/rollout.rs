@@ -15,11 +15,8 @@ use tokio::time::Instant;
 use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, IGNORES_STOP, World, image};
 use super::*;
 use crate::deploy::{
-    changes::{Changes, SharedNetwork},
-    effects::Engine as _,
+    Changes, Release, Rollout, changes::SharedNetwork, effects::Engine as _,
     neighbours::last_addresses,
-    release::Release,
-    rollout::Rollout,
 };
 
 const WATCH: Duration = Duration::from_millis(200);

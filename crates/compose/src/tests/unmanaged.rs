@@ -6,10 +6,7 @@ use super::*;
 use crate::{
     engine::store::last_choice,
     override_file::unmanaged::*,
-    programs::{
-        files::{Files, OverrideFile},
-        variables::Variables,
-    },
+    programs::{Files, OverrideFile, Variables},
 };
 
 fn running(service: &str, has_labels: bool) -> LocalContainer {

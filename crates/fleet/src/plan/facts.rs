@@ -2,10 +2,7 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::{
-        data::{Data, HostFacts},
-        order::Action,
-    },
+    rules::{Action, Data, HostFacts},
 };
 use problem::Problem;
 

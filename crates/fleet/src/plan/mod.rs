@@ -12,4 +12,9 @@ pub mod schedule;
 #[cfg(test)]
 mod tests;
 
-pub use self::facts::{Host, UpOptions};
+pub use self::{
+    facts::{Host, UpOptions},
+    membership::Joining,
+    moves::Move,
+    schedule::Step,
+};

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::data::Data;
+use compose::rules::Data;
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_word};
 

@@ -2,11 +2,7 @@
 
 use std::path::Path;
 
-use compose::rules::{
-    check::FailedCheck,
-    data,
-    data::{Copying, Data},
-};
+use compose::rules::{Copying, Data, FailedCheck, data};
 use host::text::some_of;
 use problem::Problem;
 
@@ -17,7 +13,7 @@ use super::{
 };
 use crate::{
     messages::{HostFile, Service},
-    project::settings::{Settings, unknown},
+    project::{Settings, settings::unknown},
 };
 
 /// Gives each host its choice. A service stays where it is in a run with names, and while all its new hosts are skipped.

@@ -11,10 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
     options::{Stage, StageKind},
-    rules::{
-        data::Data,
-        order::{Action, Calls, Graph, Pending},
-    },
+    rules::{Action, Calls, Data, Graph, Pending},
 };
 
 use super::{

@@ -2,7 +2,7 @@ mod moves;
 
 use compose::{
     options::StageKind,
-    rules::{check::FailedCheck, data::Data, order::Action},
+    rules::{Action, Data, FailedCheck},
 };
 use problem::Problem;
 use proptest::prelude::*;

@@ -7,11 +7,11 @@ use std::{
 };
 
 use compose::files::{
+    Entry, Link, Manifest, OWN_DIRECTORY, at, below,
     content::{Content, EXECUTABLE, LINK},
     git,
-    manifest::{Entry, Link, Manifest},
     names::OVERRIDE_HEAD,
-    tree::{OWN_DIRECTORY, at, below, files},
+    tree::files,
 };
 use host::{files::user_file, text::at_most};
 use problem::Problem;

@@ -8,3 +8,9 @@ pub mod settings;
 mod tests;
 pub mod variables;
 mod yaml;
+
+pub use self::{
+    checkout::Checkout,
+    references::{NameSource, References},
+    settings::Settings,
+};

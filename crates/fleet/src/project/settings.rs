@@ -1,6 +1,6 @@
 //! `sidecar.yaml`. Pure.
 
-use compose::files::manifest::Label;
+use compose::files::Label;
 use host::text::suggest::similar;
 use problem::Problem;
 

@@ -13,7 +13,7 @@ use crate::{
     messages::{Request, Teardown},
     name,
     plan::{Host, schedule},
-    project::checkout::Checkout,
+    project::Checkout,
 };
 
 /// Requests that run at the same time, and their descriptions. Hosts are known by their positions.

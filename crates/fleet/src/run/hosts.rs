@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use crate::{
     messages::{Opening, Request},
     plan::{Host, membership},
-    project::{checkout::Checkout, settings::unknown},
-    transport::{session::Session, ssh::Printer},
+    project::{Checkout, settings::unknown},
+    transport::{Session, ssh::Printer},
 };
 
 pub const UNCHANGED: &str = "nothing was changed";

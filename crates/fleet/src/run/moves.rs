@@ -8,12 +8,12 @@ use super::hosts::Hosts;
 use crate::{
     messages::{Extent, Request, Revision},
     plan::{
-        Host,
+        Host, Move,
         facts::UpOptions,
-        moves::{Location, Move, Storage, Transfer, size},
+        moves::{Location, Storage, Transfer, size},
         rollback::FailedRun,
     },
-    transport::{frames::stream, session::Session, ssh::Printer},
+    transport::{Session, frames::stream, ssh::Printer},
 };
 
 /// Time between two lines about a copy.

@@ -3,9 +3,9 @@
 use std::thread;
 
 use compose::{
-    files::{content, git, manifest::Manifest},
+    files::{Manifest, content, git},
     options::Stage,
-    rules::check::FailedCheck,
+    rules::FailedCheck,
 };
 use problem::{Error, Problem};
 
@@ -17,11 +17,11 @@ use crate::{
     compat,
     messages::{HostFile, Request, Revision},
     name,
-    plan::{Host, UpOptions, membership, membership::Joining, moves, moves::Move, placement},
-    project::{checkout::Checkout, references::NameSource},
+    plan::{Host, Joining, Move, UpOptions, membership, moves, placement},
+    project::{Checkout, NameSource},
     transport::{
+        Session,
         frames::{next_chunk, stream},
-        session::Session,
     },
 };
 

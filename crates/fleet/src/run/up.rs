@@ -6,11 +6,8 @@ use problem::Error;
 use super::{hosts::Hosts, moves, preflight, preflight::Checked};
 use crate::{
     messages::Request,
-    plan::{
-        UpOptions, membership::Joining, moves::image_warnings, rollback::FailedRun, schedule,
-        schedule::Step,
-    },
-    project::checkout::Checkout,
+    plan::{Joining, Step, UpOptions, moves::image_warnings, rollback::FailedRun, schedule},
+    project::Checkout,
 };
 
 /// The changes of a run.

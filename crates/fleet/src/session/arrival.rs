@@ -1,6 +1,6 @@
 //! The services of a failed move on their new host. A rollback must not lose a write that they have acknowledged.
 
-use compose::project::container::LocalContainer;
+use compose::project::LocalContainer;
 use docker::DockerClient;
 use problem::Error;
 

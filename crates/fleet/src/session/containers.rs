@@ -1,6 +1,6 @@
 //! The containers of services that move to another host, or are taken down.
 
-use compose::{engine, errors::engine_failure, plan::Plan, project::container::LocalContainer};
+use compose::{engine, errors::Context as _, plan::Plan, project::LocalContainer};
 use docker::DockerClient;
 use futures_util::future::join_all;
 use problem::{Error, Problem};
@@ -31,7 +31,7 @@ pub(super) async fn stop(
         docker
             .stop(id)
             .await
-            .map_err(|error| engine_failure(&format!("cannot stop {name}"), &error))?;
+            .context(format!("cannot stop {name}"))?;
         // A container of `docker compose run --rm` is gone by now.
         let stopped = docker.document(id).await.unwrap_or_default();
         let is_intended = matches!(
@@ -62,9 +62,8 @@ pub(super) async fn start(
     containers.sort_by_key(|container| &container.created);
     let mut outcome = Ok(());
     for LocalContainer { id, name, .. } in containers {
-        if let Err(error) = docker.start(id).await {
-            outcome = Err(engine_failure(&format!("cannot start {name}"), &error));
-        }
+        let started = docker.start(id).await;
+        outcome = started.context(format!("cannot start {name}")).and(outcome);
     }
     outcome
 }
@@ -99,9 +98,7 @@ pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec
         .iter()
         .filter(|(_, service)| service.build.is_none())
     {
-        let container = plan
-            .container(name)
-            .filter(|container| !container.is_stand_in);
+        let container = plan.service_container(name);
         let (reference, id) = match (plan.local.contains(name.as_str()), container) {
             (true, None) => (&service.image, None),
             (false, Some(container)) => (&container.image, Some(&container.image_id)),

@@ -6,10 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use compose::files::{
-    directory::UnfinishedCopy,
-    tree::{at, below},
-};
+use compose::files::{UnfinishedCopy, at, below};
 use docker::{DockerClient, EngineError};
 use problem::{Error, shell_word};
 
@@ -18,7 +15,7 @@ use crate::{
     data,
     data::fingerprint,
     messages::{Extent, Place},
-    transport::inbox::Inbox,
+    transport::Inbox,
 };
 
 /// A volume or directory that this session has filled.

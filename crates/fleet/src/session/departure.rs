@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use catalog::HomeReason;
-use compose::{console::Console, project::container::LocalContainer};
+use compose::{console::Console, project::LocalContainer};
 use docker::DockerClient;
 use documents::WaitOutcome;
 use problem::{Error, Exit, Problem};

@@ -9,16 +9,9 @@ use std::{
 };
 
 use compose::{
-    files::{
-        Mount,
-        content::make_private_directory,
-        directory::{Directory, Event},
-        manifest::Manifest,
-        scratch::Scratch,
-        upload::Upload,
-    },
+    files::{Directory, Event, Manifest, Mount, Scratch, Upload, content::make_private_directory},
     options::StageKind,
-    rules::check::FailedCheck,
+    rules::FailedCheck,
 };
 use problem::{Error, Problem};
 
@@ -26,7 +19,7 @@ use super::description::PROJECTS;
 use crate::{
     compat::StageRequest,
     messages::{Description, HostFile, HostReport, Opening, Request, Service, Work},
-    transport::{frames::Frame, inbox::Inbox},
+    transport::{Frame, Inbox},
 };
 
 pub(super) struct Deployment {

@@ -6,14 +6,15 @@ use std::{
 };
 
 use compose::{
-    engine::{self, store::Store},
-    files::{git, manifest::Manifest, parent::Parent},
+    engine,
+    engine::{Store, project_label},
+    files::{Manifest, Parent, git},
 };
 use discovery::docker::{
     compose::{PROJECT, SERVICE, WORKING_DIRECTORY},
     project::{ACCEPTED_COPY, DATA, NAME, STAND_IN},
 };
-use docker::DockerClient;
+use docker::{DockerClient, Filter};
 use problem::{Error, Exit, Problem};
 
 use super::member::Member;
@@ -56,7 +57,8 @@ pub(super) async fn describe(
         None => running.map(|container| container.service.clone()).collect(),
     };
     if choice.is_none() && listed.is_empty() {
-        host.was_taken_down = engine::has_volumes(docker, &opening.project).await?;
+        let filter = Filter::Label(&project_label(&opening.project));
+        host.was_taken_down = !engine::list_volumes(docker, &[filter]).await?.is_empty();
     }
     let newest = listed.iter().max_by_key(|container| container.created);
     let of_choice = choice

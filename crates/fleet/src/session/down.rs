@@ -3,8 +3,12 @@
 use std::{env, path::Path};
 
 use compose::{
-    console::Console, deploy::snapshots, engine::store::Store, files::tree::OWN_DIRECTORY,
-    invocation::Invocation, preparation::Source,
+    console::Console,
+    deploy::snapshots,
+    engine::{Store, list_volumes},
+    files::OWN_DIRECTORY,
+    invocation::Invocation,
+    preparation::Source,
 };
 use docker::DockerClient;
 use problem::{Error, Problem};
@@ -114,11 +118,7 @@ impl Down {
         let Some(choice) = store.choice()?.or(in_file) else {
             return Ok(());
         };
-        let volumes = docker
-            .volumes(&[])
-            .await
-            .map_err(|error| Error::msg(format!("cannot list the volumes: {error}")))?;
-        let choice = choice.after_teardown(&volumes);
+        let choice = choice.after_teardown(&list_volumes(docker, &[]).await?);
         // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
         if let Some(Source { target, files, .. }) = &self.source
             && target.previous.is_some()

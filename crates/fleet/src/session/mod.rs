@@ -36,8 +36,8 @@ use crate::{
     data::Probe,
     messages::{Description, Opening, Place, Request},
     transport::{
-        frames::{Frame, GREETING, PROTOCOL},
-        inbox::Inbox,
+        Frame, Inbox,
+        frames::{GREETING, PROTOCOL},
     },
 };
 

@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use compose::{
     console::Console,
     data::{doubts::doubts, homes::accept_copies},
-    deploy::{effects::Progress, images, inspect, release::Release},
+    deploy::{Release, effects::Progress, images, inspect},
     engine::image,
     invocation::Invocation,
     notes,
@@ -18,7 +18,7 @@ use super::{containers, preview, report};
 use crate::{
     messages::{HostReport, Request},
     name,
-    transport::frames::Frame,
+    transport::Frame,
 };
 
 /// Answers with a survey. If the session goes on, it provides the images, and answers with the work.

@@ -10,11 +10,10 @@ use std::{
 
 use compose::{
     files::{
-        Mount,
-        directory::Directory,
+        Directory, Mount,
         scratch::{FILES, VIEW},
     },
-    programs::files::{Files, OverrideFile},
+    programs::{Files, OverrideFile},
     project::{Project, sections::unescaped},
 };
 use problem::{Error, Problem};

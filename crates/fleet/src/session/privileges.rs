@@ -2,7 +2,7 @@
 
 use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Command};
 
-use compose::files::tree::OWN_DIRECTORY;
+use compose::files::OWN_DIRECTORY;
 use docker::DockerClient;
 use host::programs::program_output::run_blocking;
 use problem::{Error, Problem};

@@ -9,7 +9,7 @@ use compose::{console::Console, programs::Compose};
 use host::programs::program_output::run_blocking;
 use problem::Error;
 
-use crate::transport::inbox::Inbox;
+use crate::transport::Inbox;
 
 /// The line goes to the standard input, where no other user sees it.
 pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {

@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 
 use compose::{
-    engine::{describe_all, project_label, run_stop_hooks, store::Store},
-    errors::engine_failure,
-    project::{Project, container::LocalContainer, storage::Place},
+    engine::{Store, describe_all, list_volumes, project_label, run_stop_hooks},
+    errors::Context as _,
+    project::{LocalContainer, Place, Project},
 };
 use discovery::{
     docker::{compose::PROJECT, project::DATA},
@@ -119,7 +119,7 @@ impl Removal {
 
     async fn add_networks(&mut self, project: &str) -> Result<(), Error> {
         let listed = self.docker.networks().await;
-        for network in listed.map_err(|error| engine_failure("cannot list the networks", &error))? {
+        for network in listed.context("cannot list the networks")? {
             let name = &network.name;
             let is_external = self
                 .project
@@ -145,8 +145,7 @@ impl Removal {
         containers: &[Description],
     ) -> Result<(), Error> {
         let mounts: Vec<_> = containers.iter().flat_map(Description::mounts).collect();
-        let listed = self.docker.volumes(&[]).await;
-        for volume in listed.map_err(|error| engine_failure("cannot list the volumes", &error))? {
+        for volume in list_volumes(&self.docker, &[]).await? {
             let name = &volume.name;
             let declared = self
                 .project
@@ -170,7 +169,6 @@ impl Removal {
                 self.teardown.volumes.push(volume.name);
             }
         }
-        self.teardown.volumes.sort();
         Ok(())
     }
 
@@ -219,15 +217,11 @@ impl Removal {
         }
         for name in &self.teardown.networks {
             let removed = self.docker.remove_network(name).await;
-            removed.map_err(|error| {
-                engine_failure(&format!("cannot remove the network {name}"), &error)
-            })?;
+            removed.context(format!("cannot remove the network {name}"))?;
         }
         for name in &self.teardown.volumes {
             let removed = self.docker.remove_volume(name).await;
-            removed.map_err(|error| {
-                engine_failure(&format!("cannot remove the volume {name}"), &error)
-            })?;
+            removed.context(format!("cannot remove the volume {name}"))?;
         }
         Ok(())
     }
@@ -238,9 +232,7 @@ impl Removal {
             Err(docker::EngineError::Status { status, .. }) if status.as_u16() == CONFLICT => {
                 Ok(())
             }
-            removed => {
-                removed.map_err(|error| engine_failure(&format!("cannot remove {name}"), &error))
-            }
+            removed => removed.context(format!("cannot remove {name}")),
         }
     }
 }

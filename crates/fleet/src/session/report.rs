@@ -2,10 +2,10 @@
 
 use compose::{
     data::{hazards, local::present_usages},
-    deploy::release::{Release, Step},
+    deploy::{Release, Step},
     plan::Plan,
-    project::{Project, Role, storage::Place},
-    rules::{data::Data, order::Action},
+    project::{Place, Project, Role},
+    rules::{Action, Data},
 };
 use docker::is_for_logs_or_sockets;
 
@@ -16,7 +16,7 @@ use crate::{
 
 pub(super) fn of_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();
-    for name in plan.project.services.keys() {
+    for name in plan.names() {
         let data = hazards::data_state(plan, name);
         report.services.push(service(plan, name, data));
         let running = plan.elsewhere(name).filter(|instance| !instance.is_gone());
@@ -46,8 +46,7 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
     });
     Service {
         qualified: project.qualified(name),
-        is_active: (service.profiles.is_empty() || service.is_switched_on || is_required)
-            && service.replicas() > 0,
+        is_active: (service.is_enabled() || is_required) && service.replicas() > 0,
         is_job: project.is_job(name),
         is_local: plan.local.contains(name) && plan.is_active(name),
         is_unmanaged: plan

@@ -6,3 +6,5 @@ pub mod frames;
 pub mod inbox;
 pub mod session;
 pub mod ssh;
+
+pub use self::{frames::Frame, inbox::Inbox, session::Session};

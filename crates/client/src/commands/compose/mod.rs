@@ -8,14 +8,14 @@ pub(super) mod report;
 
 use clap::Args;
 use compose::{
-    engine::{image, store::Store},
-    files::directory::Event,
+    engine::{Store, image},
+    files::Event,
     notes,
     options::DeployOptions,
     override_file::{recreation::foresee_dependents, unmanaged},
     preparation,
     preparation::{Facts, Source},
-    programs::files::Selection,
+    programs::Selection,
 };
 use host::text::some_of;
 use problem::{Error, Exit, Problem};

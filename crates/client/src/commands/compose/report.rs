@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 use api::schema::InstanceStatus;
 use compose::{
     plan::Plan,
-    programs::{
-        Compose,
-        files::{Files, OverrideFile, Selection},
-    },
+    programs::{Compose, Files, OverrideFile, Selection},
 };
 use host::text::some_of;
 

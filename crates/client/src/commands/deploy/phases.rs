@@ -7,13 +7,9 @@ use std::{
 
 use compose::{
     deploy::{
-        changes::Changes,
+        Changes, DockerEngine, Release, Rollout, Step,
         effects::{Ending, ONLY_TASK, Progress as _},
-        engine::DockerEngine,
-        images, inspect, lock,
-        release::{Release, Step},
-        rollout::Rollout,
-        snapshots,
+        images, inspect, lock, snapshots,
     },
     engine,
     engine::image,

@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Instance;
 use compose::{
-    deploy::release::{Release, Replacement, Step, Way, services_of},
-    programs::files::OverrideFile,
-    project::container::LocalContainer,
+    deploy::{Release, Replacement, Step, Way, release::services_of},
+    programs::OverrideFile,
+    project::LocalContainer,
 };
 use host::text::{counted, some_of};
 use problem::Problem;

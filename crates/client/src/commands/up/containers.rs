@@ -10,7 +10,7 @@ use fleet::{
     messages::{Container, Opening, Request},
     name,
     plan::Host,
-    project::{checkout::Checkout, settings::unknown},
+    project::{Checkout, settings::unknown},
     run::{hosts, hosts::Hosts},
     transport::ssh,
 };

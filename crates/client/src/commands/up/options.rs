@@ -7,7 +7,7 @@ use compose::{files::git, options::DeployOptions};
 use fleet::{
     messages::Opening,
     plan::UpOptions,
-    project::{checkout::Checkout, references::References, settings::Settings},
+    project::{Checkout, References, Settings},
     run::hosts::{Hosts, Reporter},
     transport::ssh,
 };

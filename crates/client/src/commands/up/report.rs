@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use compose::{options::StageKind, rules::order::Action};
+use compose::{options::StageKind, rules::Action};
 use fleet::{
-    plan::{Host, facts::UpOptions, moves::size, schedule::Step},
+    plan::{Host, Step, facts::UpOptions, moves::size},
     run::up::Schedule,
 };
 use host::text::counted;

@@ -16,7 +16,7 @@ use problem::Error;
 use super::task::Task;
 use crate::{
     deploy::effects::{Agent, Engine},
-    project::container::LocalContainer,
+    project::LocalContainer,
 };
 
 /// Maximum number of placeholders for one step. Each takes a start of a container.
@@ -55,11 +55,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     pub(super) fn has_cached_address(&self, container: &LocalContainer) -> bool {
-        let cached = self
-            .rollout
-            .changes
-            .borrow()
-            .cached_addresses(&container.service);
+        let cached = self.changes().cached_addresses(&container.service);
         container
             .addresses
             .iter()
@@ -72,7 +68,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         name: &str,
         serving: &[LocalContainer],
     ) -> usize {
-        let changes = self.rollout.changes.borrow();
+        let changes = self.changes();
         let is_vacant =
             |address: &&IpAddr| !serving.iter().any(|one| one.addresses.contains(address));
         let vacant = changes
@@ -90,7 +86,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// By network. A fixed address needs no help.
     fn known_addresses(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
-        let changes = self.rollout.changes.borrow();
+        let changes = self.changes();
         let mut known = BTreeMap::<_, BTreeSet<_>>::new();
         for name in services {
             let containers = self.release.containers(name);
@@ -136,13 +132,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Names the neighbours that may know other addresses of a local service than it has now.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
-        if !self.rollout.changes.borrow().has_neighbours(name) {
+        if !self.changes().has_neighbours(name) {
             return;
         }
         let Ok(containers) = self.engine.containers(name).await else {
             return;
         };
-        let changes = self.rollout.changes.borrow();
+        let changes = self.changes();
         let is_kept = |address| {
             containers
                 .iter()

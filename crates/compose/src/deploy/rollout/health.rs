@@ -7,17 +7,14 @@ use host::text::values::print_duration;
 use problem::{Error, Exit, Problem};
 use tokio::time::{Instant, timeout};
 
-use super::{
-    routing::is_not_found,
-    task::{LOOK_INTERVAL, Task},
-};
+use super::task::{LOOK_INTERVAL, Task};
 use crate::{
     deploy::{
         effects::{Agent, Check, Ending, Engine},
         ports,
         release::services_of,
     },
-    project::{ComposeService, container::LocalContainer},
+    project::{ComposeService, LocalContainer},
 };
 
 /// Time for a container without a `healthcheck` to become healthy.
@@ -228,7 +225,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 None
             }
             Ok(Check::Fails(evidence)) => Some(format!("its check: {evidence}")),
-            Err(failure) if is_not_found(&failure) => Some(format!(
+            Err(failure) if failure.is_not_found() => Some(format!(
                 "the agent has not announced it; see `sidecar explain {}`",
                 container.name
             )),

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::task::{LOOK_INTERVAL, Task};
 use crate::{
     deploy::effects::{Agent, Engine, Existing},
-    files::directory::Event,
-    project::container::LocalContainer,
+    files::Event,
+    project::LocalContainer,
 };
 
 /// Pause between two looks at the log of the lock container.

@@ -29,7 +29,7 @@ use super::{
     effects::{Agent, Ending, Engine, Existing, Progress},
     release::{Release, Replacement, Step},
 };
-use crate::{files::directory::Event, project::container::LocalContainer};
+use crate::{files::Event, project::LocalContainer};
 
 /// One run of the command, from its first change on.
 pub struct Rollout<'a, E, A> {
@@ -75,11 +75,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         let replace = async |(number, replacement)| {
             let task = Task::new(self, number);
             let outcome = task.replace(replacement).await;
-            task.end(if outcome.is_ok() {
-                Ending::Done
-            } else {
-                Ending::Failed
-            });
+            task.end(Ending::of(&outcome));
             outcome
         };
         let outcomes = join_all(replacements.iter().enumerate().map(replace)).await;

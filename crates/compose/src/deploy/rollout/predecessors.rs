@@ -13,16 +13,14 @@ use crate::{
         record::Record,
         release::{Step, Way},
     },
-    files::directory::Event,
+    files::Event,
     options::StageKind,
-    project::container::LocalContainer,
+    project::LocalContainer,
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) fn record(&self) -> RefMut<'_, Record> {
-        RefMut::map(self.rollout.changes.borrow_mut(), |changes| {
-            &mut changes.record
-        })
+        RefMut::map(self.changes_mut(), |changes| &mut changes.record)
     }
 
     pub(super) fn is_predecessor(&self, container: &LocalContainer) -> bool {
@@ -51,9 +49,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) fn record_ports_of_current(&self) {
         for container in self.release.plan.containers {
             let open = self
-                .rollout
-                .changes
-                .borrow()
+                .changes()
                 .listeners
                 .get(&container.id)
                 .map(|listeners| ports::open(listeners));
@@ -80,7 +76,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                     for name in &replacement.services {
                         self.record_predecessors(name).await?;
                         if replacement.way == Way::ViaTemporary {
-                            let cached = self.rollout.changes.borrow().cached_addresses(name);
+                            let cached = self.changes().cached_addresses(name);
                             self.record()
                                 .pending_addresses
                                 .insert((*name).to_owned(), cached);
@@ -93,7 +89,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                     .release
                     .containers(orphan)
                     .map(|container| container.id.clone());
-                self.rollout.changes.borrow_mut().outdated.extend(ids);
+                self.changes_mut().outdated.extend(ids);
                 self.record_predecessors(orphan).await?;
             }
             Step::Retire(_) | Step::Check(_) | Step::Job(_) | Step::Remove { .. } => {}
@@ -107,11 +103,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         old.retain(|container| container.is_up() && self.is_outdated(container));
         let is_unfinished = self.record().unfinished.contains_key(name);
         if is_unfinished {
-            self.rollout
-                .changes
-                .borrow_mut()
-                .resumed
-                .insert(name.to_owned());
+            self.changes_mut().resumed.insert(name.to_owned());
             let has_others =
                 !old.is_empty() && !old.iter().any(|container| self.is_predecessor(container));
             if !has_others || !self.are_healthy(&old).await {
@@ -228,9 +220,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// After all steps, the other entries are those of services that have left this host.
     pub(super) fn close_record(&self) {
         if self
-            .rollout
-            .changes
-            .borrow()
+            .changes()
             .stage
             .as_ref()
             .is_some_and(|stage| stage.kind != StageKind::Remove)
@@ -249,10 +239,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn store_record(&self) -> Result<(), Error> {
         let record = self.record().clone();
         self.engine.store(&record).await?;
-        let snapshots = std::mem::take(&mut self.rollout.changes.borrow_mut().snapshots);
+        let snapshots = std::mem::take(&mut self.changes_mut().snapshots);
         for snapshot in snapshots {
             if self.is_predecessor(&snapshot.container) {
-                self.rollout.changes.borrow_mut().snapshots.push(snapshot);
+                self.changes_mut().snapshots.push(snapshot);
             } else {
                 self.tolerate(self.engine.discard(&snapshot).await);
             }

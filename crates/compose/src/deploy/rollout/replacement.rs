@@ -9,7 +9,7 @@ use crate::{
         effects::{Agent, Ending, Engine, Existing},
         release::{Replacement, Way},
     },
-    project::container::LocalContainer,
+    project::LocalContainer,
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
@@ -224,7 +224,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     fn announce_stop(&self, name: &str, reason: &str) {
         let mut text = format!("{name} stops first: {reason}");
         if self.release.service(name).has_fixed_port() && self.release.plan.can_have_ingress(name) {
-            let setting = match self.rollout.changes.borrow().stage {
+            let setting = match self.changes().stage {
                 Some(_) => "`ingress: true` in sidecar.yaml",
                 None => "the label SidecarIngress=true",
             };

@@ -15,8 +15,8 @@ use crate::{
         release::{Replacement, Way, names_of, services_of},
         snapshots::Snapshot,
     },
-    files::directory::Event,
-    project::container::LocalContainer,
+    files::Event,
+    project::LocalContainer,
 };
 
 /// Number of containers of a service that stop at a time, as with `docker stop`. Each takes a connection.
@@ -117,7 +117,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 format!("to release it without a way back, run `docker stop {name}` first");
             failure
         })?;
-        let snapshots = &mut self.rollout.changes.borrow_mut().snapshots;
+        let snapshots = &mut self.changes_mut().snapshots;
         snapshots.retain(|earlier| earlier.container.id != container.id);
         snapshots.push(snapshot.clone());
         Ok(snapshot)
@@ -234,7 +234,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// The predecessors that can return, in the order of their services: the reverse of that in which they stop.
     fn predecessors(&self, services: &[&str], present: &[LocalContainer]) -> Vec<Predecessor> {
-        let changes = self.rollout.changes.borrow();
+        let changes = self.changes();
         let find = |id: &String| {
             if let Some(container) = present.iter().find(|container| container.id == *id) {
                 return Some(Predecessor {
@@ -304,11 +304,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 Some(snapshot) => self.engine.create(snapshot, &mut returned).await?,
                 None => container.id.clone(),
             };
-            self.rollout
-                .changes
-                .borrow_mut()
-                .outdated
-                .insert(id.clone());
+            self.changes_mut().outdated.insert(id.clone());
             self.engine.start(&id).await?;
             started.push(self.engine.inspect(&id).await?);
         }
@@ -335,11 +331,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     fn with_outcome(&self, mut failure: Error, undone: Result<String, Error>) -> Error {
-        self.end(if undone.is_ok() {
-            Ending::Done
-        } else {
-            Ending::Failed
-        });
+        self.end(Ending::of(&undone));
         let remedy = &mut failure.problem.remedy;
         *remedy = match undone {
             Ok(outcome) if remedy.is_empty() => outcome,

@@ -17,7 +17,7 @@ use crate::{
         effects::{Agent, Engine},
         release::{names_of, services_of},
     },
-    project::container::LocalContainer,
+    project::LocalContainer,
 };
 
 /// Time for all hosts to confirm a route or a drain.
@@ -75,7 +75,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         let commanded = match self.insist(drain).await {
             // It is no instance, so no host routes to it.
-            Err(failure) if is_not_found(&failure) => return Ok(()),
+            Err(failure) if failure.is_not_found() => return Ok(()),
             response => response?,
         };
         let (name, unconfirmed) = (
@@ -111,12 +111,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .release
             .instance(container)
             .is_some_and(Instance::is_draining);
-        let was_retired = self
-            .rollout
-            .changes
-            .borrow()
-            .resumed
-            .contains(&container.service);
+        let was_retired = self.changes().resumed.contains(&container.service);
         if was_drained && !was_retired {
             return Ok(());
         }
@@ -142,7 +137,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Ok(())
         };
         match self.insist(&hold).await {
-            Err(failure) if is_not_found(&failure) => self.warn(
+            Err(failure) if failure.is_not_found() => self.warn(
                 "new containers get calls at once, since the agent is older than this command",
             ),
             taken => taken?,
@@ -257,7 +252,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if self.release.plan.cluster.is_guest {
             return task.await;
         }
-        let name = self.release.plan.project.qualified(service);
+        let name = self.release.qualified(service);
         self.begin(service, "wait for this host's turn");
         self.await_turn(&name).await?;
         let outcome = renewing(async || self.agent.take_turn(&name).await.map(drop), task).await;
@@ -345,15 +340,10 @@ fn is_away(failure: &Error) -> bool {
     failure.exit == Exit::Unreachable || failure.problem.code == Some(Code::Unavailable)
 }
 
-/// Whether the agent does not know the request or its subject.
-pub(super) fn is_not_found(failure: &Error) -> bool {
-    failure.problem.code == Some(Code::NotFound)
-}
-
 /// There is nothing to end where the agent knows nothing.
 fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
-        Err(failure) if is_not_found(&failure) => Ok(()),
+        Err(failure) if failure.is_not_found() => Ok(()),
         outcome => outcome,
     }
 }

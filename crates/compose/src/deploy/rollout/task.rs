@@ -1,6 +1,9 @@
 //! One sequence of actions, with its line of progress and its waits.
 
-use std::{cell::Cell, time::Duration};
+use std::{
+    cell::{Cell, Ref, RefMut},
+    time::Duration,
+};
 
 use problem::Error;
 use tokio::time::sleep;
@@ -8,10 +11,11 @@ use tokio::time::sleep;
 use super::Rollout;
 use crate::{
     deploy::{
+        changes::Changes,
         effects::{Agent, Ending, Engine},
         release::Release,
     },
-    project::container::LocalContainer,
+    project::LocalContainer,
 };
 
 /// Pause between two looks at a container.
@@ -45,6 +49,14 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
             number,
             phase: Cell::new(Phase::Deploying),
         }
+    }
+
+    pub(super) fn changes(&self) -> Ref<'a, Changes> {
+        self.rollout.changes.borrow()
+    }
+
+    pub(super) fn changes_mut(&self) -> RefMut<'a, Changes> {
+        self.rollout.changes.borrow_mut()
     }
 
     pub(super) fn begin(&self, subject: &str, action: &str) {
@@ -128,10 +140,6 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     pub(super) fn is_outdated(&self, container: &LocalContainer) -> bool {
-        self.rollout
-            .changes
-            .borrow()
-            .outdated
-            .contains(&container.id)
+        self.changes().outdated.contains(&container.id)
     }
 }

@@ -11,7 +11,7 @@ use crate::{
         effects::{Agent, Calls, Ending, Engine},
         release::services_of,
     },
-    project::container::LocalContainer,
+    project::LocalContainer,
 };
 
 /// Longest pause between two questions to all hosts for their calls.

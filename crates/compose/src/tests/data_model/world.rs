@@ -16,7 +16,7 @@ use crate::{
     engine::{store, volumes},
     override_file::unmanaged::is_stray,
     plan,
-    project::storage::Usage,
+    project::Usage,
 };
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];

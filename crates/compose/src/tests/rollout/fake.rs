@@ -23,7 +23,7 @@ use crate::{
         record::Record,
         snapshots::Snapshot,
     },
-    project::{ComposeService, Project, container::LocalContainer},
+    project::{ComposeService, LocalContainer, Project},
 };
 
 pub(super) const CRASHES: &str = "crashes";
