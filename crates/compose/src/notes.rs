@@ -373,7 +373,7 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
 pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem> {
     let mut warnings = Vec::new();
     let orphans = Vec::from_iter(release.orphans().cloned());
-    if !orphans.is_empty() && !changes.removes_orphans {
+    if !orphans.is_empty() && !changes.options.remove_orphans {
         let what = format!(
             "the project no longer has {}, whose containers stay",
             services_of(&orphans)

@@ -4,12 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use discovery::{
+    docker::project::{DIRECT, INGRESS},
+    parse_switch,
+};
 use host::text::some_of;
-use problem::Problem;
+use problem::{Error, Problem};
 
 use crate::{
     data::{hazards, refusals},
-    plan::{Plan, engine_kind::rootless_engine},
+    plan::{Plan, links::links},
     project::LocalContainer,
     rules::{Code, Copying, FailedCheck, HostFacts, data},
 };
@@ -66,12 +70,10 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
         return plan.stage.is_none().then_some(check);
     }
     (!status.ready).then(|| {
-        let problem = Problem::failed(
-            PART,
-            "the agent may not know the services of the other hosts yet",
-        )
-        .because(format!("it waits for: {}", status.awaited.join(", ")))
-        .fix("try again in a few seconds");
+        let what = "the agent may not know the services of the other hosts yet";
+        let problem = Problem::failed(PART, what)
+            .because(format!("it waits for: {}", status.awaited.join(", ")))
+            .fix("try again in a few seconds");
         FailedCheck::new(Code::AgentNotReady, NO_SUBJECTS, problem)
     })
 }
@@ -125,10 +127,8 @@ fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
         .instances
         .iter()
         .flat_map(|instance| &instance.project);
-    let problem = Problem::failed(
-        PART,
-        format!("this guest sees no service of the project {}", project.name),
-    );
+    let what = format!("this guest sees no service of the project {}", project.name);
+    let problem = Problem::failed(PART, what);
     let problem = match BTreeSet::from_iter(parts.map(|part| &part.name)) {
         seen if seen.is_empty() => {
             problem.because("no host runs it, or the invitation does not allow it")
@@ -175,12 +175,82 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
                 ", since they may write to it; if none does, mount it with :ro; if it may differ, {hint}"
             )
         };
-        let problem = Problem::failed(
-            PART,
-            format!("{local} would share {thing} with {remote}, but not a host"),
-        )
-        .fix(format!("run them on the same host{other_way}"));
+        let what = format!("{local} would share {thing} with {remote}, but not a host");
+        let problem =
+            Problem::failed(PART, what).fix(format!("run them on the same host{other_way}"));
         FailedCheck::new(Code::Separation, [thing].into_iter().chain(lists), problem)
     };
     shared.into_iter().map(check).collect()
+}
+
+/// Fails if such a label has an invalid value, or cannot have its effect.
+pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
+    for name in &plan.local {
+        for label in [INGRESS, DIRECT] {
+            if let Some(cause) = obstacle_to_label(plan, name, label) {
+                let what =
+                    format!("the label {label} of {name} cannot work, so nothing was changed");
+                let problem = Problem::failed("compose", what).because(cause);
+                return Err(Error::from(problem.fix("change that, or remove the label")));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn obstacle_to_label(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
+    // An unset variable leaves it empty.
+    let value = plan.project.services[name].label(label);
+    let value = value.filter(|value| !value.is_empty())?;
+    match parse_switch(value) {
+        None => Some(format!("its value is {value:?}, expected true or false")),
+        Some(true) if label == INGRESS && plan.publishes_for_cluster(name) => {
+            plan.obstacle_to_ingress(name)
+        }
+        Some(_) => None,
+    }
+}
+
+/// Fails if the engine would reject a container for its links. `up` would find that out halfway.
+pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
+    let mut local = plan.local.iter().filter(|_| plan.cluster.engine.is_podman);
+    let Some(name) = local.find(|name| !links(plan, name).is_empty()) else {
+        return Ok(());
+    };
+    let what = format!("Podman cannot run {name}, so nothing was changed");
+    let problem = Problem::failed("compose", what)
+        .because("it rejects `external_links`, which lead the calls of a service to stand-ins")
+        .fix("use Docker on this host, or plain Compose with ServicePort labels");
+    Err(problem.into())
+}
+
+/// Only a container shows whether the agent can enter the networks of a rootless engine. So the user may overrule this.
+pub(crate) fn rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
+    let (project, cluster) = (plan.project, plan.cluster);
+    let is_reached = cluster.instances.iter().any(|instance| {
+        instance.hostname == cluster.hostname
+            && !instance.is_gone()
+            && instance.named_ports().next().is_some()
+    });
+    if !cluster.engine.is_rootless || cluster.is_guest || is_reached {
+        return None;
+    }
+    // A service that only calls others works. But the file may not show a port, so that takes a container without any.
+    let may_be_called = |name: &str| {
+        !project.ports(name).is_empty()
+            || plan
+                .container(name)
+                .is_none_or(|own| !own.has_labels || !own.exposed.is_empty())
+    };
+    let name = plan.local.iter().find(|name| {
+        !project.is_job(name) && !project.services[**name].is_hidden() && may_be_called(name)
+    })?;
+    let problem = Problem::failed("compose", format!("the engine is rootless, so calls would not reach {name}"))
+        .because("its networks are in a namespace of their own")
+        .fix("use an engine of root; or insist if the agent runs as the engine's user with CAP_SYS_ADMIN and CAP_SYS_PTRACE, or if nothing calls this host's services");
+    Some(FailedCheck::new(
+        Code::RootlessEngine,
+        [&project.name],
+        problem,
+    ))
 }

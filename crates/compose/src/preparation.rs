@@ -28,7 +28,7 @@ use crate::{
     override_file::{
         addresses::Addresses, recreation::foresee, renewal::renew_stand_ins, unmanaged,
     },
-    plan::{Choice, ClusterFacts, Plan, engine_kind::check_links, labels::check_labels},
+    plan::{Choice, ClusterFacts, Plan},
     preflight,
     programs::{Compose, Files, OverrideFile},
     project::{LocalContainer, Project},
@@ -142,14 +142,13 @@ impl Source {
 
     /// The engine, and Compose with this override file.
     pub fn engine(&self, file: &Path) -> DockerEngine {
-        let mut engine = DockerEngine::new(
-            &self.docker,
-            &self.compose,
-            &self.project.name,
-            &self.files.with(file),
-        );
-        engine.sent_to = self.sent.as_ref().map(|sent| sent.root.clone());
-        engine
+        DockerEngine {
+            project: self.project.name.clone(),
+            docker: self.docker.clone(),
+            words: self.compose.with(&self.files.with(file)),
+            sent_to: self.sent.as_ref().map(|sent| sent.root.clone()),
+            hashes_dependencies: self.compose.hashes_dependencies,
+        }
     }
 
     /// The beginning of a command of Compose that reads the override file.
@@ -214,10 +213,8 @@ impl Facts {
             Err(_) => target.previous.clone(),
         };
         let last = previous.as_ref();
-        let (services, http) = (
-            invocation.chosen(project, last, console)?,
-            invocation.http(project, last)?,
-        );
+        let services = invocation.chosen(project, last, console)?;
+        let http = invocation.http(project, last)?;
         // The meaning of `--force` depends on whether the home still works.
         let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
         let (containers, store) = engine?;
@@ -296,12 +293,8 @@ impl Facts {
 
     /// Gives each service its role, and prints nothing.
     pub fn review(&self, invocation: &Invocation) -> Result<(Plan<'_>, Review), Error> {
-        let Source {
-            files,
-            project,
-            target,
-            ..
-        } = &self.source;
+        let source = &self.source;
+        let (files, project, target) = (&source.files, &source.project, &source.target);
         let (previous, containers) = (self.previous.as_ref(), &self.containers);
         let mut plan = Plan::new(
             project,
@@ -312,8 +305,8 @@ impl Facts {
         );
         plan.stage = invocation.stage().cloned();
         plan.unfinished_copies = self.unfinished_copies();
-        check_links(&plan)?;
-        check_labels(&plan)?;
+        preflight::check_links(&plan)?;
+        preflight::check_labels(&plan)?;
         plan.choice.directory = files.absolute_directory().to_str().map(str::to_owned);
         plan.choice.sets_name = self.source.sent.is_some();
         plan.choice.files = files.names();
@@ -372,14 +365,9 @@ impl Facts {
 
     /// Writes the text under a temporary name, and has Compose read the project with it.
     async fn checked_draft(&self, text: &str) -> Result<(Draft, Project), Error> {
-        let Source {
-            compose,
-            files,
-            target,
-            ..
-        } = &self.source;
-        let draft = target.draft(text, files)?;
-        let validated = compose.validate(&files.with(draft.path())).await?;
+        let (source, files) = (&self.source, &self.source.files);
+        let draft = source.target.draft(text, files)?;
+        let validated = source.compose.validate(&files.with(draft.path())).await?;
         Ok((draft, validated))
     }
 

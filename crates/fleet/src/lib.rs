@@ -2,11 +2,10 @@
 //! and the output.
 //!
 //! The laptop reads the `project`, and opens a `session` on each host (`transport`). The hosts answer with facts (`messages`), from
-//! which `plan` derives errors, moves and an order. `run` sends the requests, and `data` copies volumes. `name` keeps a command away
+//! which `plan` derives errors, moves and an order. `run` sends the requests. `name` keeps a command away
 //! from the wrong project. The laptop stores nothing, so any run can repair an earlier one.
 
 pub mod compat;
-pub mod data;
 pub mod messages;
 pub mod name;
 pub mod plan;

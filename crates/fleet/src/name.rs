@@ -15,10 +15,8 @@ use crate::{
 
 /// Returns an error if the user's shell selects another project than the checkout does.
 pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
-    let (value, project) = (
-        std::env::var(NAME_VARIABLE).ok()?,
-        &checkout.references.name,
-    );
+    let value = std::env::var(NAME_VARIABLE).ok()?;
+    let project = &checkout.references.name;
     (!value.is_empty() && project_name(&value) != *project).then(|| {
         Problem::failed("file", format!("{NAME_VARIABLE} is {value:?} in this shell, but this command acts on the project {project:?}"))
             .fix(format!(
@@ -67,10 +65,8 @@ pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Proble
     } else {
         return None;
     };
-    let problem = Problem::failed(
-        "file",
-        format!("the project {project} on the hosts may not belong to this checkout"),
-    );
+    let what = format!("the project {project} on the hosts may not belong to this checkout");
+    let problem = Problem::failed("file", what);
     Some(
         problem
             .because(cause)
@@ -86,10 +82,8 @@ pub fn conflict_on_host(root: &Path, manifest: &Manifest, reads_override: bool) 
         settings.files = files.to_vec();
         References::find(root, &settings, &|_| true).ok()
     };
-    let (plain, project) = (
-        find(&[]).or_else(|| find(&manifest.files))?,
-        &manifest.project,
-    );
+    let plain = find(&[]).or_else(|| find(&manifest.files))?;
+    let project = &manifest.project;
     let cause = match plain.name_source {
         _ if plain.name == *project => return None,
         NameSource::EnvFile => format!("its .env sets {NAME_VARIABLE}"),

@@ -8,6 +8,8 @@ pub(crate) mod events;
 pub(crate) mod orders;
 pub(crate) mod queries;
 pub(crate) mod retry;
+#[cfg(target_os = "linux")]
+pub(crate) mod rollout;
 #[cfg(test)]
 pub(crate) mod scripted;
 pub(crate) mod settings;

@@ -2,12 +2,12 @@
 
 use std::{fmt, time::Duration};
 
+#[cfg(target_os = "linux")]
+use api::schema::DeployNoted;
 use api::schema::{
     ChangeReport, Commanded, Expelled, ForgottenHost, Guest, HomeChange, HostCommanded, Invitation,
     Joined, encode,
 };
-#[cfg(target_os = "linux")]
-use api::schema::{DeployNoted, Hold, Turn};
 use catalog::HomeReason;
 use host::text::values::print_duration;
 use keys::store::command_proof::Proof;
@@ -23,9 +23,6 @@ use super::{
 const HOST_DRAIN_PATIENCE: Duration = Duration::from_secs(10);
 /// Extra time for the agent to tell all others to forget a host.
 const FORGET_PATIENCE: Duration = Duration::from_secs(30);
-/// Extra time for the agent to ask the hosts that grant a turn.
-#[cfg(target_os = "linux")]
-const TURN_PATIENCE: Duration = Duration::from_secs(30);
 /// Extra time for the agent to list the images of a project.
 #[cfg(target_os = "linux")]
 const NOTE_PATIENCE: Duration = Duration::from_secs(10);
@@ -96,33 +93,6 @@ impl Agent {
         ];
         let path = with_query(&format!("/api/v2/host/{action}"), &query);
         self.command(&path, patience).await
-    }
-
-    /// Makes one attempt to take or renew this host's turn to replace a service.
-    #[cfg(target_os = "linux")]
-    pub(crate) async fn take_turn(&self, service: &str) -> Result<Turn, Error> {
-        let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
-        self.command(&path, TURN_PATIENCE).await?.read()
-    }
-
-    #[cfg(target_os = "linux")]
-    pub(crate) async fn end_turn(&self, service: &str) -> Result<Turn, Error> {
-        let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
-        self.command(&path, Duration::ZERO).await?.read()
-    }
-
-    /// Keeps calls from this host's instances of a service, `except` those with these IDs, for the next 5 s.
-    #[cfg(target_os = "linux")]
-    pub(crate) async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
-        let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
-        let path = with_query(&path, &[("except", Some(&except.join(",")))]);
-        self.command::<Hold>(&path, Duration::ZERO).await.map(drop)
-    }
-
-    #[cfg(target_os = "linux")]
-    pub(crate) async fn end_hold(&self, service: &str) -> Result<(), Error> {
-        let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
-        self.command::<Hold>(&path, Duration::ZERO).await.map(drop)
     }
 
     /// Notes that the agent's host has just deployed a project.

@@ -66,7 +66,7 @@ impl DeployCommand {
                 Self::Exec(options) => up::containers::exec(options),
                 #[cfg(target_os = "linux")]
                 Self::Session { opening } => {
-                    session::run(opening, &Connection::default(), CONSOLE).await
+                    session::run(opening, Connection::default(), CONSOLE).await
                 }
                 #[cfg(target_os = "linux")]
                 Self::DeployPart(options) => deploy::run_stage(options).await,

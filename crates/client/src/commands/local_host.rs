@@ -12,7 +12,7 @@ use cluster::data_homes::older_agents_problem;
 use compose::{console::Console, plan::ClusterFacts, preparation::Cluster};
 use discovery::SourceName;
 use docker::EngineKind;
-use fleet::{messages::Description, session::member::Member};
+use fleet::{messages::Description, session::machine::Member};
 use history::Incident;
 use problem::{Error, Problem};
 

@@ -49,10 +49,8 @@ fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         is_named_for_logs(source.as_ref()).then(|| format!("the previous target of {source}"))
     };
     let directory = present_usages(plan, name).iter().find_map(directory_of)?;
-    let problem = Problem::warning(
-        DATA_PART,
-        format!("{name} leaves its logs behind in {directory}"),
-    );
+    let what = format!("{name} leaves its logs behind in {directory}");
+    let problem = Problem::warning(DATA_PART, what);
     Some(problem.fix("to keep them together, mount the same directory in every deploy"))
 }
 
@@ -98,10 +96,8 @@ fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             some_of(hosts)
         ),
     };
-    let problem = Problem::warning(
-        DATA_PART,
-        format!("{name} starts without data in {}", mount.title()),
-    );
+    let what = format!("{name} starts without data in {}", mount.title());
+    let problem = Problem::warning(DATA_PART, what);
     Some(
         problem
             .because(cause)
@@ -117,10 +113,8 @@ fn unproven_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         (None, _) => format!("no container on {host} shows when it last ran"),
         (Some(_), mount) => format!("{} is empty", mount?.title()),
     };
-    let problem = Problem::warning(
-        DATA_PART,
-        format!("the copy of {name} on this host may be incomplete"),
-    );
+    let what = format!("the copy of {name} on this host may be incomplete");
+    let problem = Problem::warning(DATA_PART, what);
     Some(
         problem
             .because(cause)

@@ -320,10 +320,8 @@ fn second_writer<'a>(
     name: &str,
     containers: &'a [LocalContainer],
 ) -> Option<Hazard<'a>> {
-    let (project, running) = (
-        plan.project,
-        containers.iter().filter(|container| container.is_running),
-    );
+    let project = plan.project;
+    let running = containers.iter().filter(|container| container.is_running);
     let writers = running.flat_map(|container| {
         container
             .usages

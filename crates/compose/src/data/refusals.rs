@@ -219,16 +219,14 @@ fn relocation(
 }
 
 fn redirection(name: &str, title: &str, path: &str) -> FailedCheck {
-    let problem = Problem::failed(
-        PART,
-        format!("{name} would look for its data in another place"),
-    )
-    .because(format!(
-        "it may write to {path}, and {title} leads elsewhere now"
-    ))
-    .fix(format!(
-        "change that back; or stop {name}, move the data, and insist"
-    ));
+    let what = format!("{name} would look for its data in another place");
+    let problem = Problem::failed(PART, what)
+        .because(format!(
+            "it may write to {path}, and {title} leads elsewhere now"
+        ))
+        .fix(format!(
+            "change that back; or stop {name}, move the data, and insist"
+        ));
     FailedCheck::new(Code::Relocation, [name, path, title], problem)
 }
 
@@ -250,10 +248,8 @@ fn departure(plan: &Plan<'_>, name: &str, place: &str) -> FailedCheck {
 
 fn second_writer(name: &str, container: &str, Usage { place, path, .. }: &Usage) -> FailedCheck {
     let word = shell_word(container);
-    let problem = Problem::failed(
-        PART,
-        format!("{name} would share {place} with the container {container}"),
-    )
+    let what = format!("{name} would share {place} with the container {container}");
+    let problem = Problem::failed(PART, what)
     .because(format!(
         "that one is no service of this project, keeps running, and may write to it at {path}"
     ))

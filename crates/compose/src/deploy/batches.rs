@@ -119,7 +119,7 @@ fn may_join(
         Way::StopFirst(_) => Some(0),
     };
     let needed: Option<u64> = all().map(|one| Some(second_copy(one)? + TASK_MEMORY)).sum();
-    let has_room = match changes.parallel {
+    let has_room = match changes.options.parallel {
         Some(number) => others.len() < number.get(),
         None => {
             others.len() < PARALLEL_MAX
@@ -137,7 +137,12 @@ fn backups<'a>(
     replacement: &Replacement<'_>,
 ) -> Vec<&'a str> {
     let Replacement { services, way } = replacement;
-    if *way == Way::StartFirst || changes.parallel.is_some_and(|number| number.get() > 1) {
+    if *way == Way::StartFirst
+        || changes
+            .options
+            .parallel
+            .is_some_and(|number| number.get() > 1)
+    {
         return Vec::new();
     }
     // The ports of a container in the host's network cannot be seen.

@@ -3,24 +3,19 @@
 use std::{
     collections::{BTreeSet, HashMap},
     net::{IpAddr, SocketAddr},
-    num::NonZeroUsize,
 };
 
 use super::{record::Record, snapshots::Snapshot};
-use crate::options::Stage;
+use crate::options::{DeployOptions, Stage};
 
 /// The difference between the containers and the release, and the room for making it up.
 #[derive(Debug, Default)]
 pub struct Changes {
     /// IDs of the containers that are to be replaced.
     pub outdated: BTreeSet<String>,
-    /// Whether the containers of services that the project no longer has are removed.
-    pub removes_orphans: bool,
-    pub skips_jobs: bool,
+    pub options: DeployOptions,
     /// `None` for the whole release.
     pub stage: Option<Stage>,
-    /// Number of services to replace at a time; `None` leaves it to the memory.
-    pub parallel: Option<NonZeroUsize>,
     pub(crate) creates_network: bool,
     pub(crate) record: Record,
     /// The services that an earlier run has left unfinished, as far as this one has come to them.

@@ -23,7 +23,7 @@ use crate::{
     engine::{Store, placeholder::Placeholder},
     errors::{Context as _, failure},
     files::{Directory, Event},
-    programs::{Compose, process::run_to_end},
+    programs::process::run_to_end,
     project::{ComposeService, LocalContainer},
 };
 
@@ -33,25 +33,15 @@ const LOG_LINES: usize = 15;
 /// The engine of this host, and Compose with all files of one project.
 #[derive(Debug)]
 pub struct DockerEngine {
-    pub(super) project: String,
-    pub(super) docker: DockerClient,
-    words: Vec<String>,
+    pub(crate) project: String,
+    pub(crate) docker: DockerClient,
+    pub(crate) words: Vec<String>,
     /// The directory to which `sidecar up` has sent the project.
     pub sent_to: Option<PathBuf>,
-    pub(super) hashes_dependencies: bool,
+    pub(crate) hashes_dependencies: bool,
 }
 
 impl DockerEngine {
-    pub fn new(docker: &DockerClient, compose: &Compose, project: &str, files: &[PathBuf]) -> Self {
-        Self {
-            project: project.to_owned(),
-            docker: docker.clone(),
-            words: compose.with(files),
-            sent_to: None,
-            hashes_dependencies: compose.hashes_dependencies,
-        }
-    }
-
     pub(super) fn compose_for_user(&self, arguments: &[&str]) -> Vec<String> {
         let mut words = self.words.clone();
         words.extend(arguments.iter().map(ToString::to_string));

@@ -146,10 +146,8 @@ fn has_temporary_name(container: &LocalContainer) -> bool {
 }
 
 fn changed_network(network: &str) -> Error {
-    let problem = Problem::failed(
-        "compose",
-        format!("the network {network} has new settings, so nothing was changed"),
-    )
+    let what = format!("the network {network} has new settings, so nothing was changed");
+    let problem = Problem::failed("compose", what)
     .because("Compose would stop all its containers at once")
     .fix("give the changed network a new name in the Compose file, or accept the outage: run `sidecar compose` with the same files, and then the line that it prints");
     problem.into()

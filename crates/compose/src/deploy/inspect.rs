@@ -22,9 +22,7 @@ pub async fn changes(
         tokio::try_join!(forecast::changes(engine, release, !options.dry_run), stored)?;
     changes.record = Record::read(store.body(), &snapshots);
     changes.snapshots = snapshots;
-    changes.removes_orphans = options.remove_orphans;
-    changes.skips_jobs = options.no_jobs;
-    changes.parallel = options.parallel;
+    changes.options = options.clone();
     for container in containers {
         if options.recreate.contains(&container.service) {
             changes.outdated.insert(container.id.clone());

@@ -50,7 +50,7 @@ impl<'a> Release<'a> {
         let are_due = has_changes
             || changes.stage.is_some()
             || jobs.iter().any(|job| self.is_due(job, changes));
-        if are_due && !changes.skips_jobs {
+        if are_due && !changes.options.no_jobs {
             actions.extend(jobs.into_iter().map(|job| (job, vec![Step::Job(job)])));
         }
         let (mut first, mut last) = self.orphan_removals(changes);
@@ -268,7 +268,7 @@ impl<'a> Release<'a> {
     /// The steps before all others, and those after them. A renamed service needs the port or the data of its orphan.
     fn orphan_removals(&self, changes: &Changes) -> (Vec<Step<'a>>, Vec<Step<'a>>) {
         let (mut first, mut last) = (Vec::new(), Vec::new());
-        for orphan in self.orphans().filter(|_| changes.removes_orphans) {
+        for orphan in self.orphans().filter(|_| changes.options.remove_orphans) {
             let service = orphan.service.as_str();
             let removal = Step::Remove { service, kept: 0 };
             if last.contains(&removal) {

@@ -126,10 +126,8 @@ impl Case<'_> {
         if wanted == self.found || (is_same_release && is_changed_by_service) {
             return Some((Verdict::Keep, None));
         }
-        let problem = Problem::failed(
-            PART,
-            format!("{path} would be sent into a directory of data"),
-        )
+        let what = format!("{path} would be sent into a directory of data");
+        let problem = Problem::failed(PART, what)
         .because(format!(
             "a service may write to {directory}, and {} there is no file of the project",
             mount.data?

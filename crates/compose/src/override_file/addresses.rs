@@ -43,12 +43,10 @@ impl Addresses {
         let Some(network) = &self.full else {
             return Ok(());
         };
-        let problem = Problem::failed(
-            "compose",
-            format!("the network {network} has too few free addresses"),
-        )
-        .because("each service needs up to two, with its stand-in")
-        .fix("give it a larger subnet");
+        let what = format!("the network {network} has too few free addresses");
+        let problem = Problem::failed("compose", what)
+            .because("each service needs up to two, with its stand-in")
+            .fix("give it a larger subnet");
         Err(problem.into())
     }
 

@@ -33,7 +33,7 @@ impl Plan<'_> {
     }
 
     /// Elsewhere the label is ignored, since one file serves laptops too, and one anchor several services.
-    pub(super) fn publishes_for_cluster(&self, name: &str) -> bool {
+    pub(crate) fn publishes_for_cluster(&self, name: &str) -> bool {
         let service = self.project.services.get(name);
         !self.cluster.is_guest
             && self.local.contains(name)
@@ -42,7 +42,7 @@ impl Plan<'_> {
     }
 
     /// The reason why a stand-in would not lead to all published ports of a service.
-    pub(super) fn obstacle_to_ingress(&self, name: &str) -> Option<String> {
+    pub(crate) fn obstacle_to_ingress(&self, name: &str) -> Option<String> {
         let (project, service) = (self.project, &self.project.services[name]);
         let count = service.declared_ports().len() + project.implied_ports(name).len();
         Some(if project.is_job(name) {

@@ -12,10 +12,8 @@ pub mod choice;
 mod containers;
 pub mod differences;
 mod direct;
-pub(crate) mod engine_kind;
 mod homes;
 mod ingress;
-pub(crate) mod labels;
 pub(crate) mod links;
 pub(crate) mod profiles;
 

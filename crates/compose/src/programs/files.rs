@@ -195,12 +195,10 @@ impl Files {
         }
         let other = choice_in(&self.directory.join(OWN_NAME))?.project;
         let path = target.path.display();
-        let problem = Problem::warning(
-            "compose",
-            format!("Compose reads {OWN_NAME} by default, and not {path}"),
-        )
-        .because(format!("that file was written for the project {other}"))
-        .fix("if the project has got a new name, delete both files and repeat this command");
+        let what = format!("Compose reads {OWN_NAME} by default, and not {path}");
+        let problem = Problem::warning("compose", what)
+            .because(format!("that file was written for the project {other}"))
+            .fix("if the project has got a new name, delete both files and repeat this command");
         Some(problem)
     }
 

@@ -67,10 +67,8 @@ impl Compose {
             return Ok((compose, variables));
         }
         let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
-        let problem = Problem::failed(
-            "compose",
-            format!("this command needs Compose {version} or later"),
-        );
+        let what = format!("this command needs Compose {version} or later");
+        let problem = Problem::failed("compose", what);
         Err(Error::from(
             problem
                 .because(cause)

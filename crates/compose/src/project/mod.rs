@@ -1,6 +1,6 @@
 //! A project, as `docker compose config --format json` prints it. Texts keep Compose's `$$` for a dollar sign.
 
-pub(crate) mod container;
+pub mod container;
 pub(crate) mod contents;
 pub(crate) mod mount;
 pub mod sections;

@@ -241,7 +241,7 @@ fn range_of_ports_is_fixed_unless_it_has_room_for_both_releases() {
 #[test]
 fn independent_services_share_a_step_as_far_as_memory_or_the_flag_allow() {
     let mut host = running_shop();
-    host.changes.skips_jobs = true;
+    host.changes.options.no_jobs = true;
     host.changes.memory.used = ["admin", "api", "cache"]
         .map(|name| (name.to_owned(), 1 << 20))
         .into();
@@ -252,7 +252,7 @@ fn independent_services_share_a_step_as_far_as_memory_or_the_flag_allow() {
         (9, 1, "swap api, swap admin, swap cache"),
     ] {
         host.changes.memory.available = gibibytes << 20;
-        host.changes.parallel = parallel.try_into().ok();
+        host.changes.options.parallel = parallel.try_into().ok();
         assert_eq!(host.steps("admin-1 api-1 cache-1"), expected);
     }
 }
@@ -292,7 +292,7 @@ fn servers_of_one_application_stop_together_only_on_request() {
     ] {
         let mut host = pair(&blue, &green);
         assert_eq!(host.steps("blue-1 green-1"), expected, "{blue} {green}");
-        host.changes.parallel = 2_usize.try_into().ok();
+        host.changes.options.parallel = 2_usize.try_into().ok();
         assert_eq!(host.steps("blue-1 green-1"), together);
     }
 }
@@ -328,7 +328,7 @@ fn service_with_a_neighbour_is_replaced_alone_via_a_temporary_container() {
         json!({ "app": { "expose": ["80"] }, "cron": {} }),
         "app-1 cron-1",
     );
-    host.changes.parallel = 2_usize.try_into().ok();
+    host.changes.options.parallel = 2_usize.try_into().ok();
     assert_eq!(host.steps("app-1 cron-1"), "swap app + recreate cron");
     host.changes.shared_networks.push(SharedNetwork {
         neighbours: vec!["nginx".into()],
@@ -380,7 +380,7 @@ fn orphans_go_on_request_and_first_if_they_are_in_the_way() {
     let mut host = Host::new(json!({ "web": {} }), "nginx-1 old-1");
     host.containers[0].host_ports = vec!["80/tcp".into()];
     assert_eq!(host.steps(""), "start web, check web");
-    host.changes.removes_orphans = true;
+    host.changes.options.remove_orphans = true;
     assert_eq!(
         host.steps(""),
         "stop nginx, start web, check web, keep 0 of nginx, keep 0 of old"

@@ -4,7 +4,7 @@ use super::{
     recreation::{Host, containers_of},
     *,
 };
-use crate::plan::{differences, labels::check_labels};
+use crate::{plan::differences, preflight::check_labels};
 
 /// `web` has no data, `shop` names `bus`, and `db` does not.
 fn callers_of_bus(label: &str) -> Project {

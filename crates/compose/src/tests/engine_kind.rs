@@ -1,7 +1,7 @@
 //! Podman and rootless engines.
 
 use super::*;
-use crate::plan::engine_kind::{check_links, rootless_engine};
+use crate::preflight::{check_links, rootless_engine};
 
 #[test]
 fn podman_runs_only_what_needs_no_link() {

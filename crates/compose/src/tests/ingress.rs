@@ -3,7 +3,7 @@
 use problem::Error;
 
 use super::*;
-use crate::{notes::note_on_ingress, plan::labels::check_labels};
+use crate::{notes::note_on_ingress, preflight::check_labels};
 
 /// A project whose `web` has the label and two ports, unless `changes` replaces them.
 fn shop(changes: &Value) -> Project {

@@ -14,9 +14,12 @@ use tokio::time::Instant;
 
 use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, IGNORES_STOP, World, image};
 use super::*;
-use crate::deploy::{
-    Changes, Release, Rollout, changes::SharedNetwork, effects::Engine as _,
-    neighbours::last_addresses,
+use crate::{
+    deploy::{
+        Changes, Release, Rollout, changes::SharedNetwork, effects::Engine as _,
+        neighbours::last_addresses,
+    },
+    options::DeployOptions,
 };
 
 const WATCH: Duration = Duration::from_millis(200);
@@ -58,8 +61,13 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
         project,
     };
     let mut changes = Changes {
-        removes_orphans: true,
-        parallel: NonZeroUsize::new(10),
+        options: DeployOptions {
+            remove_orphans: true,
+            parallel: NonZeroUsize::new(10),
+            timeout: Some(WATCH),
+            watch: Some(WATCH),
+            ..DeployOptions::default()
+        },
         record: world.record.clone(),
         snapshots: world.snapshots.clone(),
         ..Changes::default()
@@ -93,8 +101,6 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
         agent: &fake,
         progress: &fake,
         changes: RefCell::new(changes),
-        timeout: Some(WATCH),
-        watch: Some(WATCH),
         is_interrupted: &fake.is_interrupted,
         is_unconfirmed: Cell::new(false),
     };

@@ -48,12 +48,12 @@ pub struct Host {
 }
 
 impl Host {
-    /// Marks a problem as one of this host.
-    pub fn own(&self, problem: &Problem) -> Problem {
-        Problem {
+    /// Marks problems as those of this host.
+    pub fn own(&self, problems: &[Problem]) -> impl Iterator<Item = Problem> {
+        problems.iter().map(|problem| Problem {
             part: self.destination.clone(),
             ..problem.clone()
-        }
+        })
     }
 
     /// Returns an error that names a command or option if the host still runs 0.6.0.

@@ -66,10 +66,8 @@ pub fn twins(hosts: &[Host]) -> Vec<Problem> {
         let twin = hosts[..index]
             .iter()
             .find(|other| other.description.name == *name)?;
-        let problem = Problem::failed(
-            &host.destination,
-            format!("its name is {name}, like that of {}", twin.destination),
-        );
+        let what = format!("its name is {name}, like that of {}", twin.destination);
+        let problem = Problem::failed(&host.destination, what);
         Some(problem.fix("list each machine once, and give each its own host name"))
     };
     hosts.iter().enumerate().filter_map(fault).collect()

@@ -165,11 +165,9 @@ struct Preflight<'a> {
 
 impl Preflight<'_> {
     fn add_transfer(&mut self, planned: &mut Move, source: Location<'_>) -> Result<(), Error> {
-        let (name, old, new) = (
-            &source.place.service,
-            &self.hosts[planned.from].destination,
-            &self.hosts[planned.to].destination,
-        );
+        let name = &source.place.service;
+        let old = &self.hosts[planned.from].destination;
+        let new = &self.hosts[planned.to].destination;
         let refusal = |cause: String| {
             Problem::failed("data", format!("{name} cannot move to {new}")).because(cause)
         };
@@ -289,10 +287,8 @@ pub fn describe_copies(problem: &mut Problem, hosts: &[Host], storage: &mut dyn 
     }
     let (mut copies, mut earlier_home) = (Vec::new(), None);
     for host in holders {
-        let (destination, is_current) = (
-            &hosts[host].destination,
-            hosts[host].data(name) == Data::Here,
-        );
+        let destination = &hosts[host].destination;
+        let is_current = hosts[host].data(name) == Data::Here;
         for place in hosts[host].places(name) {
             let extent = storage.measure(Location { host, place }).ok();
             if let Some(extent) = extent.filter(|extent| is_current || extent.has_data) {

@@ -75,15 +75,13 @@ pub fn lost_directory(hosts: &[Host]) -> Option<FailedCheck> {
             .filter(|service| service.data == Data::Declared)
             .flat_map(|service| &service.places)
             .find(|place| Path::new(&place.source).starts_with(directory))?;
-        let problem = Problem::failed(
-            &host.destination,
-            "the project has run here, but no container shows its directory",
-        )
-        .because(format!(
-            "{} may have data there, which {} lacks",
-            place.service, place.source
-        ))
-        .fix("run `docker compose up -d` in that directory, and repeat this command");
+        let what = "the project has run here, but no container shows its directory";
+        let problem = Problem::failed(&host.destination, what)
+            .because(format!(
+                "{} may have data there, which {} lacks",
+                place.service, place.source
+            ))
+            .fix("run `docker compose up -d` in that directory, and repeat this command");
         Some(FailedCheck::data_at_risk(&place.service, problem))
     })
 }
@@ -192,10 +190,8 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
         let target = hosts
             .iter()
             .find(|host| host.choice.contains(name) && host.data(name) == Data::Declared)?;
-        let problem = Problem::failed(
-            "data",
-            format!("{name} has no data to start with on {}", target.destination),
-        )
+        let what = format!("{name} has no data to start with on {}", target.destination);
+        let problem = Problem::failed("data", what)
         .because("none of the hosts in this run has any")
         .fix(
             "if another server has its data, list that with [], and use --move-data without --skip",

@@ -52,12 +52,7 @@ pub fn plan(
         .collect();
     for host in &hosts.facts {
         unreached.remove(&host.description.name);
-        hosts.problems.extend(
-            host.teardown
-                .warnings
-                .iter()
-                .map(|warning| host.own(warning)),
-        );
+        hosts.problems.extend(host.own(&host.teardown.warnings));
     }
     hosts.problems.extend(unreached.into_iter().map(|member| {
         Problem::warning(

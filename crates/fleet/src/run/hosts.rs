@@ -106,9 +106,7 @@ impl Hosts {
                 Err(fault) => hosts.problems.push(*fault.problem),
             }
         }
-        hosts.collect(&|_| true, &mut |host, description| {
-            host.description = description;
-        });
+        hosts.collect(&|_| true, &mut |host, answer| host.description = answer);
         Ok(hosts)
     }
 
@@ -146,6 +144,7 @@ impl Hosts {
             .map(|(host, session)| {
                 if answers(host) {
                     keep(host, session.answer()?);
+                    session.revision = host.description.revision;
                 }
                 Ok(())
             })

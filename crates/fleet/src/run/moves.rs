@@ -8,7 +8,7 @@ use super::hosts::Hosts;
 use crate::{
     messages::{Extent, Request, Revision},
     plan::{
-        Host, Move,
+        Move,
         facts::UpOptions,
         moves::{Location, Storage, Transfer, size},
         rollback::FailedRun,
@@ -19,35 +19,16 @@ use crate::{
 /// Time between two lines about a copy.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The storage of the hosts, by their sessions.
-pub(super) struct RemoteStorage<'a> {
-    sessions: &'a mut [Session],
-    revisions: Vec<Revision>,
-}
-
-impl<'a> RemoteStorage<'a> {
-    pub(super) fn new(sessions: &'a mut [Session], hosts: &[Host]) -> Self {
-        let revisions = hosts.iter().map(|host| host.description.revision).collect();
-        Self {
-            sessions,
-            revisions,
-        }
-    }
-}
-
-impl Storage for RemoteStorage<'_> {
+impl Storage for Vec<Session> {
     fn measure(&mut self, Location { host, place }: Location<'_>) -> Result<Extent, Error> {
-        self.sessions[host].ask(&Request::Measure(place.clone()))
+        self[host].ask(&Request::Measure(place.clone()))
     }
 
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool> {
-        if self.revisions[source.host].min(self.revisions[target.host]) < Revision::V0_7 {
+        let [from, to] = self.get_disjoint_mut([source.host, target.host]).ok()?;
+        if from.revision.min(to.revision) < Revision::V0_7 {
             return None;
         }
-        let [from, to] = self
-            .sessions
-            .get_disjoint_mut([source.host, target.host])
-            .ok()?;
         let name = from.ask(&Request::CreateProbe(source.place.clone())).ok()?;
         let is_found = to.ask(&Request::FindProbe(target.place.clone(), name));
         from.ask::<()>(&Request::RemoveProbe).and(is_found).ok()
@@ -60,10 +41,8 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
         .sessions
         .get_disjoint_mut([planned.from, planned.to])
         .expect("a move has two hosts");
-    let (services, home) = (
-        planned.services.join(", "),
-        &hosts.facts[planned.to].description.name,
-    );
+    let services = planned.services.join(", ");
+    let home = &hosts.facts[planned.to].description.name;
     let (old_host, mut began) = (from.destination.clone(), Instant::now());
     let mut done = |action: &str| {
         hosts
@@ -132,10 +111,8 @@ fn copy(
         print(&old_host, &format!("… {name}: verifying the copy"));
     }
     if from.answer::<String>()? != to.answer::<String>()? {
-        let problem = Problem::failed(
-            &to.destination,
-            format!("the copy of {name} differs from the original"),
-        );
+        let what = format!("the copy of {name} differs from the original");
+        let problem = Problem::failed(&to.destination, what);
         return Err(problem
             .fix("stop all other programs that write to it, and repeat the command")
             .into());

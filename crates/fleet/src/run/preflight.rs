@@ -9,10 +9,7 @@ use compose::{
 };
 use problem::{Error, Problem};
 
-use super::{
-    hosts::{Hosts, UNCHANGED},
-    moves::RemoteStorage,
-};
+use super::hosts::{Hosts, UNCHANGED};
 use crate::{
     compat,
     messages::{HostFile, Request, Revision},
@@ -59,42 +56,23 @@ pub(super) fn all(
     send_to_all(hosts, checkout, &manifest);
     placement::choose(&mut hosts.facts, settings, options);
     request_reports(hosts, options, Revision::default());
-    hosts
-        .problems
-        .extend(placement::check_names(&hosts.facts, settings, options));
-    hosts
-        .problems
-        .extend(placement::compare_files(&hosts.facts));
-    if hosts.facts.len() + options.skip.len() >= settings.hosts.len() {
-        hosts
-            .problems
-            .extend(placement::unlisted(&hosts.facts, project));
+    let (facts, problems) = (&hosts.facts, &mut hosts.problems);
+    problems.extend(placement::check_names(facts, settings, options));
+    problems.extend(placement::compare_files(facts));
+    let unlisted = placement::unlisted(facts, project);
+    if facts.len() + options.skip.len() >= settings.hosts.len() {
+        problems.extend(unlisted.clone());
     }
-    for host in &hosts.facts {
-        hosts.problems.extend(
-            faults_of_files(host, checkout, &manifest, options)
-                .iter()
-                .map(|fault| host.own(fault)),
-        );
+    for host in facts {
+        problems.extend(host.own(&faults_of_files(host, checkout, &manifest, options)));
     }
-
-    if options.deploy.force
-        && options.deploy.move_data
-        && placement::unlisted(&hosts.facts, project).is_some()
-    {
+    if options.deploy.force && options.deploy.move_data && unlisted.is_some() {
         // Such a host cannot be checked again after its join, and would apply `--force` to data that it learns of then.
-        let joiners = joining
-            .joiners
-            .iter()
-            .filter_map(|host| hosts.facts.get(*host));
-        hosts.problems.extend(
-            joiners
-                .filter_map(|host| host.require_v0_7("joining with both --force and --move-data")),
-        );
+        for host in joining.joiners.iter().filter_map(|host| facts.get(*host)) {
+            problems.extend(host.require_v0_7("joining with both --force and --move-data"));
+        }
     }
-    hosts
-        .problems
-        .extend(placement::empty_starts(&hosts.facts, options));
+    problems.extend(placement::empty_starts(facts, options));
     let moves = check_data(hosts, project, options, UNCHANGED)?;
     Ok(Checked { joining, moves })
 }
@@ -139,15 +117,15 @@ fn check_data(
     options: &UpOptions,
     state: &str,
 ) -> Result<Vec<Move>, Error> {
-    let mut storage = RemoteStorage::new(&mut hosts.sessions, &hosts.facts);
-    moves::recognise_shared_storage(&mut hosts.facts, &mut storage);
+    let storage = &mut hosts.sessions;
+    moves::recognise_shared_storage(&mut hosts.facts, storage);
     let mut failed_checks = Vec::from_iter(placement::lost_directory(&hosts.facts));
     let mut moves = placement::moves(&hosts.facts, options, &mut failed_checks);
     for check in failed_checks.iter_mut().filter(|check| !check.is_warning()) {
-        moves::describe_copies(&mut check.problem, &hosts.facts, &mut storage);
+        moves::describe_copies(&mut check.problem, &hosts.facts, storage);
     }
     if options.deploy.move_data {
-        let problems = moves::preflight(&mut moves, &hosts.facts, project, &mut storage);
+        let problems = moves::preflight(&mut moves, &hosts.facts, project, storage);
         hosts
             .problems
             .extend(problems.unwrap_or_else(|fault| vec![*fault.problem]));
@@ -215,10 +193,9 @@ fn faults_of_files(
         file.sender == checkout.sender() && !checkout.root.join(&file.path).exists()
     };
     for HostFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
-        let problem = Problem::warning(
-            "files",
-            format!("{path} is gone here, but stays in use there, since that may be its only copy"),
-        );
+        let what =
+            format!("{path} is gone here, but stays in use there, since that may be its only copy");
+        let problem = Problem::warning("files", what);
         faults.push(problem.fix("to end its use, send an empty one"));
     }
     // Docker would mount an empty directory in their place.
@@ -231,11 +208,9 @@ fn faults_of_files(
                     .read_dir()
                     .is_ok_and(|mut entries| entries.next().is_some()))
         {
-            let problem = Problem::failed(
-                "files",
-                format!("{} mounts {}, which is not sent", mount.service, mount.path),
-            )
-            .because("it is missing here, not tracked by Git, or excluded");
+            let what = format!("{} mounts {}, which is not sent", mount.service, mount.path);
+            let problem = Problem::failed("files", what)
+                .because("it is missing here, not tracked by Git, or excluded");
             faults.push(problem.fix(format!(
                 "change that, or put it into {} there",
                 host.description.directory

@@ -26,8 +26,7 @@ pub fn prepare(
     let Checked { joining, moves } = preflight::all(hosts, checkout, options)?;
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     for host in &hosts.facts {
-        let warnings = host.work.warnings.iter().map(|warning| host.own(warning));
-        hosts.problems.extend(warnings);
+        hosts.problems.extend(host.own(&host.work.warnings));
     }
     hosts.conclude("no container was changed")?;
     for planned in moves.iter().filter(|_| options.deploy.move_data) {

@@ -1,42 +1,38 @@
 //! The services of a failed move on their new host. A rollback must not lose a write that they have acknowledged.
 
 use compose::project::LocalContainer;
-use docker::DockerClient;
 use problem::Error;
 
-use super::{containers, data, data::Received, deployment::Deployment, member::Member};
+use super::{
+    containers, data,
+    data::Received,
+    deployment::Deployment,
+    machine::{Machine, Member},
+};
 
 /// Stops the services, unless clients may have changed their data. Returns whether it did.
 pub(super) async fn abort(
-    docker: &DockerClient,
+    machine: &Machine<impl Member>,
     deployment: &mut Deployment,
     received: &[Received],
-    project: &str,
-    agent: &impl Member,
     names: &[String],
 ) -> Result<bool, Error> {
     let received: Vec<_> = received
         .iter()
         .filter(|received| names.contains(&received.place.service))
         .collect();
-    let mut new = containers::of_services(docker, project, names).await?;
+    let mut new = machine.containers(names).await?;
     let may_have_writes = async || {
         // A running server may hold acknowledged writes in memory.
         let has_exited = !new.iter().any(LocalContainer::is_up);
         if has_exited && !received.is_empty() && received.iter().all(|copy| copy.is_unchanged()) {
             return false;
         }
-        for service in &deployment.services {
-            for container in new
-                .iter()
-                .filter(|container| container.service == service.name)
-            {
-                if may_have_served(agent, &service.qualified, container)
-                    .await
-                    .unwrap_or(true)
-                {
-                    return true;
-                }
+        for container in &new {
+            let service = deployment.qualified(&container.service);
+            let has_served = may_have_served(&machine.agent, &service, container).await;
+            if has_served.unwrap_or(true) {
+                return true;
             }
         }
         false
@@ -44,11 +40,11 @@ pub(super) async fn abort(
     if may_have_writes().await {
         return Ok(false);
     }
-    containers::stop(docker, &new).await?;
+    containers::stop(&machine.docker, &new).await?;
     // The first client may have arrived just before the stop.
     if may_have_writes().await {
         new.retain(|container| container.is_running);
-        containers::start(docker, &new).await?;
+        containers::start(&machine.docker, &new).await?;
         return Ok(false);
     }
     for received in received {

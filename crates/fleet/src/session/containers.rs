@@ -10,17 +10,6 @@ use crate::messages::ServiceImage;
 /// The exit code after `SIGKILL`.
 const KILLED: i64 = 137;
 
-/// Returns the containers of some services, without stand-ins.
-pub(super) async fn of_services(
-    docker: &DockerClient,
-    project: &str,
-    services: &[String],
-) -> Result<Vec<LocalContainer>, Error> {
-    let mut containers = engine::containers(docker, project).await?;
-    containers.retain(|container| !container.is_stand_in && services.contains(&container.service));
-    Ok(containers)
-}
-
 /// Stops containers at the same time. Returns a warning for each stateful one that had to be killed.
 pub(super) async fn stop(
     docker: &DockerClient,

@@ -10,10 +10,8 @@ use compose::files::{UnfinishedCopy, at, below};
 use docker::{DockerClient, EngineError};
 use problem::{Error, shell_word};
 
-use super::deployment::Deployment;
+use super::{deployment::Deployment, storage, storage::fingerprint};
 use crate::{
-    data,
-    data::fingerprint,
     messages::{Extent, Place},
     transport::Inbox,
 };
@@ -44,7 +42,7 @@ pub(super) fn measure(deployment: &Deployment, place: &Place, path: &Path) -> io
             "{name} may write to the whole project, which is not moved; mount that with :ro, or set `{name}: {{data: false}}`"
         )));
     }
-    let mut extent = data::measure(path)?;
+    let mut extent = storage::measure(path)?;
     let is_of_project =
         below(&root, path).is_some_and(|path| deployment.upload.has_only_project(&path));
     extent.is_of_project = extent.has_data && is_of_project;
@@ -115,7 +113,7 @@ pub(super) async fn receive(
             .map_err(io::Error::other)?;
         path = path_of(docker, &place).await?;
     }
-    let outcome = data::receive(&path, inbox);
+    let outcome = storage::receive(&path, inbox);
     let recorded = record_copy(deployment, &place, &path);
     Ok(Received {
         place,

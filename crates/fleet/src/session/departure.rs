@@ -5,12 +5,15 @@
 use std::time::Duration;
 
 use catalog::HomeReason;
-use compose::{console::Console, project::LocalContainer};
-use docker::DockerClient;
+use compose::project::LocalContainer;
 use documents::WaitOutcome;
-use problem::{Error, Exit, Problem};
+use problem::{Error, Exit};
 
-use super::{containers, deployment::Deployment, member::Member};
+use super::{
+    containers,
+    deployment::Deployment,
+    machine::{Machine, Member},
+};
 
 /// Time for a container to become healthy after a rollback.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,32 +40,26 @@ enum Home {
 }
 
 impl Departures {
-    /// Returns warnings.
     pub(super) async fn stop(
         &mut self,
-        docker: &DockerClient,
+        machine: &Machine<impl Member>,
         deployment: &Deployment,
-        project: &str,
         names: &[String],
-    ) -> Result<Vec<Problem>, Error> {
-        let mut running = containers::of_services(docker, project, names).await?;
+    ) -> Result<(), Error> {
+        let mut running = machine.containers(names).await?;
         running.retain(|container| container.is_running);
-        for service in deployment
-            .services
-            .iter()
-            .filter(|service| names.contains(&service.name))
-        {
-            let own = running
-                .iter()
-                .filter(|container| container.service == service.name);
+        for name in names {
+            let own = running.iter().filter(|own| own.service == *name);
             self.0.push(Departure {
-                name: service.name.clone(),
-                qualified: service.qualified.clone(),
+                name: name.clone(),
+                qualified: deployment.qualified(name),
                 containers: own.cloned().collect(),
                 home: Home::ThisHost,
             });
         }
-        containers::stop(docker, &running).await
+        let warnings = containers::stop(&machine.docker, &running).await?;
+        machine.console.warn(warnings);
+        Ok(())
     }
 
     pub(super) async fn move_home(&mut self, host: &str, agent: &impl Member) -> Result<(), Error> {
@@ -91,13 +88,11 @@ impl Departures {
     /// Takes the homes back, and waits until the old containers serve. Returns the services whose containers are gone.
     pub(super) async fn revert(
         &mut self,
-        docker: &DockerClient,
-        project: &str,
+        machine: &Machine<impl Member>,
         hostname: &str,
-        agent: &impl Member,
         names: &[String],
     ) -> Result<Vec<String>, Error> {
-        let mut old = Vec::new();
+        let (agent, mut old) = (&machine.agent, Vec::new());
         for service in self
             .0
             .extract_if(.., |service| names.contains(&service.name))
@@ -107,12 +102,12 @@ impl Departures {
                 .await?;
             old.extend(service.containers);
         }
-        let present = containers::of_services(docker, project, names).await?;
+        let present = machine.containers(names).await?;
         let gone = old.extract_if(.., |container| {
             present.iter().all(|other| other.id != container.id)
         });
         let gone = gone.map(|container| container.service).collect();
-        containers::start(docker, &old).await?;
+        containers::start(&machine.docker, &old).await?;
         // The agent does not know the containers of plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
             let waited = agent.wait(id, RESTART_TIMEOUT).await?;
@@ -129,18 +124,13 @@ impl Departures {
     }
 
     /// At the end of a session, starts the services whose home has not moved.
-    pub(super) async fn resume(
-        self,
-        docker: &DockerClient,
-        agent: &impl Member,
-        console: Console,
-    ) -> Result<(), Error> {
+    pub(super) async fn resume(self, machine: &Machine<impl Member>) -> Result<(), Error> {
         let mut staying = Vec::new();
         for service in self.0 {
             let has_moved = match service.home {
                 Home::ThisHost => false,
                 Home::Requested(host) => {
-                    let homes = agent.homes().await?;
+                    let homes = machine.agent.homes().await?;
                     homes
                         .of(&service.qualified)
                         .is_some_and(|home| home.host == host)
@@ -151,9 +141,9 @@ impl Departures {
                 staying.extend(service.containers);
             }
         }
-        containers::start(docker, &staying).await?;
+        containers::start(&machine.docker, &staying).await?;
         for LocalContainer { name, .. } in staying {
-            (console.line)(&format!(
+            (machine.console.line)(&format!(
                 "! {name} runs here again, since its data has not moved"
             ));
         }

@@ -29,7 +29,7 @@ pub(super) struct Deployment {
     /// The release in the scratch directory.
     view: PathBuf,
     /// From the check.
-    pub(super) services: Vec<Service>,
+    services: Vec<Service>,
     is_override_outdated: bool,
 }
 
@@ -105,11 +105,8 @@ impl Deployment {
             if self.upload.directory.root.join(path).is_file()
                 && !self.upload.has_only_project(path)
             {
-                let problem = Problem::warning(
-                    "data",
-                    format!("{service} leaves {path} behind, to which it may have written"),
-                )
-                .fix(format!(
+                let what = format!("{service} leaves {path} behind, to which it may have written");
+                let problem = Problem::warning("data", what).fix(format!(
                     "to move it too, set `{service}: {{data: true}}` and add --move-data"
                 ));
                 report
@@ -157,6 +154,14 @@ impl Deployment {
             .map_err(|fault| self.without_scratch(fault))?;
         self.is_override_outdated = work.is_override_outdated;
         Ok(work)
+    }
+
+    /// The name in the cluster of a checked service.
+    pub(super) fn qualified(&self, name: &str) -> String {
+        let service = self.services.iter().find(|service| service.name == name);
+        service
+            .map_or(name, |service| &service.qualified)
+            .to_owned()
     }
 
     /// Lets a message name the files as the user knows them.

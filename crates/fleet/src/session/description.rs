@@ -17,17 +17,14 @@ use discovery::docker::{
 use docker::{DockerClient, Filter};
 use problem::{Error, Exit, Problem};
 
-use super::member::Member;
+use super::machine::{Machine, Member};
 use crate::messages::{Container, Description, Opening, Revision};
 
 /// Below the user's home: the place of the projects that do not run anywhere else on the host.
 pub(super) const PROJECTS: &str = "sidecar-projects";
 
-pub(super) async fn describe(
-    opening: &Opening,
-    docker: &DockerClient,
-    agent: &impl Member,
-) -> Result<Description, Error> {
+pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Description, Error> {
+    let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
     let mut listed = engine::list_all(docker).await?;
 
     let programs = listed

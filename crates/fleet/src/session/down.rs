@@ -3,7 +3,6 @@
 use std::{env, path::Path};
 
 use compose::{
-    console::Console,
     deploy::snapshots,
     engine::{Store, list_volumes},
     files::OWN_DIRECTORY,
@@ -13,7 +12,11 @@ use compose::{
 use docker::DockerClient;
 use problem::{Error, Problem};
 
-use super::{description::default_directory, member::Member, removal::Removal};
+use super::{
+    description::default_directory,
+    machine::{Machine, Member},
+    removal::Removal,
+};
 use crate::messages::{Description, Opening, Teardown};
 
 pub(super) struct Down {
@@ -25,12 +28,11 @@ pub(super) struct Down {
 
 impl Down {
     pub(super) async fn plan(
-        docker: &DockerClient,
-        opening: &Opening,
+        machine: &Machine<impl Member>,
         host: &Description,
         removes_volumes: bool,
-        agent: &impl Member,
     ) -> Result<Self, Error> {
+        let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
         let mut source = deployed_source(opening, host).await;
         let project = source
             .as_mut()
@@ -90,20 +92,16 @@ impl Down {
         &self.removal.teardown
     }
 
-    pub(super) async fn finish(
-        &self,
-        agent: &impl Member,
-        console: Console,
-        docker: &DockerClient,
-        opening: &Opening,
-    ) -> Result<(), Error> {
+    pub(super) async fn finish(&self, machine: &Machine<impl Member>) -> Result<(), Error> {
         self.removal.finish().await?;
-        console.warn_if_failed(snapshots::release_images(docker).await);
+        let released = snapshots::release_images(&machine.docker).await;
+        machine.console.warn_if_failed(released);
         if self.removes_volumes {
-            self.reset_placement(docker, opening).await?;
+            self.reset_placement(&machine.docker, &machine.opening)
+                .await?;
         }
         for service in &self.teardown().homes {
-            agent.forget_home(service).await?;
+            machine.agent.forget_home(service).await?;
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host. It answers `fleet::messages`.
+//! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host. It answers [`messages`](crate::messages).
 //!
-//! It works on one request at a time, and blocks meanwhile. Containers are changed by `deploy`, in a process of its own (`parts`).
-//! When the connection ends, that one undoes its step, and a service that was stopped for a move starts again (`departure`).
+//! It works on one request at a time, and blocks meanwhile. The `deployment` runs the `preflight` checks and each stage in a child
+//! process. When the connection ends, that process rolls back its step, and a service that was stopped for a move starts again
+//! (`departure`).
 
 mod arrival;
 mod containers;
@@ -10,13 +11,14 @@ mod departure;
 mod deployment;
 mod description;
 mod down;
-pub mod member;
+pub mod machine;
 pub mod preflight;
 mod preview;
 mod privileges;
 mod programs;
 mod removal;
 mod report;
+mod storage;
 
 use std::{
     io::{self, Write as _},
@@ -26,14 +28,19 @@ use std::{
 };
 
 use compose::{console::Console, deploy::lock};
-use docker::DockerClient;
-use problem::{Error, Exit, Problem};
+use problem::{Error, Exit};
+use serde::Serialize;
 
 use self::{
-    data::Received, departure::Departures, deployment::Deployment, down::Down, member::Member,
+    data::Received,
+    departure::Departures,
+    deployment::Deployment,
+    down::Down,
+    machine::{Machine, Member},
+    privileges::as_root,
+    storage::Probe,
 };
 use crate::{
-    data::Probe,
     messages::{Description, Opening, Place, Request},
     transport::{
         Frame, Inbox,
@@ -42,11 +49,8 @@ use crate::{
 };
 
 /// The fields end in this order, so the scratch directory is gone before the next run begins.
-struct Session {
-    opening: Opening,
-    docker: DockerClient,
-    console: Console,
-    inbox: Inbox,
+#[derive(Default)]
+struct State {
     description: Description,
     deployment: Option<Deployment>,
     departures: Departures,
@@ -57,47 +61,38 @@ struct Session {
 }
 
 /// Answers requests until the connection ends. `opening` is the argument of the command.
-pub async fn run(opening: &str, agent: &impl Member, console: Console) -> Result<Exit, Error> {
-    let mut opening = Opening::decode(opening)?;
-    let docker = compose::engine::docker();
-    let opened = privileges::describe_with_access(&mut opening, &docker, agent).await;
-    if !opening.docker.is_empty() {
+pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<Exit, Error> {
+    let mut machine = Machine {
+        opening: Opening::decode(opening)?,
+        docker: compose::engine::docker(),
+        agent,
+        console,
+    };
+    let opened = privileges::describe_with_access(&mut machine).await;
+    if !machine.opening.docker.is_empty() {
         opened?;
-        return Err(Error::msg(format!(
-            "cannot run docker: {}",
-            Command::new("docker").args(&opening.docker).exec()
-        )));
+        let error = Command::new("docker").args(&machine.opening.docker).exec();
+        return Err(Error::msg(format!("cannot run docker: {error}")));
     }
     writeln!(io::stdout(), "\n{GREETING}{PROTOCOL}")?;
     reply(&opened.as_ref().map_or_else(Frame::of_error, Frame::of));
     let Ok(description) = opened else {
         return Ok(Exit::No);
     };
-    let mut session = Session {
-        opening,
-        docker,
-        console,
-        inbox: Inbox::of_stdin(),
+    let inbox = Inbox::of_stdin();
+    let mut state = State {
         description,
-        deployment: None,
-        departures: Departures::default(),
-        received: Vec::new(),
-        probe: None,
-        down: None,
-        lock: None,
+        ..State::default()
     };
     // The rest of a stream that has failed is no request, and ends the session.
-    while let Some(frame @ Frame::Message(_)) = session.inbox.next() {
+    while let Some(frame @ Frame::Message(_)) = inbox.next() {
         let answer = match frame.message() {
-            Ok(request) => session.answer(request, agent).await,
+            Ok(request) => state.answer(request, &machine, &inbox).await,
             Err(unknown) => Err(unknown),
         };
         reply(&answer.unwrap_or_else(|fault| Frame::of_error(&fault)));
     }
-    session
-        .departures
-        .resume(&session.docker, agent, console)
-        .await?;
+    state.departures.resume(&machine).await?;
     Ok(Exit::Ok)
 }
 
@@ -106,142 +101,98 @@ fn reply(frame: &Frame) {
     let _ = frame.write(&mut io::stdout());
 }
 
-impl Session {
-    async fn answer(&mut self, request: Request, agent: &impl Member) -> Result<Frame, Error> {
-        let (inbox, project) = (&self.inbox, &self.opening.project);
-        let (docker, hostname) = (&self.docker, &self.description.name);
+impl State {
+    async fn answer(
+        &mut self,
+        request: Request,
+        machine: &Machine<impl Member>,
+        inbox: &Inbox,
+    ) -> Result<Frame, Error> {
+        let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
+        let (project, host, departures) =
+            (&opening.project, &self.description, &mut self.departures);
         let path_of = async |place: &Place| data::path_of(docker, place).await;
-        let console = self.console;
-        let done = |()| Frame::of(&());
-        let deployment = self
-            .deployment
-            .as_mut()
-            .ok_or_else(|| Problem::failed("up", "the host has not got the files"));
-        let down = self
-            .down
-            .as_ref()
-            .ok_or_else(|| Problem::failed("down", "the teardown is not planned"));
-        Ok(match request {
+        let too_early = || Error::msg("the request came before the files or the teardown plan");
+        let deployment = self.deployment.as_mut().ok_or_else(too_early);
+        let down = self.down.as_ref().ok_or_else(too_early);
+        match request {
             Request::Describe => {
-                self.description = description::describe(&self.opening, docker, agent).await?;
-                Frame::of(&self.description)
+                self.description = description::describe(machine).await?;
+                return Ok(Frame::of(&self.description));
             }
-            Request::Lock => Frame::of(&self.take_turn()),
+            Request::Lock => return Ok(Frame::of(&self.take_turn(machine, inbox))),
             Request::Offer(manifest) => {
-                description::check_root(&self.opening, &self.description, &manifest, &self.docker)
-                    .await?;
-                self.deployment = Some(Deployment::receive(
-                    &self.opening,
-                    &self.description,
-                    manifest,
-                    inbox,
-                )?);
-                done(())
+                description::check_root(opening, host, &manifest, docker).await?;
+                self.deployment = Some(Deployment::receive(opening, host, manifest, inbox)?);
             }
-            Request::Check(request) => {
-                Frame::of(&deployment?.check(&request, &self.description, inbox)?)
-            }
-            Request::Prepare => Frame::of(&deployment?.prepare(inbox)?),
-            Request::RequireRoot => privileges::require_sudo("to join the hosts").map(done)?,
-            Request::Invite => Frame::of(&programs::invite(&mut privileges::as_root()?)?),
-            Request::Join(line) => {
-                programs::join(&mut privileges::as_root()?, &line, console).map(done)?
-            }
-            Request::Release(request) => deployment?.release(&request, inbox).map(done)?,
+            Request::Check(request) => return framed(deployment?.check(&request, host, inbox)),
+            Request::Prepare => return framed(deployment?.prepare(inbox)),
+            Request::RequireRoot => privileges::require_sudo("to join the hosts")?,
+            Request::Invite => return framed(programs::invite(&mut as_root()?)),
+            Request::Join(line) => programs::join(&mut as_root()?, &line, machine.console)?,
+            Request::Release(request) => deployment?.release(&request, inbox)?,
             Request::Finish(request) => {
                 deployment?.finish(&request, inbox)?;
                 agent.note_deploy(project, request.commit.as_deref()).await;
-                done(())
             }
-            Request::Measure(place) => Frame::of(&data::measure(
-                deployment?,
-                &place,
-                &path_of(&place).await?,
-            )?),
-            Request::Stop(services) => {
-                let stop = self
-                    .departures
-                    .stop(docker, deployment?, project, &services);
-                console.warn(stop.await?);
-                done(())
+            Request::Measure(place) => {
+                return framed(data::measure(deployment?, &place, &path_of(&place).await?));
             }
-            Request::Send(place) => Frame::of(&crate::data::send(&path_of(&place).await?, inbox)?),
+            Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
+            Request::Send(place) => return framed(storage::send(&path_of(&place).await?, inbox)),
             Request::Receive(place) => {
                 let received = data::receive(docker, deployment?, place, inbox).await?;
                 let answer = Frame::of(&received.checksum);
                 self.received.push(received);
-                answer
+                return Ok(answer);
             }
-            Request::MoveHome(host) => self.departures.move_home(&host, agent).await.map(done)?,
-            Request::CreateProbe(place) => Frame::of(
-                &self
-                    .probe
-                    .insert(Probe::create(&path_of(&place).await?)?)
-                    .name,
-            ),
+            Request::MoveHome(host) => departures.move_home(&host, agent).await?,
+            Request::CreateProbe(place) => {
+                let probe = Probe::create(&path_of(&place).await?)?;
+                return Ok(Frame::of(&self.probe.insert(probe).name));
+            }
             Request::FindProbe(place, name) => {
-                Frame::of(&Probe::exists(&path_of(&place).await?, &name)?)
+                return framed(Probe::exists(&path_of(&place).await?, &name));
             }
-            Request::RemoveProbe => {
-                self.probe = None;
-                done(())
+            Request::RemoveProbe => self.probe = None,
+            Request::AbortMove(names) => {
+                return framed(arrival::abort(machine, deployment?, &self.received, &names).await);
             }
-            Request::AbortMove(services) => Frame::of(
-                &arrival::abort(
-                    docker,
-                    deployment?,
-                    &self.received,
-                    project,
-                    agent,
-                    &services,
-                )
-                .await?,
-            ),
-            Request::RevertMove(services) => Frame::of(
-                &self
-                    .departures
-                    .revert(docker, project, hostname, agent, &services)
-                    .await?,
-            ),
+            Request::RevertMove(names) => {
+                return framed(departures.revert(machine, &host.name, &names).await);
+            }
             Request::PlanTeardown { removes_volumes } => {
-                let down = Down::plan(
-                    docker,
-                    &self.opening,
-                    &self.description,
-                    removes_volumes,
-                    agent,
-                )
-                .await?;
-                Frame::of(self.down.insert(down).teardown())
+                let down = Down::plan(machine, host, removes_volumes).await?;
+                return Ok(Frame::of(self.down.insert(down).teardown()));
             }
-            Request::RemoveServices(services) => {
-                console.warn(down?.removal.remove_services(&services).await?);
-                done(())
+            Request::RemoveServices(names) => {
+                let warnings = down?.removal.remove_services(&names).await?;
+                machine.console.warn(warnings);
             }
-            Request::FinishTeardown => down?
-                .finish(agent, console, docker, &self.opening)
-                .await
-                .map(done)?,
-            Request::Logs(flags, services) => programs::logs(project, &flags, &services, inbox)
-                .await
-                .map(done)?,
-        })
+            Request::FinishTeardown => down?.finish(machine).await?,
+            Request::Logs(flags, names) => programs::logs(project, &flags, &names, inbox).await?,
+        }
+        Ok(Frame::of(&()))
     }
 
     /// Returns whether another run came first.
-    fn take_turn(&mut self) -> bool {
-        let (name, mut has_waited) = (lock::name("up", &self.opening.project), false);
-        while !self.inbox.is_closed() {
+    fn take_turn(&mut self, machine: &Machine<impl Member>, inbox: &Inbox) -> bool {
+        let (name, mut has_waited) = (lock::name("up", &machine.opening.project), false);
+        while !inbox.is_closed() {
             if let Ok(lock) = lock::try_take(&name) {
                 self.lock = lock;
                 break;
             }
             if !has_waited {
-                (self.console.line)("… wait for another `sidecar up` of this project");
+                (machine.console.line)("… wait for another `sidecar up` of this project");
             }
             has_waited = true;
             thread::sleep(lock::INTERVAL);
         }
         has_waited
     }
+}
+
+fn framed(answer: Result<impl Serialize, impl Into<Error>>) -> Result<Frame, Error> {
+    Ok(Frame::of(&answer.map_err(Into::into)?))
 }

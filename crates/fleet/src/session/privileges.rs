@@ -3,7 +3,6 @@
 use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Command};
 
 use compose::files::OWN_DIRECTORY;
-use docker::DockerClient;
 use host::programs::program_output::run_blocking;
 use problem::{Error, Problem};
 use rustix::{
@@ -12,17 +11,19 @@ use rustix::{
     process::geteuid,
 };
 
-use super::{description::describe, member::Member};
-use crate::messages::{Description, Opening};
+use super::{
+    description::describe,
+    machine::{Machine, Member},
+};
+use crate::messages::Description;
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 /// Describes the host. If the user lacks a privilege, the session begins anew as root in place of this process.
 pub(super) async fn describe_with_access(
-    opening: &mut Opening,
-    docker: &DockerClient,
-    agent: &impl Member,
+    machine: &mut Machine<impl Member>,
 ) -> Result<Description, Error> {
+    let opening = &mut machine.opening;
     if opening.home.is_empty() {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
         opening.home = home
@@ -30,7 +31,7 @@ pub(super) async fn describe_with_access(
             .display()
             .to_string();
     }
-    let described = describe(opening, docker, agent).await;
+    let (described, opening) = (describe(machine).await, &machine.opening);
     let purpose = match &described {
         _ if geteuid().is_root() => return described,
         _ if opening.needs_root => "to move data",

@@ -6,7 +6,7 @@ use problem::{Error, Problem};
 use serde::de::DeserializeOwned;
 
 use super::frames::Frame;
-use crate::messages::Request;
+use crate::messages::{Request, Revision};
 
 /// Frames to and from one host. Tests put fake hosts behind it.
 pub trait Connection: Debug + Send {
@@ -20,6 +20,8 @@ pub trait Connection: Debug + Send {
 pub struct Session {
     /// The host, as `sidecar.yaml` names it.
     pub destination: String,
+    /// Known from the first answer on.
+    pub(crate) revision: Revision,
     pub(crate) connection: Box<dyn Connection>,
 }
 

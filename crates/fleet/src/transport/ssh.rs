@@ -15,7 +15,7 @@ use super::{
     frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
     session::{Connection, Session},
 };
-use crate::messages::Opening;
+use crate::messages::{Opening, Revision};
 
 /// Without these, a dead host takes minutes to notice.
 const TIMEOUTS: [&str; 2] = ["-oConnectTimeout=15", "-oServerAliveInterval=15"];
@@ -134,6 +134,7 @@ impl Ssh {
                 *lock(&self.login_lines) = None;
                 Ok(Session {
                     destination: self.destination.clone(),
+                    revision: Revision::default(),
                     connection: Box::new(self),
                 })
             }

@@ -1,9 +1,8 @@
 //! `sidecar deploy`: brings this host's part of a Compose project to a new release, without a failed call.
 //!
-//! `phases` has the preparation, which changes no container. `compose::deploy` decides the steps and carries them out, with the
-//! `local_agent`. `progress` and `report` have the output. `sidecar up` runs the same phases, one `part` at a time.
+//! `phases` has the preparation, which changes no container. `compose::deploy` decides the steps and carries them out.
+//! `progress` and `report` have the output. `sidecar up` runs the same phases, one `part` at a time.
 
-mod local_agent;
 mod phases;
 pub(crate) mod progress;
 mod report;

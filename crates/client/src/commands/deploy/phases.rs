@@ -19,14 +19,14 @@ use compose::{
     options::DeployOptions,
     preparation::{Facts, Source},
 };
-use fleet::session::member::Member as _;
+use fleet::session::machine::Member as _;
 use host::text::some_of;
 use problem::{Error, Exit};
 use tokio::time::sleep;
 
-use super::{local_agent::LocalAgent, progress::Printer, report, signals::Interruption};
+use super::{progress::Printer, report, signals::Interruption};
 use crate::{
-    api_client::{address::Connection, agent::Agent},
+    api_client::{address::Connection, agent::Agent, rollout::LocalAgent},
     commands::{compose::report as choice_report, home, local_host::CONSOLE},
 };
 
@@ -77,10 +77,8 @@ pub(super) async fn deploy(
         announce(&release, &changes, source, invocation, progress);
     }
     if options.dry_run {
-        let (built, pulled) = (
-            images::built(&release, options),
-            images::pulled(&engine, &release, options).await,
-        );
+        let built = images::built(&release, options);
+        let pulled = images::pulled(&engine, &release, options).await;
         progress.lines(&report::plan(&release, &steps, &built, &pulled));
         return Ok(Exit::Ok);
     }
@@ -101,8 +99,6 @@ pub(super) async fn deploy(
         },
         progress,
         changes: RefCell::new(changes),
-        timeout: options.timeout,
-        watch: options.watch,
         is_interrupted: &interruption.is_requested,
         is_unconfirmed: Cell::new(false),
     };

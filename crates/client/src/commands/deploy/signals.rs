@@ -26,10 +26,8 @@ pub(super) async fn interruptible(
     let listen = |kind| {
         signal(kind).map_err(|error| Error::msg(format!("cannot listen for signals: {error}")))
     };
-    let (mut interrupt, mut terminate) = (
-        listen(SignalKind::interrupt())?,
-        listen(SignalKind::terminate())?,
-    );
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
     // A release goes on when its `ssh` connection breaks.
     let _hangup = listen(SignalKind::hangup())?;
     let outcome = loop {

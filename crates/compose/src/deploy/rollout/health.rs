@@ -71,7 +71,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        Instant::now() + self.rollout.timeout.unwrap_or(TIMEOUT)
+        Instant::now() + self.changes().options.timeout.unwrap_or(TIMEOUT)
     }
 
     pub(super) fn watch_time(&self, containers: &[LocalContainer]) -> Duration {
@@ -79,7 +79,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .iter()
             .filter(|container| container.is_up() && !container.is_stand_in);
         let times = running.map(|container| {
-            self.rollout
+            self.changes()
+                .options
                 .watch
                 .unwrap_or_else(|| self.release.service(&container.service).monitor())
         });
@@ -102,7 +103,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             // A `healthcheck` has a limit of its own, which its author has chosen.
             if container.health == HealthState::Starting
                 && container.restarts == 0
-                && self.rollout.timeout.is_none()
+                && self.changes().options.timeout.is_none()
             {
                 deadline = self.deadline();
             }
@@ -279,7 +280,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut containers = self.containers(&awaited).await?;
         containers.retain(|container| !container.health.is_good());
         let subject = self.release.subject(services);
-        let limit = self.rollout.timeout.unwrap_or(DEPENDENCY_TIMEOUT);
+        let limit = self.changes().options.timeout.unwrap_or(DEPENDENCY_TIMEOUT);
         let deadline = Instant::now() + limit;
         for container in containers {
             self.begin(&subject, &format!("wait for {}", container.service));
@@ -325,7 +326,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     async fn give_up(&self, container: &LocalContainer, fault: Fault) -> Error {
-        let limit = print_duration(self.rollout.timeout.unwrap_or(TIMEOUT));
+        let limit = print_duration(self.changes().options.timeout.unwrap_or(TIMEOUT));
         let late = |reason| format!("it is not healthy after {limit}: {reason}");
         let (reason, remedy) = match fault {
             Fault::Final(reason) => (reason, ""),

@@ -17,7 +17,6 @@ mod trial;
 use std::{
     cell::{Cell, RefCell},
     fmt,
-    time::Duration,
 };
 
 use futures_util::future::join_all;
@@ -39,9 +38,6 @@ pub struct Rollout<'a, E, A> {
     pub progress: &'a dyn Progress,
     /// The steps keep its outdated containers, its record and its snapshots up to date.
     pub changes: RefCell<Changes>,
-    /// The flags of these names.
-    pub timeout: Option<Duration>,
-    pub watch: Option<Duration>,
     /// Set by Ctrl-C. The next wait then fails, which undoes the step.
     pub is_interrupted: &'a Cell<bool>,
     /// Whether a host has not confirmed that it routes to a new container.

@@ -78,10 +78,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Err(failure) if failure.is_not_found() => return Ok(()),
             response => response?,
         };
-        let (name, unconfirmed) = (
-            &container.name,
-            commanded.applied.unwrap_or_default().unconfirmed,
-        );
+        let name = &container.name;
+        let unconfirmed = commanded.applied.unwrap_or_default().unconfirmed;
         if !unconfirmed.is_empty() {
             self.warn(&format!(
                 "{} may still send calls to {name}: the drain is not confirmed",

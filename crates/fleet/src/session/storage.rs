@@ -40,7 +40,7 @@ const TAR_FLAGS: [&str; 5] = [
 const NAME: &str = "data";
 
 /// The path need not exist.
-pub fn measure(path: &Path) -> io::Result<Extent> {
+pub(super) fn measure(path: &Path) -> io::Result<Extent> {
     let tar = Command::new("tar").arg("--version").output();
     if !tar.is_ok_and(|tar| tar.stdout.starts_with(b"tar (GNU")) {
         return Err(io::Error::other("a move of data needs GNU tar; install it"));
@@ -69,7 +69,7 @@ pub fn measure(path: &Path) -> io::Result<Extent> {
 }
 
 /// Returns a hash that changes whenever a file at or below a path is written, added or deleted. It reads no contents.
-pub fn fingerprint(root: &Path) -> io::Result<String> {
+pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
     for file in files(root, |_| true) {
         let (path, metadata) = file?;
@@ -87,13 +87,13 @@ pub fn fingerprint(root: &Path) -> io::Result<String> {
 /// An empty file that shows whether another host mounts the same storage. Comparing inodes would mistake the clone of a machine for
 /// that. The file is deleted on drop.
 #[derive(Debug)]
-pub struct Probe {
+pub(super) struct Probe {
     pub name: String,
     file: PathBuf,
 }
 
 impl Probe {
-    pub fn create(mount: &Path) -> io::Result<Self> {
+    pub(super) fn create(mount: &Path) -> io::Result<Self> {
         let name = format!(
             ".sidecar-probe-{:x}",
             UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()
@@ -103,7 +103,7 @@ impl Probe {
         Ok(Self { name, file })
     }
 
-    pub fn exists(mount: &Path, name: &str) -> io::Result<bool> {
+    pub(super) fn exists(mount: &Path, name: &str) -> io::Result<bool> {
         Self::path(mount, name).try_exists()
     }
 
@@ -124,7 +124,7 @@ impl Drop for Probe {
 }
 
 /// Writes a stream to the standard output, and returns the checksum. That is taken afterwards, so it shows a late writer.
-pub fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
+pub(super) fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     let mut tar = tar(path, NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
         .arg(path.file_name().unwrap_or_default());
@@ -142,7 +142,7 @@ pub fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
 }
 
 /// Replaces all at a path by a stream, durably. Returns the checksum.
-pub fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
+pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     make_directory(path.parent().unwrap_or(path))?;
     // The directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
@@ -168,18 +168,8 @@ pub fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"));
     finish(tar, inbox, path)?;
     outcome?;
-    sync(&File::open(path)?)?;
+    rustix::fs::syncfs(File::open(path)?).map_err(io::Error::from)?;
     Ok(checksum(path)?)
-}
-
-#[cfg(target_os = "linux")]
-fn sync(place: &File) -> io::Result<()> {
-    Ok(rustix::fs::syncfs(place)?)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn sync(_: &File) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// It works beside the path, and replaces the first part of each name.

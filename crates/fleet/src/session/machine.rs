@@ -1,12 +1,13 @@
-//! The requests of a session to its host's agent.
+//! The host of a session: its engine, its agent and the user's terminal.
 
 use std::time::Duration;
 
-use compose::preparation::Cluster;
+use compose::{console::Console, engine, preparation::Cluster, project::container::LocalContainer};
+use docker::DockerClient;
 use documents::{Homes, Instance, Waited};
 use problem::Error;
 
-use crate::messages::Description;
+use crate::messages::{Description, Opening};
 
 /// This host as a member of the cluster. Services have their names in the cluster.
 #[allow(async_fn_in_trait, reason = "a session runs in one task")]
@@ -25,4 +26,21 @@ pub trait Member: Cluster {
     async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
     /// Records the commit of a finished deploy for `sidecar status`. A failure is only printed.
     async fn note_deploy(&self, project: &str, commit: Option<&str>);
+}
+
+/// What every request works with.
+pub(super) struct Machine<M> {
+    pub(super) opening: Opening,
+    pub(super) docker: DockerClient,
+    pub(super) agent: M,
+    pub(super) console: Console,
+}
+
+impl<M> Machine<M> {
+    /// The containers of some services, without stand-ins.
+    pub(super) async fn containers(&self, names: &[String]) -> Result<Vec<LocalContainer>, Error> {
+        let mut containers = engine::containers(&self.docker, &self.opening.project).await?;
+        containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
+        Ok(containers)
+    }
 }

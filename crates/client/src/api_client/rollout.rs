@@ -2,23 +2,28 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use api::schema::{Commanded, Instance, Turn, Waited};
+use api::schema::{Commanded, Hold, Instance, Turn, Waited};
 use catalog::Status;
 use compose::deploy::{
     effects,
     effects::{Calls, Check},
 };
+use net::percent_encoded;
 use problem::Error;
 
+use super::agent::with_query;
 use crate::api_client::{
     agent::Agent,
     orders::{DrainAction, DrainTimes},
     queries::{Filter, Goal},
 };
 
-pub(super) struct LocalAgent<'a> {
-    pub(super) api: &'a Agent,
-    pub(super) hostname: &'a str,
+/// Extra time for the agent to ask the hosts that grant a turn.
+const TURN_PATIENCE: Duration = Duration::from_secs(30);
+
+pub(crate) struct LocalAgent<'a> {
+    pub(crate) api: &'a Agent,
+    pub(crate) hostname: &'a str,
 }
 
 impl effects::Agent for LocalAgent<'_> {
@@ -88,19 +93,26 @@ impl effects::Agent for LocalAgent<'_> {
     }
 
     async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
-        self.api.hold(service, except).await
+        let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
+        let path = with_query(&path, &[("except", Some(&except.join(",")))]);
+        self.api.command::<Hold>(&path, Duration::ZERO).await?;
+        Ok(())
     }
 
     async fn end_hold(&self, service: &str) -> Result<(), Error> {
-        self.api.end_hold(service).await
+        let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
+        self.api.command::<Hold>(&path, Duration::ZERO).await?;
+        Ok(())
     }
 
     async fn take_turn(&self, service: &str) -> Result<Turn, Error> {
-        self.api.take_turn(service).await
+        let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
+        self.api.command(&path, TURN_PATIENCE).await?.read()
     }
 
     async fn end_turn(&self, service: &str) -> Result<(), Error> {
-        self.api.end_turn(service).await?;
+        let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
+        self.api.command::<Turn>(&path, Duration::ZERO).await?;
         Ok(())
     }
 }
