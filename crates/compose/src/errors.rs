@@ -19,7 +19,7 @@ pub trait Context<T> {
 
 impl<T> Context<T> for Result<T, EngineError> {
     fn context(self, what: impl AsRef<str>) -> Result<T, Error> {
-        self.map_err(|error| failure(what.as_ref(), &cause_of(&error)))
+        self.map_err(|error| program_error(what.as_ref(), &cause_of(&error)))
     }
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn cause_of(error: &EngineError) -> String {
 }
 
 /// Returns the failure of a call of `docker` or Compose, whose message is the `cause`.
-pub(crate) fn failure(what: &str, cause: &str) -> Error {
+pub(crate) fn program_error(what: &str, cause: &str) -> Error {
     let problem = Problem::failed("compose", what);
     // That message quotes the whole request, which would hide the remedy.
     if cause.to_lowercase().contains(SOCKET_DENIED) {
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn only_a_denied_socket_gets_the_hint_at_sudo() {
         let advises_sudo = |cause: &str| {
-            failure("cannot list the containers", cause)
+            program_error("cannot list the containers", cause)
                 .problem
                 .advice()
                 .contains("sudo")

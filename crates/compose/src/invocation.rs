@@ -8,7 +8,7 @@ use problem::Error;
 use crate::{
     console::Console,
     options::{DeployOptions, Stage},
-    plan::Choice,
+    plan::Placement,
     project::Project,
 };
 
@@ -60,7 +60,7 @@ impl Invocation {
     pub(super) fn chosen(
         &self,
         project: &Project,
-        previous: Option<&Choice>,
+        previous: Option<&Placement>,
         console: Console,
     ) -> Result<BTreeSet<String>, Error> {
         if let Some(stage) = self.stage() {
@@ -93,7 +93,7 @@ impl Invocation {
     }
 
     /// Returns the profiles that the user passes to Compose. A call without services repeats those of the last one.
-    pub(super) fn profiles(&self, previous: Option<&Choice>) -> BTreeSet<String> {
+    pub(super) fn profiles(&self, previous: Option<&Placement>) -> BTreeSet<String> {
         let is_repeated = self.is_repetition() && self.options.profiles.is_empty();
         match previous.filter(|_| is_repeated) {
             Some(previous) => previous.profiles.clone().unwrap_or_default(),
@@ -105,7 +105,7 @@ impl Invocation {
     pub(super) fn http(
         &self,
         project: &Project,
-        previous: Option<&Choice>,
+        previous: Option<&Placement>,
     ) -> Result<BTreeSet<String>, Error> {
         let unlabelled = |word: &String| {
             let name = known(project, word)?;

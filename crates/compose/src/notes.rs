@@ -67,13 +67,13 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
             image::NAME
         ));
     }
-    for name in &plan.choice.kept_tools {
+    for name in &plan.placement.kept_tools {
         notes.push(format!(
             "{name} runs here without being named, as before the upgrade. Name it once; a later call can then leave it out."
         ));
     }
     let mut awaited = Vec::new();
-    for (name, stand_in) in &plan.choice.stand_ins {
+    for (name, stand_in) in &plan.placement.stand_ins {
         let service = &plan.project.services[name];
         let is_missing = !plan.runs_elsewhere(name);
         if let Some(note) = note_on_hidden(plan, name) {
@@ -131,11 +131,11 @@ pub fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
         .filter_map(|name| note_on_empty_home(plan, name));
     let on_data = notes_on_recreation(plan).into_iter().chain(empty_homes);
     notes.extend(on_data.map(|(Note::Info(text) | Note::Warning(text))| text));
-    if plan.choice.services != plan.previous.services {
+    if plan.placement.services != plan.previous.services {
         notes.extend(notes_on_sources(plan));
         notes.extend(differences::notes(plan));
         notes.extend(
-            plan.choice
+            plan.placement
                 .stand_ins
                 .keys()
                 .filter_map(|name| note_on_hidden(plan, name)),
@@ -195,7 +195,7 @@ fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Each host has its own `--http`.
 fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
-    let is_http = plan.choice.http.contains(name);
+    let is_http = plan.placement.http.contains(name);
     let others = plan
         .elsewhere(name)
         .filter(|other| !other.down && (other.mode == Mode::Http) != is_http);
@@ -259,7 +259,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
         if plan.remote_tools.contains_key(name) {
             return Some(format!(
                 "{name} needs a host that runs {}.",
-                plan.place_of(name)
+                plan.host_hint(name)
             ));
         }
         if plan.tools.contains(name) && plan.has_other_volume(name) {
@@ -316,7 +316,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
         }
     }
     let mut services = plan.project.services.values();
-    let has_data = services.any(|service| service.shows_data());
+    let has_data = services.any(|service| service.is_stateful());
     // The report of a move names them, too.
     if let Some(older) = &cluster.older_agents
         && has_data
@@ -354,7 +354,7 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
             plan.project.qualified(name)
         ));
     }
-    if plan.choice.copies.contains(name) {
+    if plan.placement.copies.contains(name) {
         notes.push(format!(
             "Warning: callers of {name} are balanced over its volumes on several hosts. If these may differ, give it the label SidecarData=false."
         ));
@@ -380,14 +380,14 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
         );
         warnings.push(Problem::warning("compose", what).fix("add --remove-orphans"));
     }
-    let mut uncovered = release.plan.containers.to_vec();
-    uncovered.retain(|container| {
-        container.is_up() && container.is_uncovered() && changes.outdated.contains(&container.id)
+    let mut unmanaged = release.plan.containers.to_vec();
+    unmanaged.retain(|container| {
+        container.is_up() && container.is_unmanaged() && changes.outdated.contains(&container.id)
     });
-    if !uncovered.is_empty() {
+    if !unmanaged.is_empty() {
         let what = format!(
             "calls to {} may fail in this one deploy",
-            services_of(&uncovered)
+            services_of(&unmanaged)
         );
         warnings.push(
             Problem::warning("compose", what)
@@ -417,7 +417,10 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     let label = plan.project.services[name].label("ProxyMode");
     let (is_http, remedy) = match label.map(ProxyMode::parse) {
         Some(mode) => (mode != Some(ProxyMode::Tcp), "ProxyMode=http".to_owned()),
-        None => (plan.choice.http.contains(name), format!("`--http {name}`")),
+        None => (
+            plan.placement.http.contains(name),
+            format!("`--http {name}`"),
+        ),
     };
     let address = if is_http {
         "The visitor's address is the last in X-Forwarded-For; TLS and other protocols lose it"

@@ -25,7 +25,7 @@ const NO_SUBJECTS: [&str; 0] = [];
 pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
     let mut failed_checks = Vec::from_iter(unfit_agent(plan));
     failed_checks.extend(rootless_engine(plan));
-    failed_checks.extend(stranger(plan));
+    failed_checks.extend(name_conflict(plan));
     failed_checks.extend(unseen_project(plan));
     for name in plan.names() {
         let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
@@ -79,7 +79,7 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
 }
 
 /// Another project with the same name. A host that has joined the project is past this question, so that the file can change.
-fn stranger(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     let project = plan.project;
     if plan.previous.project == project.name {
         return None;
@@ -112,7 +112,7 @@ fn stranger(plan: &Plan<'_>) -> Option<FailedCheck> {
         let problem = Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(&hosts)))
             .because(format!("it has services that this one lacks: {}", some_of(foreign)))
             .fix("use the same file on all hosts, or give this project another name with COMPOSE_PROJECT_NAME in .env");
-        FailedCheck::new(Code::Stranger, [&project.name].into_iter().chain(hosts), problem)
+        FailedCheck::new(Code::NameConflict, [&project.name].into_iter().chain(hosts), problem)
     })
 }
 

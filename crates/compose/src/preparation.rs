@@ -17,7 +17,7 @@ use crate::{
     data::{
         doubts::doubts,
         homes::{accept_copies, new_homes},
-        local::remember_usages,
+        local::record_mounts,
     },
     deploy::DockerEngine,
     engine,
@@ -28,7 +28,7 @@ use crate::{
     override_file::{
         addresses::Addresses, recreation::foresee, renewal::renew_stand_ins, unmanaged,
     },
-    plan::{Choice, ClusterFacts, Plan},
+    plan::{ClusterFacts, Placement, Plan},
     preflight,
     programs::{Compose, Files, OverrideFile},
     project::{LocalContainer, Project},
@@ -80,7 +80,7 @@ pub struct Facts {
     directory: String,
     containers: Vec<LocalContainer>,
     store: Store,
-    previous: Option<Choice>,
+    previous: Option<Placement>,
     services: BTreeSet<String>,
     http: BTreeSet<String>,
     profiles: BTreeSet<String>,
@@ -145,7 +145,7 @@ impl Source {
         DockerEngine {
             project: self.project.name.clone(),
             docker: self.docker.clone(),
-            words: self.compose.with(&self.files.with(file)),
+            args: self.compose.with(&self.files.with(file)),
             sent_to: self.sent.as_ref().map(|sent| sent.root.clone()),
             hashes_dependencies: self.compose.hashes_dependencies,
         }
@@ -204,9 +204,9 @@ impl Facts {
         };
         let engine: Result<_, Error> = ask_engine.await;
         let previous = match &engine {
-            Ok((containers, store)) => store::last_choice(
+            Ok((containers, store)) => store::last_placement(
                 target.previous.clone(),
-                store.choice()?,
+                store.placement()?,
                 project,
                 containers,
             ),
@@ -281,12 +281,12 @@ impl Facts {
             });
             enforce(&mut plan, review.failed_checks, options, console)?;
         } else {
-            console.warn(plan.previous.change_of_files(&plan.choice.files));
+            console.warn(plan.previous.change_of_files(&plan.placement.files));
             console.warn(review.warnings);
             enforce(&mut plan, review.failed_checks, options, console)?;
             console.warn(doubts(&plan).into_iter().map(|doubt| doubt.problem));
         }
-        remember_usages(&mut plan);
+        record_mounts(&mut plan);
         renew_stand_ins(&mut plan, invocation.options.renew_stand_ins);
         Ok(plan)
     }
@@ -307,25 +307,25 @@ impl Facts {
         plan.unfinished_copies = self.unfinished_copies();
         preflight::check_links(&plan)?;
         preflight::check_labels(&plan)?;
-        plan.choice.directory = files.absolute_directory().to_str().map(str::to_owned);
-        plan.choice.sets_name = self.source.sent.is_some();
-        plan.choice.files = files.names();
-        plan.choice.http.clone_from(&self.http);
+        plan.placement.directory = files.absolute_directory().to_str().map(str::to_owned);
+        plan.placement.sets_name = self.source.sent.is_some();
+        plan.placement.files = files.names();
+        plan.placement.http.clone_from(&self.http);
         if !invocation.clears_http() {
             plan.inherit_modes();
         }
-        plan.choice.profiles = Some(self.profiles.clone());
-        plan.choice.kept_tools.clone_from(&self.kept_tools);
-        plan.choice
+        plan.placement.profiles = Some(self.profiles.clone());
+        plan.placement.kept_tools.clone_from(&self.kept_tools);
+        plan.placement
             .kept_tools
             .retain(|name| plan.tools.contains(name.as_str()));
         let is_passed = unmanaged::is_passed(target, files, &plan.previous, containers);
-        plan.choice.is_passed = is_passed && files.needs_flag(target);
-        plan.choice.was_listed =
+        plan.placement.is_passed = is_passed && files.needs_flag(target);
+        plan.placement.was_listed =
             files.is_listed(target) || (plan.previous.was_listed && !containers.is_empty());
         if invocation.is_repetition() {
             let earlier = &plan.previous.services | &plan.previous.missing;
-            plan.choice.missing = &earlier - &plan.choice.services;
+            plan.placement.missing = &earlier - &plan.placement.services;
         }
         let mut planned = containers.clone();
         let strays = planned.extract_if(.., |container| unmanaged::is_stray(&plan, container));
@@ -385,7 +385,7 @@ impl Facts {
             moved.push(agent.choose_home(&service, host, reason, false).await?);
         }
         if let Some(mut sent) = self.source.sent.clone() {
-            sent.adopt_copies(&plan.choice.services)?;
+            sent.adopt_copies(&plan.placement.services)?;
         }
         self.source.target.replace_with(draft)?;
         self.console
@@ -427,7 +427,7 @@ fn enforce(
         return Err(Error::msg("nothing was changed; to insist, add --force"));
     }
     for check in failed_checks {
-        plan.choice.override_check(check.id);
+        plan.placement.override_check(check.id);
     }
     accept_copies(plan);
     Ok(())

@@ -19,9 +19,9 @@ use serde_json::{Value, json};
 use crate::{
     override_file,
     override_file::addresses,
-    plan::{Choice, ClusterFacts, Plan},
+    plan::{ClusterFacts, Placement, Plan},
     preflight,
-    project::{Contents, Files, LocalContainer, Place, Project},
+    project::{Contents, Files, LocalContainer, MountSource, Project},
     rules::{CheckId, Code},
 };
 
@@ -47,7 +47,7 @@ fn fill(project: &mut Project, volume: &str) {
     project
         .scan
         .contents
-        .push((Place::Volume(volume.into()), contents));
+        .push((MountSource::Volume(volume.into()), contents));
 }
 
 fn cluster(instances: &[Instance]) -> ClusterFacts {
@@ -101,7 +101,7 @@ fn failed_checks(
 }
 
 fn file(project: &Project, chosen: &str, previous: &str) -> String {
-    let (previous, cluster) = (Choice::of_file(previous), cluster(&[]));
+    let (previous, cluster) = (Placement::of_file(previous), cluster(&[]));
     override_file::render(
         &Plan::new(project, names(chosen), previous.as_ref(), &cluster, &[]),
         "/state",
@@ -149,7 +149,7 @@ fn only_needed_jobs_and_reachable_services_get_containers() {
     let cluster = cluster(&[]);
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert_eq!(plan.local, ["keys", "migrate", "web"].into());
-    assert!(plan.choice.stand_ins.keys().eq(["db"]));
+    assert!(plan.placement.stand_ins.keys().eq(["db"]));
 }
 
 #[test]
@@ -317,9 +317,9 @@ fn death_of_a_host_rewords_the_objection_to_a_second_copy_but_keeps_its_identity
 #[test]
 fn stranger_and_missing_key_are_refused_but_a_grown_project_is_not() {
     let project = project(json!({ "db": {}, "web": {}, "new": {} }));
-    let stranger = cluster(&[database("Alive", &["db", "blog"])]);
+    let foreign = cluster(&[database("Alive", &["db", "blog"])]);
     assert_eq!(
-        failed_checks(&project, "web", &stranger, &[]),
+        failed_checks(&project, "web", &foreign, &[]),
         "another project named shop runs on there"
     );
     let mut earlier = cluster(&[database("Alive", &["db", "web"])]);
@@ -341,7 +341,7 @@ fn stopped_database_moves_only_with_its_volume() {
         failed_checks(&project, "db", &stopped, &[]),
         "db has its data on there"
     );
-    let earlier = Plan::new(&project, names("web"), None, &stopped, &[]).choice;
+    let earlier = Plan::new(&project, names("web"), None, &stopped, &[]).placement;
     let later = Plan::new(&project, names("db"), Some(&earlier), &forgotten, &[]);
     assert_eq!(
         preflight::failed_checks(&later, &[])[0].problem.what,
@@ -381,7 +381,7 @@ fn tool_has_its_own_program_or_names_the_right_host() {
     let cluster = cluster(&[database("Alive", &[])]);
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert_eq!(plan.tools, ["dump", "upload"].into());
-    assert!(plan.choice.stand_ins.keys().eq(["cache", "db"]));
+    assert!(plan.placement.stand_ins.keys().eq(["cache", "db"]));
     let file = override_file::render(&plan, "/state");
     for tool in ["repair", "verify"] {
         assert!(
@@ -516,17 +516,19 @@ fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
     for (check, sentence) in released_objections() {
         let released = format!("# sidecar-compose-1: {}", json!({ "insisted": [sentence] }));
         assert!(
-            Choice::of_file(&released).unwrap().has_overridden(&check),
+            Placement::of_file(&released)
+                .unwrap()
+                .has_overridden(&check),
             "{sentence}"
         );
-        let mut choice = Choice::default();
-        assert!(!choice.has_overridden(&check));
-        choice.override_check(check);
+        let mut placement = Placement::default();
+        assert!(!placement.has_overridden(&check));
+        placement.override_check(check);
         let overridden_sentences = format!(r#""insisted":["{sentence}"]"#);
         assert!(
-            choice.head().contains(&overridden_sentences),
+            placement.head().contains(&overridden_sentences),
             "{}",
-            choice.head()
+            placement.head()
         );
     }
 }
@@ -537,13 +539,13 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
         "insisted": ["other words"],
         "overruled": [{ "code": "empty-copy", "subjects": ["db", "there"] }, { "code": "of-a-later-version" }],
     });
-    let choice = Choice::of_file(&format!("# sidecar-compose-1: {stored}")).unwrap();
+    let placement = Placement::of_file(&format!("# sidecar-compose-1: {stored}")).unwrap();
     let on = |host: &str| CheckId {
         code: Code::EmptyCopy,
         subjects: vec!["db".into(), host.into()],
     };
-    assert!(choice.has_overridden(&on("there")));
-    assert!(!choice.has_overridden(&on("elsewhere")));
+    assert!(placement.has_overridden(&on("there")));
+    assert!(!placement.has_overridden(&on("elsewhere")));
 }
 
 /// Compose recreates a container whose settings change, so the same call has to give the same settings after an upgrade.
@@ -552,7 +554,7 @@ fn override_files_of_released_versions_are_read_and_written() {
     let projects = BTreeMap::from_iter(host::released::files("compose.json"));
     for (release, recorded) in host::released::files("compose.override.yaml") {
         let project = Project::parse(&projects[&release]).unwrap();
-        let (previous, mut cluster) = (Choice::of_file(&recorded).unwrap(), cluster(&[]));
+        let (previous, mut cluster) = (Placement::of_file(&recorded).unwrap(), cluster(&[]));
         cluster.has_locks = !previous.is_of_0_4_0();
         let containers = recreation::containers_of(&recorded);
         let mut plan = Plan::new(
@@ -563,17 +565,17 @@ fn override_files_of_released_versions_are_read_and_written() {
             &containers,
         );
         // The command sets these, from its flags and from the disk.
-        plan.choice.profiles.clone_from(&previous.profiles);
-        plan.choice.directory.clone_from(&previous.directory);
-        plan.choice.files.clone_from(&previous.files);
-        plan.choice.usages.clone_from(&previous.usages);
+        plan.placement.profiles.clone_from(&previous.profiles);
+        plan.placement.directory.clone_from(&previous.directory);
+        plan.placement.files.clone_from(&previous.files);
+        plan.placement.records.clone_from(&previous.records);
         let ours = override_file::render(&plan, "/run/alpha/stand-ins");
 
         let body = |file: &str| file.split_once("\nservices:\n").unwrap().1.to_owned();
         assert_eq!(body(&ours), body(&recorded), "{release}");
         let head = |file: &str| -> Value {
-            let choice = file.split_once("# sidecar-compose-1: ").unwrap().1;
-            serde_json::from_str(choice.lines().next().unwrap()).unwrap()
+            let placement = file.split_once("# sidecar-compose-1: ").unwrap().1;
+            serde_json::from_str(placement.lines().next().unwrap()).unwrap()
         };
         let lost = host::released::lost(&head(&recorded), &head(&ours), Value::eq);
         assert_eq!(lost, [""; 0], "{release}");

@@ -62,21 +62,21 @@ pub enum Request {
     /// Ends a run that has succeeded on all hosts. Unless the host has new files, the order is not run.
     Finish(StageRequest),
     /// [`Extent`].
-    Measure(Place),
+    Measure(DataMount),
     /// Stops these services. Those that still have their home here start again when the session ends.
     Stop(Vec<String>),
     /// A stream comes back, and then the checksum.
-    Send(Place),
+    Send(DataMount),
     /// A stream follows. Answers with the checksum.
-    Receive(Place),
+    Receive(DataMount),
     /// Names the new home of the stopped services.
     MoveHome(String),
     /// The flags of `docker compose logs`, and the services.
     Logs(Vec<String>, Vec<String>),
     /// Creates an empty file in a directory, which another host sees if both mount the same storage. Answers with its name.
-    CreateProbe(Place),
+    CreateProbe(DataMount),
     /// Answers whether a directory has the probe file with this name.
-    FindProbe(Place, String),
+    FindProbe(DataMount, String),
     RemoveProbe,
     /// Stops these services, which have just moved here, unless clients may have written to them. Answers whether it did.
     AbortMove(Vec<String>),
@@ -176,13 +176,14 @@ pub struct Service {
     /// The name of the member that is its home.
     pub home: Option<String>,
     /// Where this host has its data, if that is [`Data::Here`]; otherwise where it would have it.
-    pub places: Vec<Place>,
+    #[serde(rename = "places")]
+    pub data_mounts: Vec<DataMount>,
 }
 
 /// A volume, directory or file with data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Place {
+pub struct DataMount {
     pub service: String,
     /// The path in the container, by which the places of two hosts belong together.
     pub target: String,
@@ -192,7 +193,7 @@ pub struct Place {
     pub labels: Vec<String>,
 }
 
-impl Place {
+impl DataMount {
     pub fn is_volume(&self) -> bool {
         !self.source.starts_with('/')
     }

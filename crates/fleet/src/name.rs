@@ -45,7 +45,7 @@ pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Proble
         })
         .collect();
     let is_known = |name: &&str| {
-        settings.places(name) || references.services.iter().any(|known| known == name)
+        settings.is_placed(name) || references.services.iter().any(|known| known == name)
     };
     let (project, file) = (&references.name, &settings.title);
     let is_managed = hosts.iter().any(|host| host.teardown.is_managed);

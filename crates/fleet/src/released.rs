@@ -24,7 +24,7 @@ use crate::{
 fn every_key_of_sidecar_yaml_keeps_its_meaning() {
     for (release, text) in released::files("sidecar.yaml") {
         let settings = Settings::parse(&release, &text);
-        assert_eq!(settings.faults, []);
+        assert_eq!(settings.errors, []);
         assert_eq!(settings.name.as_deref(), Some("shop"));
         assert_eq!(settings.files, ["compose.yaml"]);
         assert_eq!(settings.env_files, ["production.env"]);

@@ -105,12 +105,12 @@ impl effects::Agent for LocalAgent<'_> {
         Ok(())
     }
 
-    async fn take_turn(&self, service: &str) -> Result<Turn, Error> {
+    async fn acquire_lock(&self, service: &str) -> Result<Turn, Error> {
         let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
         self.api.command(&path, TURN_PATIENCE).await?.read()
     }
 
-    async fn end_turn(&self, service: &str) -> Result<(), Error> {
+    async fn release_lock(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
         self.api.command::<Turn>(&path, Duration::ZERO).await?;
         Ok(())

@@ -7,12 +7,12 @@ use routes::DATA_PART;
 use super::{
     hazards::relinked_mount,
     homes::has_handed_over,
-    local::{empty_mount, has_files, lost_mount, may_have_data, present_usages},
+    local::{empty_mount, has_files, lost_mount, may_have_data, present_records},
     remote::remote_data,
 };
 use crate::{
     plan::Plan,
-    project::{Files, Usage, contents::is_named_for_logs},
+    project::{Files, MountRecord, contents::is_named_for_logs},
     rules::FailedCheck,
 };
 
@@ -38,17 +38,17 @@ pub fn doubts(plan: &Plan<'_>) -> Vec<FailedCheck> {
 
 fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let scan = &plan.project.scan;
-    let directory_of = |usage: &Usage| {
-        if scan.log_directories.contains(&usage.place) {
+    let directory_of = |record: &MountRecord| {
+        if scan.log_directories.contains(&record.source) {
             return scan
-                .of(Some(&usage.place))
+                .of(Some(&record.source))
                 .is_filled()
-                .then(|| usage.place.to_string());
+                .then(|| record.source.to_string());
         }
-        let source = &relinked_mount(plan, plan.container(name)?, usage)?.source;
+        let source = &relinked_mount(plan, plan.container(name)?, record)?.source;
         is_named_for_logs(source.as_ref()).then(|| format!("the previous target of {source}"))
     };
-    let directory = present_usages(plan, name).iter().find_map(directory_of)?;
+    let directory = present_records(plan, name).iter().find_map(directory_of)?;
     let what = format!("{name} leaves its logs behind in {directory}");
     let problem = Problem::warning(DATA_PART, what);
     Some(problem.fix("to keep them together, mount the same directory in every deploy"))
@@ -75,16 +75,16 @@ fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 
 fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mount = lost_mount(plan, name).filter(|_| remote_data(plan, name).is_none())?;
-    let stranger = plan
+    let foreign = plan
         .project
         .scan
-        .strangers
+        .foreign_mounts
         .iter()
-        .find(|(_, usage)| usage.service == name);
-    let cause = match (stranger, &plan.cluster.inventories.unanswered[..]) {
-        (Some((container, usage)), _) => format!(
+        .find(|(_, record)| record.service == name);
+    let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
+        (Some((container, record)), _) => format!(
             "{container} has {}, but belongs to a project with another name",
-            usage.place
+            record.source
         ),
         (_, []) if mount.is_bind() => {
             "no host shows earlier data, but `docker compose down` leaves no trace of a directory"

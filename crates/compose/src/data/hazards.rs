@@ -10,14 +10,14 @@ use docker::is_for_logs_or_sockets;
 
 use super::{
     homes::{has_handed_over, was_home},
-    local::{lost_mount, may_have_data, present_usages, was_used},
+    local::{lost_mount, may_have_data, present_records, was_used},
     remote::{RemoteData, remote_data},
 };
 use crate::{
     plan::Plan,
     project::{
-        Contents, Files, LocalContainer, Mount, Place, Usage, contents::is_named_for_logs,
-        mount::Role,
+        Contents, Files, LocalContainer, Mount, MountRecord, MountSource,
+        contents::is_named_for_logs, mount::Role,
     },
     rules::Data,
 };
@@ -48,8 +48,8 @@ pub(crate) enum Hazard<'a> {
     },
     /// It gets another place on this host.
     Relocation {
-        from: Usage,
-        to: Option<Place>,
+        from: MountRecord,
+        to: Option<MountSource>,
         gap: Gap,
     },
     /// It keeps its mounts, but a variable or link with this title no longer leads to the data at `path`.
@@ -59,7 +59,7 @@ pub(crate) enum Hazard<'a> {
     /// It begins to write to the place of a container that keeps running.
     SecondWriter {
         container: &'a str,
-        usage: &'a Usage,
+        record: &'a MountRecord,
     },
     /// This host is its home, but has neither its data nor its choice, as after a new installation.
     LostHome(&'a Mount),
@@ -101,7 +101,7 @@ pub fn data_state(plan: &Plan<'_>, name: &str) -> Data {
         Data::HandedOver
     } else if departure(plan, name, container).is_some() {
         Data::Here
-    } else if service.shows_data() {
+    } else if service.is_stateful() {
         Data::Declared
     } else {
         Data::None
@@ -129,7 +129,7 @@ pub(crate) fn find<'a>(
             Some(from) => hazards.extend(arrival(plan, name, from)),
             None => {
                 hazards.extend(
-                    present_usages(plan, name)
+                    present_records(plan, name)
                         .into_iter()
                         .filter_map(|from| relocation(plan, name, from)),
                 );
@@ -156,9 +156,9 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
     let gap_of = |mount: &Mount| {
         let was_used = was_here
             || mount
-                .place
+                .real_source
                 .as_ref()
-                .is_some_and(|place| was_used(plan, place));
+                .is_some_and(|source| was_used(plan, source));
         gap(original, project.contents(mount), was_used)
     };
     // The best evidence of a copy among the mounts.
@@ -202,12 +202,12 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
     })
 }
 
-fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>> {
-    let (scan, to) = (&plan.project.scan, plan.project.next_place(name, &from));
+fn relocation<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Hazard<'a>> {
+    let (scan, to) = (&plan.project.scan, plan.project.next_source(name, &from));
     let copy = scan.of(to.as_ref());
-    let is_at_stake = match scan.of(Some(&from.place)).files {
-        _ if to.as_ref() == Some(&from.place) || is_for_logs_or_sockets(&from.path) => false,
-        _ if scan.log_directories.contains(&from.place) => false,
+    let is_at_stake = match scan.of(Some(&from.source)).files {
+        _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
+        _ if scan.log_directories.contains(&from.source) => false,
         Files::Missing | Files::None => false,
         // Each release may bring its own settings, or do without them.
         Files::Unwritten => to.is_some() && !copy.is_filled(),
@@ -221,21 +221,21 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: Usage) -> Option<Hazard<'a>
     let gap = gap(
         original,
         copy,
-        to.as_ref().is_some_and(|place| was_used(plan, place)),
+        to.as_ref().is_some_and(|source| was_used(plan, source)),
     )?;
     is_at_stake.then_some(Hazard::Relocation { from, to, gap })
 }
 
 fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Hazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
-    for usage in &container.usages {
-        let files = project.scan.of(Some(&usage.place)).files;
+    for record in &container.records {
+        let files = project.scan.of(Some(&record.source)).files;
         // The link's old target cannot be scanned, so the name alone tells logs from data.
-        let relinked = relinked_mount(plan, container, usage);
+        let relinked = relinked_mount(plan, container, record);
         if let Some(mount) = relinked.filter(|mount| !is_named_for_logs(mount.source.as_ref())) {
             return Some(Hazard::Redirection {
                 title: mount.title(),
-                path: &usage.path,
+                path: &record.path,
             });
         }
         for (variable, path) in &container.path_variables {
@@ -244,7 +244,7 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
                 .get(variable)
                 .and_then(|value| value.as_str());
             let is_changed = next.is_some_and(|next| Path::new(next) != Path::new(path));
-            if is_changed && files == Files::Data && Path::new(path).starts_with(&usage.path) {
+            if is_changed && files == Files::Data && Path::new(path).starts_with(&record.path) {
                 return Some(Hazard::Redirection {
                     title: variable.clone(),
                     path,
@@ -259,14 +259,14 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
 pub(super) fn relinked_mount<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
-    usage: &Usage,
+    record: &MountRecord,
 ) -> Option<&'a Mount> {
     // The engine has created the directory of a running container, so it is only missing if a link has changed.
-    let is_missing = plan.project.scan.of(Some(&usage.place)).files == Files::Missing;
+    let is_missing = plan.project.scan.of(Some(&record.source)).files == Files::Missing;
     let mut mounts = plan.project.services[&container.service].data_mounts();
     mounts
-        .find(|mount| mount.is_link_to(&usage.place))
-        .filter(|_| is_missing && container.is_running && plan.previous.usages.is_empty())
+        .find(|mount| mount.is_link_to(&record.source))
+        .filter(|_| is_missing && container.is_running && plan.previous.records.is_empty())
 }
 
 /// Returns the title of the place whose data the callers would no longer see.
@@ -297,17 +297,18 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
         return Some(mount.title_with_path());
     }
     // The file names another place by now, or has renamed the service.
-    let is_left = |usage: &Usage| {
-        let is_called = if usage.service == name {
+    let is_left = |record: &MountRecord| {
+        let is_called = if record.service == name {
             was_chosen
         } else {
-            plan.recorded_home(&usage.service)
+            plan.recorded_home(&record.service)
                 .is_none_or(|home| *home == plan.cluster.hostname)
         };
-        (is_called || had_plain_compose) && project.scan.of(Some(&usage.place)).files == Files::Data
+        (is_called || had_plain_compose)
+            && project.scan.of(Some(&record.source)).files == Files::Data
     };
-    match present_usages(plan, name).into_iter().find(is_left) {
-        Some(usage) => Some(format!("{} at {}", usage.place, usage.path)),
+    match present_records(plan, name).into_iter().find(is_left) {
+        Some(record) => Some(format!("{} at {}", record.source, record.path)),
         None => container
             .and_then(|_| service.data_label())
             .map(|_| "its container".to_owned()),
@@ -324,31 +325,31 @@ fn second_writer<'a>(
     let running = containers.iter().filter(|container| container.is_running);
     let writers = running.flat_map(|container| {
         container
-            .usages
+            .records
             .iter()
-            .map(|usage| (&*container.name, usage))
+            .map(|record| (&*container.name, record))
     });
-    let is_new = |place: &Place| {
+    let is_new = |source: &MountSource| {
         project.services[name]
             .data_mounts()
-            .any(|mount| mount.place.as_ref() == Some(place))
+            .any(|mount| mount.real_source.as_ref() == Some(source))
             && !writers
                 .clone()
-                .any(|(_, own)| own.service == name && own.place == *place)
+                .any(|(_, own)| own.service == name && own.source == *source)
     };
     let orphans = writers
         .clone()
-        .filter(|(_, usage)| !project.services.contains_key(&usage.service));
-    let strangers = project
+        .filter(|(_, record)| !project.services.contains_key(&record.service));
+    let foreign_mounts = project
         .scan
-        .strangers
+        .foreign_mounts
         .iter()
-        .map(|(container, usage)| (&**container, usage));
-    let mut others = orphans.chain(strangers.filter(|(_, usage)| usage.service == name));
-    let (container, usage) = others.find(|(_, usage)| {
-        is_new(&usage.place) && project.scan.of(Some(&usage.place)).files == Files::Data
+        .map(|(container, record)| (&**container, record));
+    let mut others = orphans.chain(foreign_mounts.filter(|(_, record)| record.service == name));
+    let (container, record) = others.find(|(_, record)| {
+        is_new(&record.source) && project.scan.of(Some(&record.source)).files == Files::Data
     })?;
-    Some(Hazard::SecondWriter { container, usage })
+    Some(Hazard::SecondWriter { container, record })
 }
 
 /// After `down -v`, the choice still has the service, and the user knows that it starts empty.

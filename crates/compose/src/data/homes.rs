@@ -25,7 +25,7 @@ pub fn has_handed_over(plan: &Plan<'_>, name: &str, container: Option<&LocalCont
     };
     let is_decided = home.reason.is_explicit() || was_home(plan, name);
     match container {
-        Some(plain) if plain.is_uncovered() => is_decided && !plain.is_running,
+        Some(plain) if plain.is_unmanaged() => is_decided && !plain.is_running,
         Some(_) => true,
         None => is_decided || plan.previous.services.contains(name),
     }
@@ -59,13 +59,13 @@ pub fn accept_copies(plan: &mut Plan<'_>) {
         _ => !has_outdated_copy(plan, name) && has_working_copy(plan, name),
     };
     let copies = plan.local.iter().copied().filter(is_copy);
-    plan.choice.copies = copies.map(str::to_owned).collect();
+    plan.placement.copies = copies.map(str::to_owned).collect();
 }
 
 /// The services whose home becomes this host, each with the reason.
 pub fn new_homes<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
     let added = plan.local.iter().copied().filter(|name| {
-        !plan.previous.services.contains(*name) && !plan.choice.copies.contains(*name)
+        !plan.previous.services.contains(*name) && !plan.placement.copies.contains(*name)
     });
     added
         .filter_map(|name| Some((name, reason_to_move(plan, name)?)))
@@ -83,7 +83,7 @@ fn reason_to_move(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
     let is_lost = plan.home(name).is_some_and(|home| !home.is_member) || plan.runs_elsewhere(name);
     let is_copied = has_files(plan, name)
         && !plan
-            .choice
+            .placement
             .overridden
             .iter()
             .any(|id| id.is(Code::EmptyCopy, name));

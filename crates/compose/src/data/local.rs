@@ -3,7 +3,7 @@
 use crate::{
     plan::Plan,
     project::{
-        Files, Place, Project, Usage,
+        Files, MountRecord, MountSource, Project,
         mount::{Mount, Role},
         storage::renew,
     },
@@ -14,38 +14,38 @@ const FORMER_MAX: usize = 32;
 
 impl Project {
     /// The place that the next container of a service has at the path of a usage; `None` if it starts without files there.
-    pub(crate) fn next_place(&self, name: &str, usage: &Usage) -> Option<Place> {
+    pub(crate) fn next_source(&self, name: &str, record: &MountRecord) -> Option<MountSource> {
         let service = self.services.get(name)?;
         let named = service
             .volumes
             .iter()
-            .find(|mount| mount.is_at(&usage.path) && !mount.is_anonymous());
-        let is_inherited = usage.place.is_anonymous() && usage.service == name;
+            .find(|mount| mount.is_at(&record.path) && !mount.is_anonymous());
+        let is_inherited = record.source.is_anonymous() && record.service == name;
         match named {
-            Some(mount) => mount.place.clone(),
+            Some(mount) => mount.real_source.clone(),
             // With `volumes_from`, the owner of the volume is judged.
-            None if is_inherited || !service.volumes_from.is_empty() => Some(usage.place.clone()),
+            None if is_inherited || !service.volumes_from.is_empty() => Some(record.source.clone()),
             None => {
                 let above = service.volumes.iter().filter_map(|mount| {
-                    Some((mount.target.len(), mount.place_below(&usage.path)?))
+                    Some((mount.target.len(), mount.source_below(&record.path)?))
                 });
                 above
                     .max_by_key(|(length, _)| *length)
-                    .map(|(_, place)| place)
+                    .map(|(_, source)| source)
             }
         }
     }
 }
 
 /// The places in which a service has its data now, under this name or an earlier one.
-pub fn present_usages(plan: &Plan<'_>, name: &str) -> Vec<Usage> {
-    let present = plan.usages.iter().filter(|usage| !usage.is_former);
-    let own = present.filter(|usage| usage.service == name || succeeds(plan, name, usage));
+pub fn present_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
+    let present = plan.records.iter().filter(|record| !record.is_former);
+    let own = present.filter(|record| record.service == name || succeeds(plan, name, record));
     own.cloned().chain(spare_volume(plan, name)).collect()
 }
 
 /// Whether a new service looks like a removed one under another name: it stores at the same path.
-fn succeeds(plan: &Plan<'_>, name: &str, usage: &Usage) -> bool {
+fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
     let service = &plan.project.services[name];
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
@@ -53,18 +53,18 @@ fn succeeds(plan: &Plan<'_>, name: &str, usage: &Usage) -> bool {
     // The file does not show the volumes of an image.
     let has_same_image = || {
         let image = plan
-            .container(&usage.service)
+            .container(&record.service)
             .and_then(|orphan| orphan.image.as_deref());
-        usage.place.is_anonymous() && image.is_some() && service.image.as_deref() == image
+        record.source.is_anonymous() && image.is_some() && service.image.as_deref() == image
     };
     is_new
-        && !plan.project.services.contains_key(&usage.service)
-        && (service.stores_at(&usage.path) || has_same_image())
+        && !plan.project.services.contains_key(&record.service)
+        && (service.stores_at(&record.path) || has_same_image())
 }
 
 /// After a plain `down`, nothing says whose a volume was. One that the file has dropped may be that of a service whose
 /// volume is new.
-fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<Usage> {
+fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     if !plan.is_first_call() || !plan.containers.is_empty() {
         return None;
     }
@@ -72,43 +72,43 @@ fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<Usage> {
     let mut mounts = project.services[name].data_mounts();
     let new =
         mounts.find(|mount| mount.is_named_volume() && !project.contents(mount).is_filled())?;
-    let (spare, _) = scan.contents.iter().find(|(place, contents)| {
-        contents.shows_use && contents.files == Files::Data && !project.mounts(place)
+    let (spare, _) = scan.contents.iter().find(|(source, contents)| {
+        contents.shows_use && contents.files == Files::Data && !project.mounts(source)
     })?;
-    Some(new.usage(name, spare, scan.at?))
+    Some(new.record(name, spare, scan.at?))
 }
 
 /// Whether a container has run on a place. Its files are then no evidence of a copy.
-pub(super) fn was_used(plan: &Plan<'_>, place: &Place) -> bool {
-    let is_there = |usage: &Usage| usage.place == *place;
+pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
+    let is_there = |record: &MountRecord| record.source == *source;
     // As after `docker compose create`, with which some begin a copy.
     let is_prepared = plan
         .containers
         .iter()
-        .any(|container| container.last_run.is_none() && container.usages.iter().any(is_there));
+        .any(|container| container.last_run.is_none() && container.records.iter().any(is_there));
     // The last call has chosen it, but the service still has its container from before.
-    let is_pending = |usage: &Usage| {
+    let is_pending = |record: &MountRecord| {
         let earlier = plan
-            .container(&usage.service)
-            .map_or(&[][..], |container| &container.usages);
-        !usage.is_former
-            && earlier.iter().any(|other| other.since < usage.since)
+            .container(&record.service)
+            .map_or(&[][..], |container| &container.records);
+        !record.is_former
+            && earlier.iter().any(|other| other.since < record.since)
             && !earlier.iter().any(is_there)
     };
-    plan.usages
+    plan.records
         .iter()
-        .any(|usage| is_there(usage) && !is_pending(usage))
-        || (plan.project.scan.of(Some(place)).shows_use && !is_prepared)
+        .any(|record| is_there(record) && !is_pending(record))
+        || (plan.project.scan.of(Some(source)).shows_use && !is_prepared)
 }
 
 /// Whether a local service gets another place for data that it has.
 pub fn relocates(plan: &Plan<'_>, name: &str) -> bool {
     plan.local.contains(name)
-        && present_usages(plan, name).iter().any(|usage| {
-            let place = Some(&usage.place);
-            plan.project.scan.of(place).files == Files::Data
-                && !plan.project.scan.log_directories.contains(&usage.place)
-                && plan.project.next_place(name, usage).as_ref() != place
+        && present_records(plan, name).iter().any(|record| {
+            let source = Some(&record.source);
+            plan.project.scan.of(source).files == Files::Data
+                && !plan.project.scan.log_directories.contains(&record.source)
+                && plan.project.next_source(name, record).as_ref() != source
         })
 }
 
@@ -138,36 +138,36 @@ pub fn has_files(plan: &Plan<'_>, name: &str) -> bool {
 }
 
 /// Notes in the choice where the data is once the plan is applied.
-pub fn remember_usages(plan: &mut Plan<'_>) {
-    let (project, mut usages) = (plan.project, plan.usages.clone());
-    usages.retain(|usage| !usage.place.is_anonymous());
-    for usage in &mut usages {
+pub fn record_mounts(plan: &mut Plan<'_>) {
+    let (project, mut records) = (plan.project, plan.records.clone());
+    records.retain(|record| !record.source.is_anonymous());
+    for record in &mut records {
         // The data of a removed service waits for a successor until its home is forgotten.
-        let is_waiting = !project.services.contains_key(&usage.service)
-            && plan.recorded_home(&usage.service) == Some(&plan.cluster.hostname)
+        let is_waiting = !project.services.contains_key(&record.service)
+            && plan.recorded_home(&record.service) == Some(&plan.cluster.hostname)
             && !project
                 .services
                 .keys()
-                .any(|name| succeeds(plan, name, usage));
-        usage.is_former |= !is_waiting;
+                .any(|name| succeeds(plan, name, record));
+        record.is_former |= !is_waiting;
     }
     for name in plan.local.iter().filter(|name| may_have_data(plan, name)) {
         for mount in project.services[*name].data_mounts() {
-            if let Some((place, now)) = mount.place.as_ref().zip(project.scan.at) {
-                renew(&mut usages, &mount.usage(name, place, now));
+            if let Some((source, now)) = mount.real_source.as_ref().zip(project.scan.at) {
+                renew(&mut records, &mount.record(name, source, now));
             }
         }
     }
-    let surplus = usages
+    let surplus = records
         .iter()
-        .filter(|usage| usage.is_former)
+        .filter(|record| record.is_former)
         .count()
         .saturating_sub(FORMER_MAX);
-    usages
-        .extract_if(.., |usage| usage.is_former)
+    records
+        .extract_if(.., |record| record.is_former)
         .take(surplus)
         .for_each(drop);
-    plan.choice.usages = usages;
+    plan.placement.records = records;
 }
 
 /// Whether the rule applies to a service. Jobs and tools have no callers.

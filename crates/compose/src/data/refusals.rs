@@ -9,12 +9,12 @@ use problem::{Problem, shell_word};
 use super::{
     hazards::{Gap, Hazard},
     homes::{has_handed_over, has_outdated_copy, has_working_copy, was_home},
-    local::{present_usages, was_used},
+    local::{present_records, was_used},
     remote::RemoteData,
 };
 use crate::{
     plan::Plan,
-    project::{Mount, Place, Usage},
+    project::{Mount, MountRecord, MountSource},
     rules::{Code, FailedCheck, data::disposable_hint},
 };
 
@@ -23,23 +23,23 @@ const PART: &str = "compose";
 pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> FailedCheck {
     let mut check = match hazard {
         Hazard::Arrival { from, mount, gap } => {
-            let place = match (mount, from.service.volume_paths.first()) {
+            let source = match (mount, from.service.volume_paths.first()) {
                 (Some(mount), _) => mount.title_with_path(),
                 (None, Some(path)) => format!("a volume at {path}"),
                 (None, None) => "a volume of its image".to_owned(),
             };
             if has_outdated_copy(plan, name) {
-                former_home(plan, name, &place)
+                former_home(plan, name, &source)
             } else if from.service.is_running {
-                second_copy(plan, name, &from, &place)
+                second_copy(plan, name, &from, &source)
             } else {
-                missing_copy(plan, name, &from, &place, gap)
+                missing_copy(plan, name, &from, &source, gap)
             }
         }
         Hazard::Relocation { from, to, gap } => relocation(plan, name, &from, to, gap),
         Hazard::Redirection { title, path } => redirection(name, &title, path),
-        Hazard::Departure(place) => departure(plan, name, &place),
-        Hazard::SecondWriter { container, usage } => second_writer(name, container, usage),
+        Hazard::Departure(source) => departure(plan, name, &source),
+        Hazard::SecondWriter { container, record } => second_writer(name, container, record),
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
     };
     check.problem.subject = name.to_owned();
@@ -70,19 +70,19 @@ fn home_command(plan: &Plan<'_>, name: &str) -> String {
     )
 }
 
-fn former_home(plan: &Plan<'_>, name: &str, place: &str) -> FailedCheck {
+fn former_home(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let (host, why) = plan
         .home(name)
         .map(|home| (&*home.host, home.reason.explanation()))
         .unwrap_or_default();
     let problem = Problem::failed(PART, format!("the home of {} is {host}", plan.project.qualified(name)))
-        .because(format!("{why}, so the copy on this host gets no callers; it may write to {place}"))
+        .because(format!("{why}, so the copy on this host gets no callers; it may write to {source}"))
         .fix(format!("name the services of this host without {name}, which keeps its volume; only if this host has the newer data"))
         .run(home_command(plan, name));
     FailedCheck::new(Code::OutdatedCopy, [name, host], problem)
 }
 
-fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> FailedCheck {
+fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, source: &str) -> FailedCheck {
     let (qualified, instances) = (plan.project.qualified(name), plan.other_copies(name));
     let mut living = from.hosts.clone();
     living.retain(|host| {
@@ -104,11 +104,11 @@ fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, place: &str) -> F
         )
     };
     let problem = Problem::failed(PART, what).because(format!(
-        "it may write to {place}, and this host would have other data"
+        "it may write to {source}, and this host would have other data"
     ));
     let problem = if !instances.is_empty() && !has_working_copy(plan, name) {
         problem.fix("that copy does not work; if its data is lost, insist, which makes this host its home, and then restore a backup")
-    } else if !instances.is_empty() && !present_usages(plan, name).is_empty() {
+    } else if !instances.is_empty() && !present_records(plan, name).is_empty() {
         problem
             .fix("leave it out here; only if this host has the right data")
             .run(home_command(plan, name))
@@ -126,7 +126,7 @@ fn missing_copy(
     plan: &Plan<'_>,
     name: &str,
     from: &RemoteData,
-    place: &str,
+    source: &str,
     gap: Gap,
 ) -> FailedCheck {
     let host = some_of(&from.hosts);
@@ -150,7 +150,7 @@ fn missing_copy(
         ),
     )
     .because(format!(
-        "it may write to {place}, which on this host {}",
+        "it may write to {source}, which on this host {}",
         explained(gap)
     ))
     .fix(remedy);
@@ -167,20 +167,20 @@ fn earlier_name(name: &str, earlier: &str) -> String {
 fn relocation(
     plan: &Plan<'_>,
     name: &str,
-    from: &Usage,
-    to: Option<Place>,
+    from: &MountRecord,
+    to: Option<MountSource>,
     gap: Gap,
 ) -> FailedCheck {
-    let Usage {
+    let MountRecord {
         service,
         path,
-        place,
+        source,
         ..
     } = from;
     let problem = Problem::failed(
         PART,
         format!(
-            "{name} would leave its data in {place}{}",
+            "{name} would leave its data in {source}{}",
             earlier_name(name, service)
         ),
     );
@@ -203,7 +203,7 @@ fn relocation(
                 explained(gap)
             ))
             .fix(format!(
-                "mount {place} there; or stop {service}, then {copy}{end}; {otherwise}, insist"
+                "mount {source} there; or stop {service}, then {copy}{end}; {otherwise}, insist"
             ))
     } else {
         problem
@@ -211,11 +211,11 @@ fn relocation(
                 "it may write to {path}, where the file no longer mounts that"
             ))
             .fix(format!(
-                "mount {place} there; if the program no longer looks at that path, insist"
+                "mount {source} there; if the program no longer looks at that path, insist"
             ))
     };
     let new = to.map(|to| to.to_string()).unwrap_or_default();
-    FailedCheck::new(Code::Relocation, [name, &place.to_string(), &new], problem)
+    FailedCheck::new(Code::Relocation, [name, &source.to_string(), &new], problem)
 }
 
 fn redirection(name: &str, title: &str, path: &str) -> FailedCheck {
@@ -230,13 +230,13 @@ fn redirection(name: &str, title: &str, path: &str) -> FailedCheck {
     FailedCheck::new(Code::Relocation, [name, path, title], problem)
 }
 
-fn departure(plan: &Plan<'_>, name: &str, place: &str) -> FailedCheck {
+fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let problem = Problem::failed(PART, format!("{name} has data on this host"));
-    let cause = format!("its callers would no longer see what it may write to {place}");
+    let cause = format!("its callers would no longer see what it may write to {source}");
     let problem = match plan.home_elsewhere(name) {
         None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first; if another host has the right data, insist, which keeps all volumes")),
         Some(home) if has_handed_over(plan, name, plan.container(name)) => problem
-            .because(format!("its home is {} now, and it may write to {place}", home.host))
+            .because(format!("its home is {} now, and it may write to {source}", home.host))
             .fix("save what you still need from that volume, and then insist"),
         Some(home) => problem
             .because(format!("its home is {} because {}, so {cause}", home.host, home.reason.explanation()))
@@ -246,9 +246,13 @@ fn departure(plan: &Plan<'_>, name: &str, place: &str) -> FailedCheck {
     FailedCheck::new(Code::AbandonedData, [name], problem)
 }
 
-fn second_writer(name: &str, container: &str, Usage { place, path, .. }: &Usage) -> FailedCheck {
+fn second_writer(
+    name: &str,
+    container: &str,
+    MountRecord { source, path, .. }: &MountRecord,
+) -> FailedCheck {
     let word = shell_word(container);
-    let what = format!("{name} would share {place} with the container {container}");
+    let what = format!("{name} would share {source} with the container {container}");
     let problem = Problem::failed(PART, what)
     .because(format!(
         "that one is no service of this project, keeps running, and may write to it at {path}"

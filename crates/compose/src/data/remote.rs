@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use discovery::docker::choice::DataService;
 
-use super::local::{lost_mount, present_usages};
+use super::local::{lost_mount, present_records};
 use crate::plan::Plan;
 
 /// The data that the callers of a service use, on another host.
@@ -47,9 +47,9 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
     if home.is_some() || plan.previous.services.contains(name) {
         return Some(&home?.host);
     }
-    let usages = present_usages(plan, name);
-    let earlier_name = usages.iter().find(|usage| usage.service != name);
-    if let Some(home) = earlier_name.and_then(|usage| plan.recorded_home(&usage.service)) {
+    let records = present_records(plan, name);
+    let earlier_name = records.iter().find(|record| record.service != name);
+    if let Some(home) = earlier_name.and_then(|record| plan.recorded_home(&record.service)) {
         return (home != own).then_some(home);
     }
     // A home makes the data of other hosts outdated. This host has not run the service lately, so a user has to have said so.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     changes::Changes,
-    release::{Release, Replacement, Step, Way},
+    release::{Release, Replacement, Step, Strategy},
 };
 use crate::{
     project::LocalContainer,
@@ -109,14 +109,17 @@ fn may_join(
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
     let backups = backups(release, changes, new);
     let stops_backup = others.iter().any(|other| {
-        other.way != Way::StartFirst && other.services.iter().any(|name| backups.contains(name))
+        other.strategy != Strategy::StartFirst
+            && other.services.iter().any(|name| backups.contains(name))
     });
     // The engine gives out the lowest free address, so another container would take the one that a neighbour knows.
-    let must_keep_address =
-        all().any(|one| one.way != Way::StartFirst && changes.has_neighbours(one.services[0]));
-    let second_copy = |one: &Replacement<'_>| match one.way {
-        Way::StartFirst | Way::ViaTemporary => changes.memory.used.get(one.services[0]).copied(),
-        Way::StopFirst(_) => Some(0),
+    let must_keep_address = all()
+        .any(|one| one.strategy != Strategy::StartFirst && changes.has_neighbours(one.services[0]));
+    let second_copy = |one: &Replacement<'_>| match one.strategy {
+        Strategy::StartFirst | Strategy::ViaTemporary => {
+            changes.memory.used.get(one.services[0]).copied()
+        }
+        Strategy::StopFirst(_) => Some(0),
     };
     let needed: Option<u64> = all().map(|one| Some(second_copy(one)? + TASK_MEMORY)).sum();
     let has_room = match changes.options.parallel {
@@ -136,8 +139,8 @@ fn backups<'a>(
     changes: &Changes,
     replacement: &Replacement<'_>,
 ) -> Vec<&'a str> {
-    let Replacement { services, way } = replacement;
-    if *way == Way::StartFirst
+    let Replacement { services, strategy } = replacement;
+    if *strategy == Strategy::StartFirst
         || changes
             .options
             .parallel

@@ -93,8 +93,8 @@ pub trait Agent {
     async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error>;
     async fn end_hold(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew this host's turn to replace a service.
-    async fn take_turn(&self, service: &str) -> Result<Turn, Error>;
-    async fn end_turn(&self, service: &str) -> Result<(), Error>;
+    async fn acquire_lock(&self, service: &str) -> Result<Turn, Error>;
+    async fn release_lock(&self, service: &str) -> Result<(), Error>;
 }
 
 #[derive(Debug)]

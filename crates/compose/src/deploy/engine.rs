@@ -21,7 +21,7 @@ use super::{
 use crate::{
     engine,
     engine::{Store, placeholder::Placeholder},
-    errors::{Context as _, failure},
+    errors::{Context as _, program_error},
     files::{Directory, Event},
     programs::process::run_to_end,
     project::{ComposeService, LocalContainer},
@@ -35,7 +35,7 @@ const LOG_LINES: usize = 15;
 pub struct DockerEngine {
     pub(crate) project: String,
     pub(crate) docker: DockerClient,
-    pub(crate) words: Vec<String>,
+    pub(crate) args: Vec<String>,
     /// The directory to which `sidecar up` has sent the project.
     pub sent_to: Option<PathBuf>,
     pub(crate) hashes_dependencies: bool,
@@ -43,9 +43,9 @@ pub struct DockerEngine {
 
 impl DockerEngine {
     pub(super) fn compose_for_user(&self, arguments: &[&str]) -> Vec<String> {
-        let mut words = self.words.clone();
-        words.extend(arguments.iter().map(ToString::to_string));
-        words
+        let mut args = self.args.clone();
+        args.extend(arguments.iter().map(ToString::to_string));
+        args
     }
 
     pub(super) fn compose(&self, arguments: &[&str]) -> Vec<String> {
@@ -58,23 +58,25 @@ impl DockerEngine {
         services: &[&str],
         existing: Existing,
     ) -> Result<(), Error> {
-        let mut words = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
+        let mut args = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
         match existing {
             Existing::ReplaceOutdated => {}
-            Existing::ReplaceAll => words.push("--force-recreate".to_owned()),
-            Existing::Keep => words.push("--no-recreate".to_owned()),
+            Existing::ReplaceAll => args.push("--force-recreate".to_owned()),
+            Existing::Keep => args.push("--no-recreate".to_owned()),
             Existing::ScaleTo(count) => {
-                words.push("--no-recreate".to_owned());
-                words.extend(
+                args.push("--no-recreate".to_owned());
+                args.extend(
                     services
                         .iter()
                         .map(|name| format!("--scale={name}={count}")),
                 );
             }
         }
-        words.extend(services.iter().map(ToString::to_string));
-        let outcome = run_to_end(&words).await;
-        outcome.map_err(|cause| failure(&format!("cannot start {}", services.join(", ")), &cause))
+        args.extend(services.iter().map(ToString::to_string));
+        let outcome = run_to_end(&args).await;
+        outcome.map_err(|cause| {
+            program_error(&format!("cannot start {}", services.join(", ")), &cause)
+        })
     }
 }
 
@@ -176,7 +178,7 @@ impl Engine for DockerEngine {
     async fn occupy(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Error> {
         let started = Placeholder::start(network).await;
         let what = || format!("cannot occupy a free address in {network}");
-        let placeholder = started.map_err(|cause| failure(&what(), &cause))?;
+        let placeholder = started.map_err(|cause| program_error(&what(), &cause))?;
         let addresses = self.inspect(&placeholder.id).await?.addresses;
         Ok((placeholder, addresses))
     }
@@ -191,7 +193,8 @@ impl Engine for DockerEngine {
         };
         let changed =
             Directory::open(root).and_then(|mut directory| directory.follow(event, Some(services)));
-        changed.map_err(|error| failure("cannot change the mounted files", &error.to_string()))
+        changed
+            .map_err(|error| program_error("cannot change the mounted files", &error.to_string()))
     }
 
     async fn store(&self, record: &Record) -> Result<(), Error> {

@@ -11,8 +11,8 @@ use problem::{Error, Problem};
 
 use super::{changes::Changes, engine::DockerEngine, release::Release};
 use crate::{
-    errors::failure, override_file::recreation::has_settings, programs::process::run_for_messages,
-    project::LocalContainer,
+    errors::program_error, override_file::recreation::has_settings,
+    programs::process::run_for_messages, project::LocalContainer,
 };
 
 /// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.
@@ -27,7 +27,7 @@ pub(super) async fn changes(
     if services.is_empty() {
         return Ok(Changes::default());
     }
-    let mut words = engine.compose(&[
+    let mut args = engine.compose(&[
         "--dry-run",
         "up",
         "--no-start",
@@ -38,16 +38,16 @@ pub(super) async fn changes(
         let count = release.containers(name).count();
         if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
             // Compose cannot try a replacement without the image. A removal marks the containers as outdated too.
-            words.push(format!("--scale={name}=0"));
+            args.push(format!("--scale={name}=0"));
         } else if count > release.replicas(name) && release.service(name).container_name.is_none() {
             // Compose would remove surplus containers, and not say whether they are outdated.
-            words.push(format!("--scale={name}={count}"));
+            args.push(format!("--scale={name}={count}"));
         }
     }
-    words.extend(services.iter().map(ToString::to_string));
-    let report = run_for_messages(&words).await;
+    args.extend(services.iter().map(ToString::to_string));
+    let report = run_for_messages(&args).await;
     let report = report.map_err(|cause| {
-        failure(
+        program_error(
             "Compose rejects the release, so nothing was changed",
             &cause,
         )
@@ -120,7 +120,10 @@ pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Chan
             "`docker compose --dry-run up` does not mention the container {}",
             container.name
         );
-        return Err(failure("cannot tell which services have changed", &cause));
+        return Err(program_error(
+            "cannot tell which services have changed",
+            &cause,
+        ));
     }
     for container in containers {
         let events = events

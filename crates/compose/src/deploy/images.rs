@@ -11,7 +11,7 @@ use super::{
     release::Release,
     snapshots,
 };
-use crate::{console::Console, engine::image, errors::failure, options::DeployOptions};
+use crate::{console::Console, engine::image, errors::program_error, options::DeployOptions};
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
@@ -91,10 +91,10 @@ async fn run_compose(
     action: &[&str],
     services: &[&str],
 ) -> Result<(), Error> {
-    let words = engine.compose_for_user(&[action, services].concat());
-    let mut command = Command::new(&words[0]);
+    let args = engine.compose_for_user(&[action, services].concat());
+    let mut command = Command::new(&args[0]);
     command
-        .args(&words[1..])
+        .args(&args[1..])
         .stdin(Stdio::null())
         .stdout(io::stderr());
     if env::var_os(NO_ATTESTATIONS).is_none() {
@@ -105,7 +105,7 @@ async fn run_compose(
         Ok(status) => format!("Compose has ended with {status}"),
         Err(error) => format!("cannot run Compose: {error}"),
     };
-    Err(failure(
+    Err(program_error(
         &format!("cannot {} the images, so nothing was changed", action[0]),
         &cause,
     ))

@@ -29,6 +29,6 @@ mod steps;
 pub use self::{
     changes::Changes,
     engine::DockerEngine,
-    release::{Release, Replacement, Step, Way},
+    release::{Release, Replacement, Step, Strategy},
     rollout::Rollout,
 };

@@ -84,7 +84,7 @@ impl Required {
     }
 
     /// Says what these sockets lack; `None` if nothing.
-    pub(crate) fn fault(&self, listeners: &[SocketAddr]) -> Option<String> {
+    pub(crate) fn mismatch(&self, listeners: &[SocketAddr]) -> Option<String> {
         let open = open(listeners);
         let missing = &self.all - &open;
         let (wanted, expectation) = if !missing.is_empty() {
@@ -151,12 +151,12 @@ mod tests {
         }
     }
 
-    fn fault(old: &str, new: &str) -> Option<String> {
+    fn mismatch(old: &str, new: &str) -> Option<String> {
         let new = release(new);
         let listeners: Vec<_> = new.open.iter().map(|port| ([0; 4], *port).into()).collect();
         release(old)
             .required(&new.declared, &new.exposed)
-            .fault(&listeners)
+            .mismatch(&listeners)
     }
 
     #[test]
@@ -186,7 +186,7 @@ mod tests {
             ("80io 9o", "81i 9o", false),
             ("80do", "", true),
         ] {
-            assert_eq!(fault(old, new).is_none(), passes, "{old} -> {new}");
+            assert_eq!(mismatch(old, new).is_none(), passes, "{old} -> {new}");
         }
     }
 
@@ -196,9 +196,9 @@ mod tests {
         for (main, side) in marks.iter().flat_map(|main| marks.map(|side| (main, side))) {
             let old = format!("80{main} 9{side}");
             let is_sound = old.contains('o') || !old.contains('d');
-            assert_eq!(fault(&old, &old).is_none(), is_sound, "{old}");
+            assert_eq!(mismatch(&old, &old).is_none(), is_sound, "{old}");
             if main.len() > 1 {
-                assert!(fault(&old, &old.replacen('o', "", 1)).is_some(), "{old}");
+                assert!(mismatch(&old, &old.replacen('o', "", 1)).is_some(), "{old}");
             }
         }
     }
@@ -206,11 +206,13 @@ mod tests {
     #[test]
     fn fault_says_where_the_program_listens() {
         assert_eq!(
-            fault("80do", "80d 9o").unwrap(),
+            mismatch("80do", "80d 9o").unwrap(),
             "it listens at port 9, but the old container listened at port 80"
         );
         let required = release("80do").required(&[80].into(), &Ports::new());
-        let fault = required.fault(&["127.0.0.1:80".parse().unwrap()]).unwrap();
-        assert!(fault.contains("127.0.0.1:80, which only"), "{fault}");
+        let mismatch = required
+            .mismatch(&["127.0.0.1:80".parse().unwrap()])
+            .unwrap();
+        assert!(mismatch.contains("127.0.0.1:80, which only"), "{mismatch}");
     }
 }

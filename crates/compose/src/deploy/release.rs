@@ -45,11 +45,11 @@ pub enum Step<'a> {
 pub struct Replacement<'a> {
     /// A service, and after it those that can change only with it.
     pub services: Vec<&'a str>,
-    pub way: Way,
+    pub strategy: Strategy,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Way {
+pub enum Strategy {
     /// The new containers start beside the old ones.
     StartFirst,
     /// Temporary containers start beside the old ones, and serve until permanent ones have the old addresses. So callers that
@@ -79,7 +79,7 @@ impl<'a> Release<'a> {
         let is_switched_on = move |name: &str| {
             let own = plan.project.services.get(name);
             plan.is_here(name) && own.is_some_and(|own| own.is_switched_on)
-                || plan.choice.kept_tools.contains(name)
+                || plan.placement.kept_tools.contains(name)
         };
         let active =
             all.filter(move |(name, service)| service.profiles.is_empty() || is_switched_on(name));
@@ -123,7 +123,7 @@ impl<'a> Release<'a> {
     }
 
     /// Whether a new version may have changed data that an earlier one would then read.
-    pub(super) fn has_data(&self, name: &str) -> bool {
+    pub(super) fn is_stateful(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {
             Some(own) => own.persistence(self.has_anonymous_volume(name)) == Persistence::Stateful,
             None => self
@@ -133,9 +133,9 @@ impl<'a> Release<'a> {
     }
 
     /// Whether the old containers of these services may return after new ones have run.
-    pub(super) fn may_return(&self, services: &[&str]) -> bool {
+    pub(super) fn can_roll_back(&self, services: &[&str]) -> bool {
         services.iter().all(|name| {
-            !self.has_data(name)
+            !self.is_stateful(name)
                 || self
                     .project
                     .services
@@ -206,7 +206,7 @@ impl<'a> Release<'a> {
 
     /// Whether the user or the image has said how to check a container. A label of the override file says nothing.
     pub(super) fn has_own_check(&self, container: &LocalContainer) -> bool {
-        let guesses = self.plan.choice.guesses.get(&container.service);
+        let guesses = self.plan.placement.guesses.get(&container.service);
         let is_labelled =
             container.check_label.is_some() && !guesses.is_some_and(|guesses| guesses.is_worker);
         container.health != HealthState::Unchecked || is_labelled

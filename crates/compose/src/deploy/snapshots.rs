@@ -17,7 +17,7 @@ use crate::{
     engine,
     engine::project_label,
     errors::Context as _,
-    project::{LocalContainer, Place},
+    project::{LocalContainer, MountSource},
 };
 
 /// Beginning of the names of the images.
@@ -149,14 +149,14 @@ impl Snapshot {
             .cloned()
             .unwrap_or_default();
         let binds = self.description["HostConfig"]["Binds"].to_string();
-        for usage in &self.container.usages {
-            if let Place::Anonymous(volume) = &usage.place
+        for record in &self.container.records {
+            if let MountSource::Anonymous(volume) = &record.source
                 && !binds.contains(volume)
             {
                 mounts.retain(|mount| {
-                    mount["Target"].as_str().map(Path::new) != Some(Path::new(&usage.path))
+                    mount["Target"].as_str().map(Path::new) != Some(Path::new(&record.path))
                 });
-                mounts.push(json!({ "Type": "volume", "Source": volume, "Target": usage.path }));
+                mounts.push(json!({ "Type": "volume", "Source": volume, "Target": record.path }));
             }
         }
         mounts

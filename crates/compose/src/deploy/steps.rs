@@ -12,7 +12,7 @@ use documents::Instance;
 use super::{
     batches,
     changes::Changes,
-    release::{Release, Replacement, Step, Way},
+    release::{Release, Replacement, Step, Strategy},
 };
 use crate::{
     options::StageKind,
@@ -178,42 +178,42 @@ impl<'a> Release<'a> {
 
     fn replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
         let services = self.with_companions(name, changes);
-        let way = if self.changed_ingress(name, changes).is_some() {
-            Way::StopFirst("its published ports pass to another container")
+        let strategy = if self.changed_ingress(name, changes).is_some() {
+            Strategy::StopFirst("its published ports pass to another container")
         } else if services.len() > 1 {
-            Way::StopFirst("other containers join it")
+            Strategy::StopFirst("other containers join it")
         } else {
-            self.way_without_companions(name, changes)
+            self.own_strategy(name, changes)
         };
-        Replacement { services, way }
+        Replacement { services, strategy }
     }
 
-    fn way_without_companions(&self, name: &str, changes: &Changes) -> Way {
+    fn own_strategy(&self, name: &str, changes: &Changes) -> Strategy {
         let service = self.service(name);
         let old = self
             .containers(name)
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
         let reason = match (service.order(), service.obstacle(old.count())) {
             // Only Compose's own replacement passes such a volume on.
-            _ if self.has_data(name) && self.has_anonymous_volume(name) => "it has data",
+            _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it has data",
             (Order::StopFirst, _) => "its update_config says so",
-            (Order::Unstated, _) if service.shows_data() => "it has data",
+            (Order::Unstated, _) if service.is_stateful() => "it has data",
             // Also with `SidecarData=false`, two servers must not write to one place.
             (Order::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
                 "it has a writable mount"
             }
             (_, Some(obstacle)) => obstacle,
-            (Order::StartFirst, None) => return Way::StartFirst,
+            (Order::StartFirst, None) => return Strategy::StartFirst,
             _ if self.has_direct_callers(name) => {
                 "it is called directly, so it has to keep its address"
             }
             _ if !self.has_port(name, changes) => "it has no port, and may be a scheduler",
             // The label asks for a start beside the old containers, as `start-first` does.
-            _ if self.ingress(name).is_some() => return Way::StartFirst,
-            _ if changes.has_neighbours(name) => return Way::ViaTemporary,
-            _ => return Way::StartFirst,
+            _ if self.ingress(name).is_some() => return Strategy::StartFirst,
+            _ if changes.has_neighbours(name) => return Strategy::ViaTemporary,
+            _ => return Strategy::StartFirst,
         };
-        Way::StopFirst(reason)
+        Strategy::StopFirst(reason)
     }
 
     /// Whether the file shows a port of a service, or its program listens. The image's `EXPOSE` may be that of a sibling.
@@ -274,7 +274,10 @@ impl<'a> Release<'a> {
             if last.contains(&removal) {
                 continue;
             }
-            if self.needs_name_of(orphan) || orphan.has_fixed_place() || orphan.has_writable_mount {
+            if self.needs_name_of(orphan)
+                || orphan.has_fixed_endpoint()
+                || orphan.has_writable_mount
+            {
                 first.push(Step::Retire(service));
             }
             last.push(removal);

@@ -15,10 +15,10 @@ use serde_json::json;
 
 use super::list_volumes;
 use crate::{
-    errors::{Context as _, failure},
-    plan::{Choice, Plan, links::called_stand_in},
+    errors::{Context as _, program_error},
+    plan::{Placement, Plan, links::called_stand_in},
     programs::process::TIMEOUT,
-    project::{LocalContainer, Place, Project},
+    project::{LocalContainer, MountSource, Project},
 };
 
 /// The volumes with choices for one project.
@@ -33,7 +33,8 @@ impl Store {
     pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Error> {
         let mut described = list_volumes(docker, &[Filter::Label(LABEL)]).await?;
         described.retain(|volume| {
-            StoredChoice::of_volume(volume).is_some_and(|choice| choice.head.project == project)
+            StoredChoice::of_volume(volume)
+                .is_some_and(|placement| placement.head.project == project)
         });
         Ok(Self {
             docker: docker.clone(),
@@ -47,7 +48,7 @@ impl Store {
     }
 
     /// Returns the stored choice. One of a later version is an error, so that it is never replaced.
-    pub fn choice(&self) -> Result<Option<Choice>, Error> {
+    pub fn placement(&self) -> Result<Option<Placement>, Error> {
         let Some(StoredChoice { head, body }) = &self.latest else {
             return Ok(None);
         };
@@ -57,11 +58,11 @@ impl Store {
                 "it has version {}, and this command reads version {VERSION}; use the newer command, or begin anew with --off",
                 head.version
             );
-            failure(&what, &cause)
+            program_error(&what, &cause)
         };
         let body = body.as_ref().ok_or_else(unreadable)?;
-        let choice = Choice::deserialize(&body.decisions);
-        choice.map(Some).map_err(|_| unreadable())
+        let placement = Placement::deserialize(&body.decisions);
+        placement.map(Some).map_err(|_| unreadable())
     }
 
     pub(crate) fn body(&self) -> Option<&ChoiceBody> {
@@ -81,17 +82,17 @@ impl Store {
     }
 
     /// Stores the choice of a project without containers, and drops the record of its deploys.
-    pub async fn reset(&self, choice: &Choice) -> Result<(), Error> {
+    pub async fn reset(&self, placement: &Placement) -> Result<(), Error> {
         let earlier = self.body().cloned().unwrap_or_default();
         let body = ChoiceBody {
             file: earlier.file,
             has_data: earlier.has_data,
-            local: choice.services.clone(),
-            decisions: json!(choice),
-            data: data_services(choice),
+            local: placement.services.clone(),
+            decisions: json!(placement),
+            data: data_services(placement),
             ..ChoiceBody::default()
         };
-        self.replace(&choice.project, body).await
+        self.replace(&placement.project, body).await
     }
 
     /// The new volume exists before the old ones go.
@@ -132,7 +133,7 @@ impl Store {
 
 fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
     let owned = |name: &&str| (*name).to_owned();
-    let kept = &plan.choice.kept_tools;
+    let kept = &plan.placement.kept_tools;
     let tools = plan.tools.iter().filter(|name| !kept.contains(**name));
     let services = plan.project.services.iter();
     let file = first_file.file_name().unwrap_or_default();
@@ -141,10 +142,10 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
         local: plan.local.iter().map(owned).chain(kept.clone()).collect(),
         tools: tools.map(owned).collect(),
         has_data: services
-            .map(|(name, service)| (name.clone(), service.shows_data()))
+            .map(|(name, service)| (name.clone(), service.is_stateful()))
             .collect(),
-        decisions: json!(plan.choice),
-        data: data_services(&plan.choice),
+        decisions: json!(plan.placement),
+        data: data_services(&plan.placement),
         ..ChoiceBody::default()
     };
     for (name, service) in &plan.project.services {
@@ -164,16 +165,18 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
 }
 
 /// What other hosts learn of the data of this one, with an entry for each mount.
-pub(crate) fn data_services(choice: &Choice) -> Vec<DataService> {
-    let present = choice.usages.iter().filter(|usage| !usage.is_former);
-    let services = present.map(|usage| {
+pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
+    let present = placement.records.iter().filter(|record| !record.is_former);
+    let services = present.map(|record| {
         let mut service = DataService {
-            service: usage.service.clone(),
+            service: record.service.clone(),
             ..DataService::default()
         };
-        match usage.place {
-            Place::Path(_) => service.directory_paths.push(usage.path.clone()),
-            Place::Volume(_) | Place::Anonymous(_) => service.volume_paths.push(usage.path.clone()),
+        match record.source {
+            MountSource::Path(_) => service.directory_paths.push(record.path.clone()),
+            MountSource::Volume(_) | MountSource::Anonymous(_) => {
+                service.volume_paths.push(record.path.clone());
+            }
         }
         service
     });
@@ -184,54 +187,54 @@ pub(crate) fn data_services(choice: &Choice) -> Vec<DataService> {
 ///
 /// The engine has the latest one, while a file may be that of an earlier release directory, or copied from another host.
 /// Version 0.4.0 writes only the file. If that is gone, its containers may still show the choice.
-pub fn last_choice(
-    in_file: Option<Choice>,
-    stored: Option<Choice>,
+pub fn last_placement(
+    in_file: Option<Placement>,
+    stored: Option<Placement>,
     project: &Project,
     containers: &[LocalContainer],
-) -> Option<Choice> {
-    let mut choice = match (in_file, stored) {
+) -> Option<Placement> {
+    let mut placement = match (in_file, stored) {
         (Some(in_file), _) if in_file.is_of_0_4_0() => in_file,
         (in_file, stored) => stored
             .or(in_file)
             .or_else(|| of_containers(project, containers))?,
     };
     let has_returned = |name: &String| project.services.contains_key(name);
-    let returned = choice.missing.extract_if(.., has_returned);
-    choice.services.extend(returned);
-    Some(choice)
+    let returned = placement.missing.extract_if(.., has_returned);
+    placement.services.extend(returned);
+    Some(placement)
 }
 
 /// Containers show a choice only if all of them were created with its file.
-fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Choice> {
-    if containers.is_empty() || containers.iter().any(LocalContainer::is_uncovered) {
+fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Placement> {
+    if containers.is_empty() || containers.iter().any(LocalContainer::is_unmanaged) {
         return None;
     }
-    let mut choice = Choice {
+    let mut placement = Placement {
         project: project.name.clone(),
-        ..Choice::default()
+        ..Placement::default()
     };
     for container in containers {
         let name = &container.service;
         let Some(service) = project.services.get(name) else {
             let doubled = name.strip_suffix("-stand-in");
-            choice.doubled.extend(doubled.map(str::to_owned));
+            placement.doubled.extend(doubled.map(str::to_owned));
             continue;
         };
         let is_tool = !service.profiles.is_empty() && !container.is_running;
         if container.is_stand_in || is_tool || project.is_job(name) {
             continue;
         }
-        choice.services.insert(name.clone());
-        choice.announced = BTreeSet::from_iter(container.announced.iter().cloned());
+        placement.services.insert(name.clone());
+        placement.announced = BTreeSet::from_iter(container.announced.iter().cloned());
         if container.is_http && service.label("ProxyMode").is_none() {
-            choice.http.insert(name.clone());
+            placement.http.insert(name.clone());
         }
         if container.is_accepted_copy {
-            choice.copies.insert(name.clone());
+            placement.copies.insert(name.clone());
         }
     }
-    Some(choice)
+    Some(placement)
 }
 
 #[cfg(test)]
@@ -245,7 +248,7 @@ mod tests {
             let volume = serde_json::from_value(json!({ "Labels": labels })).unwrap();
             let stored = StoredChoice::of_volume(&volume).unwrap();
             assert_eq!(stored.label(), labels[LABEL], "{release}");
-            host::released::assert_messages_survive::<Choice>([stored
+            host::released::assert_messages_survive::<Placement>([stored
                 .body
                 .unwrap()
                 .decisions

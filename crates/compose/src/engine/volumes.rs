@@ -14,10 +14,10 @@ use crate::{
     engine::image,
     errors::cause_of,
     plan,
-    plan::Choice,
+    plan::Placement,
     programs::process::TIMEOUT,
     project::{
-        Contents, Files, LocalContainer, Place, Project, Scan, Usage, contents,
+        Contents, Files, LocalContainer, MountRecord, MountSource, Project, Scan, contents,
         contents::{archive_has_data, has_only_logs, is_named_for_logs},
     },
 };
@@ -30,41 +30,40 @@ pub async fn find_data(
     docker: &DockerClient,
     project: &mut Project,
     chosen: &BTreeSet<String>,
-    previous: Option<&Choice>,
+    previous: Option<&Placement>,
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Error> {
-    let usages = plan::usages(previous, containers);
+    let records = plan::records(previous, containers);
     let mut scan = Scan {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
-        log_directories: log_directories(project, &usages),
-        strangers: strangers(docker, project, chosen, containers).await,
+        log_directories: log_directories(project, &records),
+        foreign_mounts: foreign_mounts(docker, project, chosen, containers).await,
     };
     let mut doubtful = Vec::new();
-    for place in places(project, chosen, previous, &usages) {
-        match &place {
-            Place::Path(_) => look_into_path(project, place, &usages, &mut scan),
+    for source in sources(project, chosen, previous, &records) {
+        match &source {
+            MountSource::Path(_) => scan_path(project, source, &records, &mut scan),
             // A look takes a container, so it is not spent on a volume that stays where it is.
-            _ if stays(project, &place, containers) => {
-                scan.contents.push((place, Files::Data.into()));
+            _ if stays(project, &source, containers) => {
+                scan.contents.push((source, Files::Data.into()));
             }
-            _ => doubtful.push(place),
+            _ => doubtful.push(source),
         }
     }
     let seeks_spares = previous.is_none() && containers.is_empty();
-    let warnings =
-        look_into_volumes(docker, &project.name, doubtful, seeks_spares, &mut scan).await?;
+    let warnings = scan_volumes(docker, &project.name, doubtful, seeks_spares, &mut scan).await?;
     project.scan = scan;
     Ok(warnings)
 }
 
 /// The places that the rule on data may ask about: first the present ones, then those of the file. Pure.
-pub(crate) fn places(
+pub(crate) fn sources(
     project: &Project,
     chosen: &BTreeSet<String>,
-    previous: Option<&Choice>,
-    usages: &[Usage],
-) -> Vec<Place> {
+    previous: Option<&Placement>,
+    records: &[MountRecord],
+) -> Vec<MountSource> {
     let is_concerned = |name: &String| {
         chosen.contains(name) || previous.is_none_or(|previous| previous.services.contains(name))
     };
@@ -74,74 +73,74 @@ pub(crate) fn places(
         .filter(|(name, _)| is_concerned(name));
     let planned = services
         .flat_map(|(_, service)| service.data_mounts())
-        .filter_map(|mount| mount.place.clone());
-    let present = usages.iter().filter(|usage| !usage.is_former);
+        .filter_map(|mount| mount.real_source.clone());
+    let present = records.iter().filter(|record| !record.is_former);
     let next = present
         .clone()
-        .filter_map(|usage| project.next_place(&usage.service, usage));
-    let mut places = Vec::new();
-    for place in present
-        .map(|usage| usage.place.clone())
+        .filter_map(|record| project.next_source(&record.service, record));
+    let mut sources = Vec::new();
+    for source in present
+        .map(|record| record.source.clone())
         .chain(next)
         .chain(planned)
     {
-        if !places.contains(&place) {
-            places.push(place);
+        if !sources.contains(&source) {
+            sources.push(source);
         }
     }
-    places
+    sources
 }
 
 /// Finds the log directories that services leave behind, as when each version is deployed from a directory of its own.
-fn log_directories(project: &Project, usages: &[Usage]) -> Vec<Place> {
-    let is_left_with_logs = |usage: &&Usage| {
-        let Place::Path(path) = &usage.place else {
+fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSource> {
+    let is_left_with_logs = |record: &&MountRecord| {
+        let MountSource::Path(path) = &record.source else {
             return false;
         };
-        !usage.is_former
-            && project.next_place(&usage.service, usage).as_ref() != Some(&usage.place)
-            && (is_named_for_logs(path) || is_named_for_logs(usage.path.as_ref()))
+        !record.is_former
+            && project.next_source(&record.service, record).as_ref() != Some(&record.source)
+            && (is_named_for_logs(path) || is_named_for_logs(record.path.as_ref()))
             && has_only_logs(path)
     };
-    usages
+    records
         .iter()
         .filter(is_left_with_logs)
-        .map(|usage| usage.place.clone())
+        .map(|record| record.source.clone())
         .collect()
 }
 
 /// Whether containers have run on a place, and all of them keep it.
-fn stays(project: &Project, place: &Place, containers: &[LocalContainer]) -> bool {
-    let mut usages = plan::usages(None, containers);
-    usages.retain(|usage| usage.place == *place);
-    !usages.is_empty()
-        && usages
+fn stays(project: &Project, source: &MountSource, containers: &[LocalContainer]) -> bool {
+    let mut records = plan::records(None, containers);
+    records.retain(|record| record.source == *source);
+    !records.is_empty()
+        && records
             .iter()
-            .all(|usage| project.next_place(&usage.service, usage).as_ref() == Some(place))
+            .all(|record| project.next_source(&record.service, record).as_ref() == Some(source))
 }
 
 /// The containers of other projects that may use a place which is new to a chosen service.
-async fn strangers(
+async fn foreign_mounts(
     docker: &DockerClient,
     project: &Project,
     chosen: &BTreeSet<String>,
     containers: &[LocalContainer],
-) -> Vec<(String, Usage)> {
+) -> Vec<(String, MountRecord)> {
     let mounts = chosen
         .iter()
         .flat_map(|name| project.services[name].data_mounts());
     let new = mounts.filter(|mount| {
         mount
-            .place
+            .real_source
             .as_ref()
-            .is_some_and(|place| !stays(project, place, containers))
+            .is_some_and(|source| !stays(project, source, containers))
     });
     let paths: Vec<_> = new
         .map(|mount| mount.target.trim_end_matches('/'))
         .collect();
-    let mut strangers = Vec::new();
+    let mut foreign_mounts = Vec::new();
     if paths.is_empty() {
-        return strangers;
+        return foreign_mounts;
     }
     // Trouble with the containers of others must not stop this project.
     for other in engine::containers_with_mounts(docker, &paths)
@@ -149,36 +148,38 @@ async fn strangers(
         .unwrap_or_default()
     {
         if containers.iter().all(|own| own.id != other.id) {
-            strangers.extend(
+            foreign_mounts.extend(
                 other
-                    .usages
+                    .records
                     .into_iter()
-                    .map(|usage| (other.name.clone(), usage)),
+                    .map(|record| (other.name.clone(), record)),
             );
         }
     }
-    strangers
+    foreign_mounts
 }
 
 /// A next place that lacks a written file of this one counts as empty, whatever a checkout has put there. Its own entry comes
 /// later, and so is never read.
-fn look_into_path(project: &Project, place: Place, usages: &[Usage], scan: &mut Scan) {
-    let Place::Path(path) = &place else { return };
-    let own = usages.iter().filter(|usage| usage.place == place);
+fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], scan: &mut Scan) {
+    let MountSource::Path(path) = &source else {
+        return;
+    };
+    let own = records.iter().filter(|record| record.source == source);
     let others = scan
-        .strangers
+        .foreign_mounts
         .iter()
-        .map(|(_, usage)| usage)
-        .filter(|usage| usage.place == place);
+        .map(|(_, record)| record)
+        .filter(|record| record.source == source);
     let (contents, written) = contents::of_path(
         path,
-        own.clone().chain(others).map(|usage| usage.since).min(),
+        own.clone().chain(others).map(|record| record.since).min(),
     );
     for next in own
-        .filter(|usage| !usage.is_former)
-        .filter_map(|usage| project.next_place(&usage.service, usage))
+        .filter(|record| !record.is_former)
+        .filter_map(|record| project.next_source(&record.service, record))
     {
-        if let (Place::Path(directory), Some(file)) = (&next, &written)
+        if let (MountSource::Path(directory), Some(file)) = (&next, &written)
             && directory != path
             && directory.is_dir()
             && matches!(directory.join(file).try_exists(), Ok(false))
@@ -186,14 +187,14 @@ fn look_into_path(project: &Project, place: Place, usages: &[Usage], scan: &mut 
             scan.contents.push((next, Files::None.into()));
         }
     }
-    scan.contents.push((place, contents));
+    scan.contents.push((source, contents));
 }
 
 /// If it `seeks_spares`, it also looks into the project's volumes that the file no longer has.
-async fn look_into_volumes(
+async fn scan_volumes(
     docker: &DockerClient,
     project: &str,
-    wanted: Vec<Place>,
+    wanted: Vec<MountSource>,
     seeks_spares: bool,
     scan: &mut Scan,
 ) -> Result<Vec<Problem>, Error> {
@@ -204,9 +205,9 @@ async fn look_into_volumes(
     let mut has_image = false;
     for volume in &engine::list_volumes(docker, &[]).await? {
         let (name, shows_use) = (&volume.name, volume.label(PROJECT) == Some(project));
-        let place = match wanted.iter().find(|place| matches!(place, Place::Volume(other) | Place::Anonymous(other) if other == name)) {
-            Some(place) => place.clone(),
-            None if shows_use && seeks_spares => Place::Volume(name.to_owned()),
+        let source = match wanted.iter().find(|source| matches!(source, MountSource::Volume(other) | MountSource::Anonymous(other) if other == name)) {
+            Some(source) => source.clone(),
+            None if shows_use && seeks_spares => MountSource::Volume(name.to_owned()),
             None => continue,
         };
         if !has_image {
@@ -221,12 +222,12 @@ async fn look_into_volumes(
             Files::Data
         };
         warnings.extend(has_data.err().map(|cause| {
-            Problem::warning("compose", format!("cannot look into {place}"))
+            Problem::warning("compose", format!("cannot look into {source}"))
                 .because(cause)
                 .fix("make sure that it has the data")
         }));
         scan.contents.push((
-            place,
+            source,
             Contents {
                 files,
                 shows_use,

@@ -113,7 +113,7 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
         }
         let has_address = plan.project.is_own_network(network)
             && attachment.has_fixed_address_like(subnet.addr());
-        if plan.choice.stand_ins.contains_key(name) && !has_address {
+        if plan.placement.stand_ins.contains_key(name) && !has_address {
             names.push(name.clone());
         }
     }

@@ -24,7 +24,7 @@ use self::{
 use crate::{
     engine::image,
     plan::{
-        Plan, StandInChoice,
+        Plan, StandInPlacement,
         links::{is_linked_in_place, link_aliases, links},
     },
     project::{
@@ -35,11 +35,11 @@ use crate::{
 };
 
 /// Program, command and service, in the entry point of a stand-in.
-const WORDS_BEFORE_PORTS: usize = 3;
+const ARGS_BEFORE_PORTS: usize = 3;
 
 /// `directory` is the host's path of the directory with the proxy's socket.
 pub fn render(plan: &Plan<'_>, directory: &str) -> String {
-    let mut text = plan.choice.head() + "services:\n";
+    let mut text = plan.placement.head() + "services:\n";
     let addresses = Addresses::of(plan);
     let base = |name| stand_in(plan, name, directory);
     for (name, service) in &plan.project.services {
@@ -57,8 +57,10 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
                 text += "    ports: !reset []\n";
             }
         } else {
-            let settings = match plan.choice.stand_ins.get(name) {
-                Some(choice) => addresses.apply(name, replacement(base(name), plan, name, choice)),
+            let settings = match plan.placement.stand_ins.get(name) {
+                Some(placement) => {
+                    addresses.apply(name, replacement(base(name), plan, name, placement))
+                }
                 None if plan.is_skipped_job(name) => completed(base(name), plan, name),
                 None => refusal(base(name), plan, name).absent(),
             };
@@ -67,7 +69,7 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
                 text += &base(name).absent().text(&plan.lock_of(name), "");
             }
         }
-        if plan.choice.doubled.contains(name) {
+        if plan.placement.doubled.contains(name) {
             let added = plan.double_of(name);
             let settings = match plan.doubles.contains(name.as_str()) {
                 true => addresses.apply(&added, double(base(name), plan, name)),
@@ -101,10 +103,10 @@ fn cluster_name(project: &Project, name: &str) -> String {
 /// Additions to a service that runs here.
 fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let guesses = &plan.choice.guesses[name];
+    let guesses = &plan.placement.guesses[name];
     let announced = match plan.lasting(name) {
         Some(container) => container.announced.clone(),
-        None => plan.choice.announced.iter().cloned().collect(),
+        None => plan.placement.announced.iter().cloned().collect(),
     };
     let mut settings = Entry {
         labels: service.added_labels.clone(),
@@ -115,12 +117,12 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     };
     settings.set_label(NAME, &cluster_name(project, name));
     settings.set_label(SERVICES, &announced.join(","));
-    if plan.choice.copies.contains(name) {
+    if plan.placement.copies.contains(name) {
         settings.set_label(DATA, ACCEPTED_COPY);
     } else if service.label(DATA).is_none() && service.data_mount().is_some() {
         settings.set_label(DATA, "true");
     }
-    if plan.choice.http.contains(name) && service.label("ProxyMode").is_none() {
+    if plan.placement.http.contains(name) && service.label("ProxyMode").is_none() {
         settings.set_label("ProxyMode", "http");
     }
     if project.is_job(name) || plan.cluster.is_guest {
@@ -144,7 +146,8 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
         if plan.doubles.contains(callee) {
             settings.start_after(&plan.double_of(callee));
         }
-        if plan.choice.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee) {
+        if plan.placement.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee)
+        {
             settings.start_after(callee);
         }
     }
@@ -161,7 +164,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
         }
     }
     // Compose then removes the container that has its name first.
-    for other in project.namesakes(name) {
+    for other in project.name_conflicts(name) {
         if !plan.is_here(other) && (plan.is_active(other) || plan.successor(other).is_some()) {
             settings.start_after(other);
         }
@@ -227,16 +230,21 @@ fn set_program(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
 }
 
 /// A stand-in in the place of its service, for all containers and reverse proxies of this host.
-fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Entry {
+fn replacement(
+    mut settings: Entry,
+    plan: &Plan<'_>,
+    name: &str,
+    placement: &StandInPlacement,
+) -> Entry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     set_program(&mut settings, plan, name);
-    let words = &mut settings.entrypoint;
+    let args = &mut settings.entrypoint;
     match plan.lasting(name) {
         Some(container) => {
             let kept = container.entrypoint.iter();
-            words.extend(kept.filter(|word| word.starts_with(PARTNER)).cloned());
+            args.extend(kept.filter(|word| word.starts_with(PARTNER)).cloned());
         }
-        None => words.extend(partners(project, name)),
+        None => args.extend(partners(project, name)),
     }
     for (label, value) in &service.labels {
         settings
@@ -247,7 +255,7 @@ fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandI
     settings.environment = service.virtual_variables();
     // Only one container can have a name, but several an alias.
     let shared_name = project
-        .namesakes(name)
+        .name_conflicts(name)
         .next()
         .and(service.container_name.as_deref());
     if shared_name.is_none() {
@@ -255,7 +263,7 @@ fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandI
     }
     settings.hostname.clone_from(&service.hostname);
     let ports = project.ports(name).into_iter().map(port_text);
-    settings.expose = ports.chain(choice.image_ports.iter().cloned()).collect();
+    settings.expose = ports.chain(placement.image_ports.iter().cloned()).collect();
     for (network, attachment) in &service.networks {
         // In any other network, a fixed address may be in use by the service itself.
         if project.is_own_network(network) {
@@ -275,10 +283,10 @@ fn replacement(mut settings: Entry, plan: &Plan<'_>, name: &str, choice: &StandI
     if service.networks.is_empty() {
         settings.network_mode = Some("none");
     }
-    if !choice.is_active {
+    if !placement.is_active {
         settings.profiles.clone_from(&service.profiles);
     }
-    if choice.has_check {
+    if placement.has_check {
         // An earlier program reports a failure only once.
         let retries = if has_earlier_program(plan, name) {
             1
@@ -298,15 +306,15 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
         settings.set_aliases(network, link_aliases(plan, name, network));
     }
     set_program(&mut settings, plan, &plan.double_of(name));
-    let words = &mut settings.entrypoint;
+    let args = &mut settings.entrypoint;
     let lasting = plan.lasting(&plan.double_of(name));
     match lasting.filter(|container| !container.entrypoint.is_empty()) {
         // It opens further ports when the proxy asks for them, and a new partner names it.
         Some(kept) => {
-            words.truncate(WORDS_BEFORE_PORTS);
-            words.extend(kept.entrypoint.iter().skip(WORDS_BEFORE_PORTS).cloned());
+            args.truncate(ARGS_BEFORE_PORTS);
+            args.extend(kept.entrypoint.iter().skip(ARGS_BEFORE_PORTS).cloned());
         }
-        None => words.extend(partners(plan.project, name)),
+        None => args.extend(partners(plan.project, name)),
     }
     if !plan.is_active(name) {
         settings.profiles.clone_from(&service.profiles);
@@ -319,7 +327,7 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
 fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let service = &plan.project.services[name];
     set_program(&mut settings, plan, &plan.ingress_of(name));
-    settings.entrypoint.truncate(WORDS_BEFORE_PORTS);
+    settings.entrypoint.truncate(ARGS_BEFORE_PORTS);
     settings
         .entrypoint
         .extend(service.published_ports().map(port_text));
@@ -362,8 +370,8 @@ fn completed(mut settings: Entry, plan: &Plan<'_>, job: &str) -> Entry {
 /// A container that fails at once and names the right host, for `docker compose run`. The program does so for an argument that
 /// is no port, also in an image of 0.4.0.
 fn refusal(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
-    let place = plan.place_of(name).replace('$', "$$");
-    settings.entrypoint = [image::PROGRAM, COMMAND, &place, "run"]
+    let hint = plan.host_hint(name).replace('$', "$$");
+    settings.entrypoint = [image::PROGRAM, COMMAND, &hint, "run"]
         .map(str::to_owned)
         .into();
     settings.restart = Some("no");

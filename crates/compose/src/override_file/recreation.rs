@@ -137,7 +137,8 @@ fn drawbacks_of<'a>(plan: &Plan<'a>, name: &'a str) -> Vec<(Recreate, Drawback)>
     }
     let mut unknown = plan.implied_ports(name);
     let known = known_ports(plan, name);
-    unknown.retain(|port| !known.contains(port) && !plan.choice.guesses[name].ports.contains(port));
+    unknown
+        .retain(|port| !known.contains(port) && !plan.placement.guesses[name].ports.contains(port));
     drawbacks.extend(
         unknown
             .into_iter()
@@ -182,11 +183,11 @@ fn wrong_link(
     let (project, service) = (plan.project, &plan.project.services[caller]);
     let Some(meaning) = meaning else {
         // A link without a target still hides the containers of other projects.
-        let has_strangers = service
+        let has_external_network = service
             .networks
             .keys()
             .any(|network| !project.is_own_network(network));
-        return match (has_strangers, service.mentions(host)) {
+        return match (has_external_network, service.mentions(host)) {
             (true, true) => Some(Recreate::All),
             (false, false) if !plan.doubles.contains(target) => None,
             _ => Some(Recreate::WithoutData),
@@ -215,7 +216,7 @@ fn drawback_of_call(
         .depends_on
         .contains_key(callee);
     let has_better_link = meaning.target.is_some() && meaning.target.as_ref() != link;
-    if link.is_none() && has_better_link && plan.choice.direct.contains(callee) {
+    if link.is_none() && has_better_link && plan.placement.direct.contains(callee) {
         return Some((Recreate::All, Drawback::NoLink(callee.to_owned())));
     }
     if caller.is_running && loses_address(plan, callee, link) {
@@ -230,7 +231,7 @@ fn drawback_of_call(
         return None;
     }
     // Only a stand-in follows the home of data, and balances over hosts.
-    let recreate = if is_dependent || project.services[callee].shows_data() {
+    let recreate = if is_dependent || project.services[callee].is_stateful() {
         Recreate::WithoutData
     } else {
         plan.elsewhere(callee).next().map(|_| Recreate::None)?

@@ -6,7 +6,7 @@ use discovery::docker::project::{NAME, STAND_IN};
 use problem::Problem;
 
 use crate::{
-    plan::{Choice, Plan},
+    plan::{Placement, Plan},
     programs::{Files, OverrideFile, Selection},
     project::{ComposeService, LocalContainer, Mount, Project},
 };
@@ -18,7 +18,7 @@ pub fn switch_on(
     project: &mut Project,
     active: &BTreeSet<String>,
     chosen: &BTreeSet<String>,
-    previous: Option<&Choice>,
+    previous: Option<&Placement>,
     containers: &[LocalContainer],
 ) -> BTreeSet<String> {
     let mut kept = BTreeSet::new();
@@ -27,7 +27,7 @@ pub fn switch_on(
             continue;
         }
         let mut own = containers.iter().filter(|own| own.service == *name);
-        let has_stray = own.clone().any(|own| own.is_running && own.is_uncovered());
+        let has_stray = own.clone().any(|own| own.is_running && own.is_unmanaged());
         let has_run = own.any(|own| own.has_labels);
         let is_kept = previous.is_some_and(|previous| {
             let was_tool = previous.is_of_0_4_0() && has_run && !previous.services.contains(name);
@@ -60,7 +60,7 @@ pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
         let mut others = plan.elsewhere(name);
         others.any(|other| !other.down && other.project.as_ref().is_some_and(|part| part.data))
     };
-    container.is_uncovered()
+    container.is_unmanaged()
         && plan.project.services.contains_key(name)
         && previous.project == plan.project.name
         && !previous.services.contains(name)
@@ -78,7 +78,7 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let problem = Problem::warning("data", format!("a second {name} was started on this host"))
         .because(format!("`up` leads its callers back to the data on {host}"));
     problem.fix(match anonymous.or(mount) {
-        Some(place) => format!("the data that they have written here stays in {place}"),
+        Some(source) => format!("the data that they have written here stays in {source}"),
         None => "export the data in its container before that".to_owned(),
     })
 }
@@ -109,7 +109,7 @@ pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
             && !is_in_order
             && service.label(STAND_IN).is_none()
             && !seen.is_job(name)
-            && (service.shows_data() || (is_elsewhere && service.data_label() != Some(false)))
+            && (service.is_stateful() || (is_elsewhere && service.data_label() != Some(false)))
     };
     let services = seen.services.iter();
     let unplanned = services.filter(|(name, service)| is_unplanned(name, service));
@@ -120,7 +120,7 @@ pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
 pub fn is_passed(
     target: &OverrideFile,
     files: &Files,
-    previous: &Choice,
+    previous: &Placement,
     containers: &[LocalContainer],
 ) -> bool {
     if previous.was_listed {
@@ -154,9 +154,9 @@ pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
         .all(|name| !plan.runs_elsewhere(name));
     for (name, service) in &project.services {
         // A service may be left out on purpose, as in staging. So later calls name only those that this host needs.
-        let is_wanted = match plan.choice.stand_ins.get(name) {
-            Some(stand_in) if stand_in.has_check || service.shows_data() => true,
-            _ if plan.local.contains(name.as_str()) && !service.shows_data() => false,
+        let is_wanted = match plan.placement.stand_ins.get(name) {
+            Some(stand_in) if stand_in.has_check || service.is_stateful() => true,
+            _ if plan.local.contains(name.as_str()) && !service.is_stateful() => false,
             _ => is_first_call && is_alone,
         };
         if !is_wanted || plan.runs_elsewhere(name) || plan.data_host(name).is_some() {

@@ -2,7 +2,7 @@
 
 use net::linux::stand_in::port_text;
 
-use super::{Plan, choice::Guesses};
+use super::{Plan, placement::Guesses};
 use crate::project::{LocalContainer, mount::Persistence};
 
 impl<'a> Plan<'a> {
@@ -29,7 +29,7 @@ impl<'a> Plan<'a> {
     /// The newest container of a service, if it keeps its role and its settings.
     pub(crate) fn lasting(&self, name: &str) -> Option<&'a LocalContainer> {
         self.container(name).filter(|container| {
-            !container.is_uncovered() && !self.is_moving(name) && !self.recreated.contains_key(name)
+            !container.is_unmanaged() && !self.is_moving(name) && !self.recreated.contains_key(name)
         })
     }
 
@@ -63,7 +63,7 @@ impl<'a> Plan<'a> {
             };
             // The label would hide a check that the user has added.
             let is_worker = guesses.is_worker && !self.project.services[name].has_check();
-            self.choice.guesses.insert(
+            self.placement.guesses.insert(
                 name.to_owned(),
                 Guesses {
                     is_worker,

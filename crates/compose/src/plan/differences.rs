@@ -75,7 +75,7 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
 }
 
 fn passes_stand_in(plan: &Plan<'_>, name: &str) -> bool {
-    let has_stand_in = plan.doubles.contains(name) || plan.choice.stand_ins.contains_key(name);
+    let has_stand_in = plan.doubles.contains(name) || plan.placement.stand_ins.contains_key(name);
     has_stand_in && !plan.is_called_directly(name)
 }
 

@@ -4,7 +4,7 @@ use discovery::docker::{choice::DataService, inventory::Inventory};
 use documents::{Home, Instance};
 
 use super::Plan;
-use crate::project::{Place, mount::Persistence};
+use crate::project::{MountSource, mount::Persistence};
 
 impl<'a> Plan<'a> {
     /// The recorded home of a service, unless the service has no data any more.
@@ -78,7 +78,7 @@ impl<'a> Plan<'a> {
                 && inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
         };
         let records = self
-            .records(name)
+            .other_instances(name)
             .filter(|record| has_data(record) && !is_deleted(record));
         match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
             Some(record) => Some(&record.hostname),
@@ -98,7 +98,7 @@ impl<'a> Plan<'a> {
         let is_meant = |other: &&DataService| {
             let mut paths = other.volume_paths.iter().chain(&other.directory_paths);
             if other.service == name {
-                service.shows_data() || !other.volume_paths.is_empty()
+                service.is_stateful() || !other.volume_paths.is_empty()
             } else {
                 !project.services.contains_key(&other.service)
                     && paths.any(|path| service.stores_at(path))
@@ -110,10 +110,10 @@ impl<'a> Plan<'a> {
         }
         // Only volumes outlast a plain `down`. One that the file has dropped may be that of any service.
         let may_be_own = |volume: &String| {
-            let place = Place::Volume(volume.clone());
-            let is_spare = inventory.services.is_empty() && !project.mounts(&place);
+            let source = MountSource::Volume(volume.clone());
+            let is_spare = inventory.services.is_empty() && !project.mounts(&source);
             service.data_mounts().any(|mount| {
-                mount.place.as_ref() == Some(&place) || (is_spare && mount.is_named_volume())
+                mount.real_source.as_ref() == Some(&source) || (is_spare && mount.is_named_volume())
             })
         };
         inventory

@@ -95,7 +95,7 @@ pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
         .lasting(name)
         .is_some_and(|container| container.targets.contains(name));
-    plan.choice.stand_ins.contains_key(name)
+    plan.placement.stand_ins.contains_key(name)
         && (plan.cluster.is_guest || (has_target && !plan.previous.doubled.contains(name)))
 }
 

@@ -8,13 +8,13 @@
 //!
 //! The services of a guest are no part of the cluster. They call each other directly, and leave the cluster's jobs to it.
 
-pub mod choice;
 mod containers;
 pub mod differences;
 mod direct;
 mod homes;
 mod ingress;
 pub(crate) mod links;
+pub mod placement;
 pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,15 +23,15 @@ use docker::EngineKind;
 use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 use problem::Problem;
 
-pub use self::choice::{Choice, StandInChoice};
 use self::links::is_linked_in_place;
+pub use self::placement::{Placement, StandInPlacement};
 use crate::{
     options::Stage,
-    project::{LocalContainer, Project, Usage, storage::renew},
+    project::{LocalContainer, MountRecord, Project, storage::renew},
     rules::order::reachable,
 };
 
-/// Maximum length of all names in [`Choice::announced`]. Every record of the project carries them.
+/// Maximum length of all names in [`Placement::announced`]. Every record of the project carries them.
 const ANNOUNCED_BYTES_MAX: usize = 256;
 
 /// The cluster, as this host's agent knows it.
@@ -60,7 +60,7 @@ pub struct Plan<'a> {
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
     /// The places of data on this host before the plan.
-    pub(crate) usages: Vec<Usage>,
+    pub(crate) records: Vec<MountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.
@@ -75,9 +75,9 @@ pub struct Plan<'a> {
     pub(crate) hashes: BTreeMap<String, String>,
     /// Drawbacks of the containers that stay.
     pub drawbacks: Vec<(&'a str, Drawback)>,
-    pub choice: Choice,
+    pub placement: Placement,
     /// Empty at the first call.
-    pub previous: Choice,
+    pub previous: Placement,
     /// `None` unless `sidecar up` runs the command.
     pub stage: Option<Stage>,
     /// The services of which a move has left an unfinished copy on this host.
@@ -105,7 +105,7 @@ impl<'a> Plan<'a> {
     pub fn new(
         project: &'a Project,
         services: BTreeSet<String>,
-        previous: Option<&Choice>,
+        previous: Option<&Placement>,
         cluster: &'a ClusterFacts,
         containers: &'a [LocalContainer],
     ) -> Self {
@@ -120,7 +120,7 @@ impl<'a> Plan<'a> {
                 false => with_jobs(project, chosen.collect()),
             },
             containers,
-            usages: usages(Some(&previous), containers),
+            records: records(Some(&previous), containers),
             tools: BTreeSet::new(),
             remote_tools: BTreeMap::new(),
             doubles: BTreeSet::new(),
@@ -129,28 +129,28 @@ impl<'a> Plan<'a> {
             drawbacks: Vec::new(),
             stage: None,
             unfinished_copies: Vec::new(),
-            choice: Choice {
+            placement: Placement {
                 project: project.name.clone(),
                 services,
                 announced: announced(project, &previous),
-                ..Choice::default()
+                ..Placement::default()
             },
             previous,
         };
         plan.find_tools();
         for name in names() {
             if plan.local.contains(name) && plan.previous.copies.contains(name) {
-                plan.choice.copies.insert(name.to_owned());
+                plan.placement.copies.insert(name.to_owned());
             }
             if plan.is_direct(name) || plan.previous.direct.contains(name) {
-                plan.choice.direct.insert(name.to_owned());
+                plan.placement.direct.insert(name.to_owned());
             }
             if !plan.is_here(name)
                 && !plan.remote_tools.contains_key(name)
                 && plan.successor(name).is_none()
                 && let Some(stand_in) = plan.stand_in(name)
             {
-                plan.choice.stand_ins.insert(name.to_owned(), stand_in);
+                plan.placement.stand_ins.insert(name.to_owned(), stand_in);
             }
         }
         plan.choose_doubles();
@@ -165,7 +165,7 @@ impl<'a> Plan<'a> {
             let is_http = others.peek().is_some() && others.all(|other| other.mode == Mode::Http);
             let is_labelled = self.project.services[*name].label("ProxyMode").is_some();
             if is_http && !is_labelled && !self.previous.services.contains(*name) {
-                self.choice.http.insert((*name).to_owned());
+                self.placement.http.insert((*name).to_owned());
             }
         }
     }
@@ -176,7 +176,7 @@ impl<'a> Plan<'a> {
         }
         for name in self.project.services.keys().map(String::as_str) {
             let has_container =
-                self.local.contains(name) || self.choice.stand_ins.contains_key(name);
+                self.local.contains(name) || self.placement.stand_ins.contains_key(name);
             // A container with data may keep its link to a direct service, and an old one may return.
             let may_be_linked =
                 !self.is_direct(name) || self.container(&self.double_of(name)).is_some();
@@ -188,7 +188,7 @@ impl<'a> Plan<'a> {
                 self.doubles.insert(name);
             }
             if self.doubles.contains(name) || self.previous.doubled.contains(name) {
-                self.choice.doubled.insert(name.to_owned());
+                self.placement.doubled.insert(name.to_owned());
             }
         }
     }
@@ -266,7 +266,7 @@ impl<'a> Plan<'a> {
                 move |local: &&str| services[*local].requirements().any(|own| own == name);
             self.local.iter().copied().filter(requires)
         };
-        let is_placed = |name: &str| self.choice.services.contains(name);
+        let is_placed = |name: &str| self.placement.services.contains(name);
         let starts = |name: &str| is_placed(name) || services[name].is_enabled();
         is_placed(name) || reachable(name, dependants).into_iter().any(starts)
     }
@@ -303,7 +303,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Instances of a service on other hosts, including dead hosts and removed instances.
-    fn records(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    fn other_instances(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let (name, cluster) = (self.project.qualified(name), self.cluster);
         let all = cluster.instances.iter();
         all.filter(move |instance| {
@@ -315,7 +315,8 @@ impl<'a> Plan<'a> {
 
     /// The same without removed instances.
     pub fn elsewhere(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
-        self.records(name).filter(|instance| !instance.is_removed())
+        self.other_instances(name)
+            .filter(|instance| !instance.is_removed())
     }
 
     pub(crate) fn runs_elsewhere(&self, name: &str) -> bool {
@@ -328,7 +329,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
-    fn stand_in(&self, name: &'a str) -> Option<StandInChoice> {
+    fn stand_in(&self, name: &'a str) -> Option<StandInPlacement> {
         let (project, service) = (self.project, &self.project.services[name]);
         let local = || {
             self.local
@@ -336,20 +337,20 @@ impl<'a> Plan<'a> {
                 .map(|local| &project.services[*local])
         };
         let is_awaited = local().any(|local| local.depends_on.contains_key(name));
-        let is_for_strangers = self.local.is_empty()
+        let has_foreign_callers = self.local.is_empty()
             || service.has_proxy_settings()
             || service
                 .networks
                 .keys()
                 .any(|network| !project.is_own_network(network));
-        if project.is_job(name) || !(is_awaited || is_for_strangers || self.has_caller(name)) {
+        if project.is_job(name) || !(is_awaited || has_foreign_callers || self.has_caller(name)) {
             return None;
         }
         let is_running = self.runs_elsewhere(name);
         // `up --wait` waits for every check, so a service that may never run gets one only if it is needed.
-        let new = || StandInChoice {
+        let new = || StandInPlacement {
             has_check: is_running,
-            ..StandInChoice::default()
+            ..StandInPlacement::default()
         };
         let mut stand_in = self
             .previous
@@ -372,20 +373,23 @@ impl<'a> Plan<'a> {
 }
 
 /// Returns all known usages, the oldest first.
-pub(crate) fn usages(previous: Option<&Choice>, containers: &[LocalContainer]) -> Vec<Usage> {
-    let mut usages = previous
-        .map(|previous| previous.usages.clone())
+pub(crate) fn records(
+    previous: Option<&Placement>,
+    containers: &[LocalContainer],
+) -> Vec<MountRecord> {
+    let mut records = previous
+        .map(|previous| previous.records.clone())
         .unwrap_or_default();
     for container in containers
         .iter()
         .filter(|container| container.last_run.is_some())
     {
         container
-            .usages
+            .records
             .iter()
-            .for_each(|usage| renew(&mut usages, usage));
+            .for_each(|record| renew(&mut records, record));
     }
-    usages
+    records
 }
 
 /// Returns these services, and the jobs that they wait for.
@@ -403,7 +407,7 @@ fn with_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a s
 }
 
 /// The names stay while all of them exist, so that a new service changes no label.
-fn announced(project: &Project, previous: &Choice) -> BTreeSet<String> {
+fn announced(project: &Project, previous: &Placement) -> BTreeSet<String> {
     let earlier = &previous.announced;
     if !earlier.is_empty()
         && earlier

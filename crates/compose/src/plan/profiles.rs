@@ -43,7 +43,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Completes the advice "use a host that runs" for a service without a container here.
-    pub fn place_of(&self, name: &str) -> String {
+    pub fn host_hint(&self, name: &str) -> String {
         let project = self.project;
         let needed = self.remote_tools.get(name).copied().unwrap_or(name);
         // The cluster knows no jobs, but the services that wait for them.

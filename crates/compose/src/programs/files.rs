@@ -14,7 +14,7 @@ use problem::{Error, Problem};
 
 use crate::{
     files::names::{MAIN_NAMES, OVERRIDE_NAMES},
-    plan::Choice,
+    plan::Placement,
     programs::variables::Variables,
 };
 
@@ -49,7 +49,7 @@ pub enum Selection {
 pub struct OverrideFile {
     pub path: PathBuf,
     /// `None` if it does not exist.
-    pub previous: Option<Choice>,
+    pub previous: Option<Placement>,
 }
 
 impl Files {
@@ -91,10 +91,12 @@ impl Files {
         ];
         let paths = names.map(|name| self.directory.join(name));
         for path in &paths {
-            if let Some(choice) = choice_in(path).filter(|choice| choice.project == project) {
+            if let Some(placement) =
+                placement_in(path).filter(|placement| placement.project == project)
+            {
                 return Ok(OverrideFile {
                     path: path.clone(),
-                    previous: Some(choice),
+                    previous: Some(placement),
                 });
             }
         }
@@ -193,7 +195,7 @@ impl Files {
         if self.selection != Selection::DefaultNames || Self::is_default_name(&target.path) {
             return None;
         }
-        let other = choice_in(&self.directory.join(OWN_NAME))?.project;
+        let other = placement_in(&self.directory.join(OWN_NAME))?.project;
         let path = target.path.display();
         let what = format!("Compose reads {OWN_NAME} by default, and not {path}");
         let problem = Problem::warning("compose", what)
@@ -245,14 +247,14 @@ fn cannot(verb: &str, path: &Path, error: &io::Error) -> Error {
     Error::msg(format!("cannot {verb} {}: {error}", path.display()))
 }
 
-fn choice_in(path: &Path) -> Option<Choice> {
-    Choice::of_file(&user_file::read(path, FILE_BYTES_MAX).ok()?)
+fn placement_in(path: &Path) -> Option<Placement> {
+    Placement::of_file(&user_file::read(path, FILE_BYTES_MAX).ok()?)
 }
 
 /// Whether this command has written a file, or is expected to: `COMPOSE_FILE` may name it before it exists.
 fn is_own(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    choice_in(path).is_some() || (name.starts_with(OTHER_NAME) && !path.exists())
+    placement_in(path).is_some() || (name.starts_with(OTHER_NAME) && !path.exists())
 }
 
 /// Searches the working directory, and then those above it.

@@ -18,7 +18,7 @@ pub use self::{
     files::{Files, OverrideFile, Selection},
     variables::Variables,
 };
-use crate::{errors::failure, project::Project};
+use crate::{errors::program_error, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
@@ -28,7 +28,7 @@ const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
 /// Compose, with the user's flags.
 #[derive(Debug)]
 pub struct Compose {
-    words: Vec<String>,
+    args: Vec<String>,
     env_files: Vec<PathBuf>,
     /// The `--profile` flags of the commands that the user is advised to run.
     pub profiles: BTreeSet<String>,
@@ -46,10 +46,10 @@ impl Compose {
         let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
             let mut compose = Self::new(program, project, env_files);
-            let words = [program, &["version", "--short"]].concat();
+            let args = [program, &["version", "--short"]].concat();
             // Each start of Compose takes a fifth of a second.
             let (version, variables) =
-                tokio::join!(run(&words, &[]), compose.variables(Path::new(".")));
+                tokio::join!(run(&args, &[]), compose.variables(Path::new(".")));
             let Ok(version) = version else {
                 continue;
             };
@@ -77,14 +77,14 @@ impl Compose {
     }
 
     fn new(program: &[&str], project: Option<&str>, env_files: &[PathBuf]) -> Self {
-        let mut words = Vec::from_iter(program.iter().map(ToString::to_string));
+        let mut args = Vec::from_iter(program.iter().map(ToString::to_string));
         if let Some(name) = project {
-            words.extend(["-p".to_owned(), name.to_owned()]);
+            args.extend(["-p".to_owned(), name.to_owned()]);
         }
-        words.extend(flags("--env-file", env_files));
+        args.extend(flags("--env-file", env_files));
         let env_files = env_files.to_vec();
         Self {
-            words,
+            args,
             env_files,
             profiles: BTreeSet::new(),
             hashes_dependencies: false,
@@ -95,7 +95,7 @@ impl Compose {
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Error> {
         let project = self.config(files).await;
         let mut project =
-            project.map_err(|cause| failure("Compose cannot read the project", &cause))?;
+            project.map_err(|cause| program_error("Compose cannot read the project", &cause))?;
         if let Some(directory) = files.first().and_then(|first| first.parent()) {
             project.find_sources(directory);
         }
@@ -105,16 +105,16 @@ impl Compose {
     /// Asks for the variables that Compose has for a project in this directory. It is given an empty project, since
     /// `COMPOSE_FILE` may name an override file that does not exist yet.
     pub async fn variables(&self, directory: &Path) -> Variables {
-        let mut words = self.with(&["-".into()]);
-        words.push(format!(
+        let mut args = self.with(&["-".into()]);
+        args.push(format!(
             "--project-directory={}",
             Path::new(".").join(directory).display()
         ));
-        words.extend(["config", "--environment"].map(str::to_owned));
+        args.extend(["config", "--environment"].map(str::to_owned));
         let empty = br#"{"name": "empty", "services": {}}"#;
         Variables {
             env_files: self.env_files.clone(),
-            of_compose: run(&words, empty).await.ok(),
+            of_compose: run(&args, empty).await.ok(),
         }
     }
 
@@ -133,9 +133,9 @@ impl Compose {
         {
             return project.services.keys().cloned().collect();
         }
-        let mut words = self.with(&files.of_user);
-        words.extend(["config", "--services"].map(str::to_owned));
-        if let Ok(listed) = run(&words, &[]).await {
+        let mut args = self.with(&files.of_user);
+        args.extend(["config", "--services"].map(str::to_owned));
+        if let Ok(listed) = run(&args, &[]).await {
             active.extend(listed.lines().map(str::to_owned));
         } else {
             // A service requires one of an inactive profile, which only the override file makes valid.
@@ -158,7 +158,7 @@ impl Compose {
     /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
     pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Error> {
         let fail = |cause: &str| {
-            failure(
+            program_error(
                 "Compose rejects the override file, so nothing was changed",
                 cause,
             )
@@ -180,11 +180,12 @@ impl Compose {
 
     /// Returns the hash of each service's settings. Compose gets its own output, since version 2.40 would leave out `env_file`.
     pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Error> {
-        let mut words = self.with(&["-".into()]);
-        words.extend(["--profile=*", "config", "--no-consistency", "--hash=*"].map(str::to_owned));
-        let listed = run(&words, validated.document.as_bytes()).await;
-        let listed = listed
-            .map_err(|cause| failure("cannot tell which containers `up` recreates", &cause))?;
+        let mut args = self.with(&["-".into()]);
+        args.extend(["--profile=*", "config", "--no-consistency", "--hash=*"].map(str::to_owned));
+        let listed = run(&args, validated.document.as_bytes()).await;
+        let listed = listed.map_err(|cause| {
+            program_error("cannot tell which containers `up` recreates", &cause)
+        })?;
         let pairs = listed.lines().filter_map(|line| line.split_once(' '));
         Ok(pairs
             .map(|(name, hash)| (name.to_owned(), hash.to_owned()))
@@ -192,17 +193,17 @@ impl Compose {
     }
 
     async fn config(&self, files: &[PathBuf]) -> Result<Project, String> {
-        let mut words = self.with(files);
-        words.extend(["--profile=*", "config", "--format=json"].map(str::to_owned));
-        let document = match run(&words, &[]).await {
+        let mut args = self.with(files);
+        args.extend(["--profile=*", "config", "--format=json"].map(str::to_owned));
+        let document = match run(&args, &[]).await {
             Ok(document) => document,
             Err(cause) => {
                 // Profiles may exclude each other. Then the project has to be valid only with the active ones.
                 let mut active = self.with(files);
                 active.extend(["config", "--quiet"].map(str::to_owned));
                 run(&active, &[]).await.map_err(|_| cause)?;
-                words.push("--no-consistency".to_owned());
-                run(&words, &[]).await?
+                args.push("--no-consistency".to_owned());
+                run(&args, &[]).await?
             }
         };
         Project::parse(&document)
@@ -210,13 +211,13 @@ impl Compose {
 
     /// Returns the beginning of a command for the user.
     pub fn command_line(&self, files: &[PathBuf]) -> String {
-        let mut words = self.with(files);
-        words.extend(
+        let mut args = self.with(files);
+        args.extend(
             self.profiles
                 .iter()
                 .map(|profile| format!("--profile={profile}")),
         );
-        shell_words::join(&words)
+        shell_words::join(&args)
     }
 
     /// The same for a command of this program, which takes the same flags.
@@ -228,7 +229,7 @@ impl Compose {
 
     /// The program and its flags.
     pub fn with(&self, files: &[PathBuf]) -> Vec<String> {
-        self.words
+        self.args
             .iter()
             .cloned()
             .chain(flags("-f", files))

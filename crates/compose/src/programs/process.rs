@@ -13,21 +13,21 @@ use tokio::process::Command;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs a program with this input. Returns its output, or the reason for its failure.
-pub(crate) async fn run(words: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
-    let output = within_timeout(piped(words), input).await?;
+pub(crate) async fn run(args: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
+    let output = within_timeout(piped(args), input).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Runs a program, and returns its output followed by its messages.
-pub(crate) async fn run_for_messages(words: &[impl AsRef<OsStr>]) -> Result<String, String> {
-    let output = within_timeout(piped(words), &[]).await?;
+pub(crate) async fn run_for_messages(args: &[impl AsRef<OsStr>]) -> Result<String, String> {
+    let output = within_timeout(piped(args), &[]).await?;
     let both = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&both).into_owned())
 }
 
 /// Runs a program that changes containers. It has no time limit, since those of the containers are the user's.
-pub(crate) async fn run_to_end(words: &[impl AsRef<OsStr>]) -> Result<(), String> {
-    let mut command = piped(words);
+pub(crate) async fn run_to_end(args: &[impl AsRef<OsStr>]) -> Result<(), String> {
+    let mut command = piped(args);
     // Ctrl-C in a terminal does not reach another process group.
     command.process_group(0);
     let outcome = command.stdin(Stdio::null()).output().await;

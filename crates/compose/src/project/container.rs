@@ -22,7 +22,7 @@ use documents::selection::short_id;
 use super::mount::Role;
 use crate::project::{
     contents::resolved,
-    storage::{Place, Usage},
+    storage::{MountRecord, MountSource},
     targets,
 };
 
@@ -57,7 +57,7 @@ pub struct LocalContainer {
     pub image_id: String,
     pub has_writable_mount: bool,
     /// The places in which it may store data.
-    pub usages: Vec<Usage>,
+    pub records: Vec<MountRecord>,
     /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
     pub(crate) path_variables: Vec<(String, String)>,
     /// Its start if it runs, or else its end; `None` if it has never run.
@@ -124,9 +124,9 @@ impl LocalContainer {
             has_writable_mount: mounts
                 .iter()
                 .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
-            usages: mounts
+            records: mounts
                 .iter()
-                .filter_map(|mount| usage(label(SERVICE), mount, created))
+                .filter_map(|mount| record(label(SERVICE), mount, created))
                 .collect(),
             path_variables: path_variables(&config.env),
             last_run: time(&state.started_at).max(time(&state.finished_at)),
@@ -165,7 +165,7 @@ impl LocalContainer {
     }
 
     /// Whether Compose has created it without the settings of an override file.
-    pub fn is_uncovered(&self) -> bool {
+    pub fn is_unmanaged(&self) -> bool {
         !self.has_labels && !self.is_stand_in
     }
 
@@ -179,7 +179,7 @@ impl LocalContainer {
     }
 
     /// Whether it has a fixed port or address.
-    pub(crate) fn has_fixed_place(&self) -> bool {
+    pub(crate) fn has_fixed_endpoint(&self) -> bool {
         !self.host_ports.is_empty() || !self.fixed_addresses.is_empty()
     }
 
@@ -218,21 +218,21 @@ fn host_port((port, published): (&str, &str)) -> Option<String> {
 }
 
 /// Returns `None` for a mount that holds no data.
-fn usage(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<Usage> {
+fn record(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<MountRecord> {
     let source = Path::new(&mount.source);
-    let place = if mount.is_writable_bind() && Role::of_path(source) == Role::Data {
-        Place::Path(resolved(source))
+    let source = if mount.is_writable_bind() && Role::of_path(source) == Role::Data {
+        MountSource::Path(resolved(source))
     } else if !mount.is_data_volume() {
         return None;
     } else if mount.is_anonymous() {
-        Place::Anonymous(mount.name.clone())
+        MountSource::Anonymous(mount.name.clone())
     } else {
-        Place::Volume(mount.name.clone())
+        MountSource::Volume(mount.name.clone())
     };
-    Some(Usage {
+    Some(MountRecord {
         service: service.to_owned(),
         path: mount.destination.clone(),
-        place,
+        source,
         since,
         is_former: false,
     })

@@ -26,7 +26,7 @@ use serde_json::{Map, Value};
 pub use self::{
     container::LocalContainer,
     mount::{Mount, Role},
-    storage::{Contents, Files, Place, Scan, Usage},
+    storage::{Contents, Files, MountRecord, MountSource, Scan},
 };
 use self::{
     mount::Persistence,
@@ -194,7 +194,7 @@ impl Project {
     }
 
     /// The other services with the `container_name` of this one. Their profiles exclude each other.
-    pub(crate) fn namesakes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn name_conflicts<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let own = &self.services[name].container_name;
         let others = self.services.iter().filter(move |(other, service)| {
             *other != name && own.is_some() && service.container_name == *own
@@ -325,7 +325,7 @@ impl Project {
     }
 
     pub(crate) fn contents(&self, mount: &Mount) -> Contents {
-        self.scan.of(mount.place.as_ref())
+        self.scan.of(mount.real_source.as_ref())
     }
 
     /// The secrets and configs of a service, as the project declares them.
@@ -351,10 +351,11 @@ impl Project {
     }
 
     /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other place.
-    pub fn labels_of_volume(&self, place: &Place) -> Vec<String> {
+    pub fn labels_of_volume(&self, source: &MountSource) -> Vec<String> {
         let mut own = self.volumes.iter().filter(|(_, volume)| !volume.external);
-        let found =
-            own.find(|(_, volume)| volume.name.clone().map(Place::Volume).as_ref() == Some(place));
+        let found = own.find(|(_, volume)| {
+            volume.name.clone().map(MountSource::Volume).as_ref() == Some(source)
+        });
         let labels = found.map(|(key, _)| {
             vec![
                 format!("com.docker.compose.project={}", self.name),
@@ -372,9 +373,9 @@ impl Project {
     }
 
     /// Whether any service mounts a place.
-    pub(crate) fn mounts(&self, place: &Place) -> bool {
+    pub(crate) fn mounts(&self, source: &MountSource) -> bool {
         let mut mounts = self.services.values().flat_map(|service| &service.volumes);
-        mounts.any(|mount| mount.place.as_ref() == Some(place))
+        mounts.any(|mount| mount.real_source.as_ref() == Some(source))
     }
 
     /// Whether a network exists for this project and this host alone.
@@ -477,7 +478,7 @@ impl ComposeService {
     }
 
     /// Whether the Compose file alone shows that the service is stateful.
-    pub fn shows_data(&self) -> bool {
+    pub fn is_stateful(&self) -> bool {
         self.persistence(false) == Persistence::Stateful
     }
 

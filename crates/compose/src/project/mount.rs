@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::project::{
     contents::{may_hold_data, resolved},
     sections::{Volumes, unescaped},
-    storage::{Place, Usage},
+    storage::{MountRecord, MountSource},
 };
 
 /// What a mount is for. Every decision about data or sent files starts from this.
@@ -65,14 +65,14 @@ pub struct Mount {
     pub is_source: bool,
     /// `None` for an anonymous volume, and for memory.
     #[serde(skip)]
-    pub place: Option<Place>,
+    pub real_source: Option<MountSource>,
 }
 
 impl Mount {
     /// Finds its place and its role. `volumes` are those of the project.
     pub(crate) fn classify(&mut self, volumes: &Volumes) {
         let path = PathBuf::from(unescaped(&self.source));
-        (self.place, self.role) = match &*self.kind {
+        (self.real_source, self.role) = match &*self.kind {
             "volume" if self.is_anonymous() && is_scratch_path(&self.target) => {
                 (None, Role::System)
             }
@@ -82,9 +82,12 @@ impl Mount {
                 let name = volume
                     .and_then(|volume| volume.name.as_ref())
                     .unwrap_or(&self.source);
-                (Some(Place::Volume(name.to_owned())), Role::Data)
+                (Some(MountSource::Volume(name.to_owned())), Role::Data)
             }
-            "bind" => (Some(Place::Path(resolved(&path))), Role::of_path(&path)),
+            "bind" => (
+                Some(MountSource::Path(resolved(&path))),
+                Role::of_path(&path),
+            ),
             _ => (None, Role::System),
         };
         self.role = match self.role {
@@ -106,35 +109,40 @@ impl Mount {
     }
 
     /// Whether it reaches a place through a symbolic link.
-    pub(crate) fn is_link_to(&self, place: &Place) -> bool {
-        self.place.as_ref() == Some(place)
-            && matches!(place, Place::Path(path) if path != Path::new(&self.source))
+    pub(crate) fn is_link_to(&self, source: &MountSource) -> bool {
+        self.real_source.as_ref() == Some(source)
+            && matches!(source, MountSource::Path(path) if path != Path::new(&self.source))
     }
 
     /// The directory of the host that it shows at a path below its own.
-    pub(crate) fn place_below(&self, path: &str) -> Option<Place> {
-        let Some(Place::Path(directory)) = &self.place else {
+    pub(crate) fn source_below(&self, path: &str) -> Option<MountSource> {
+        let Some(MountSource::Path(directory)) = &self.real_source else {
             return None;
         };
-        Some(Place::Path(
+        Some(MountSource::Path(
             directory.join(Path::new(path).strip_prefix(&self.target).ok()?),
         ))
     }
 
-    pub(crate) fn usage(&self, service: &str, place: &Place, since: Timestamp) -> Usage {
-        Usage {
+    pub(crate) fn record(
+        &self,
+        service: &str,
+        source: &MountSource,
+        since: Timestamp,
+    ) -> MountRecord {
+        MountRecord {
             service: service.to_owned(),
             // As the engine lists it.
             path: self.target.trim_end_matches('/').to_owned(),
-            place: place.clone(),
+            source: source.clone(),
             since,
             is_former: false,
         }
     }
 
     pub(crate) fn title_with_path(&self) -> String {
-        match &self.place {
-            Some(place) => format!("{place} at {}", self.target),
+        match &self.real_source {
+            Some(source) => format!("{source} at {}", self.target),
             None => self.title(),
         }
     }

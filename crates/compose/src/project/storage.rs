@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The source of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Place {
+pub enum MountSource {
     /// By its name in the engine.
     Volume(String),
     /// By its ID. Compose passes it from one container of a service to the next, and loses it with `down`.
@@ -19,11 +19,12 @@ pub enum Place {
 
 /// The use of a place by a service. A container shows it, and the choice remembers it for the time after a `down`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Usage {
+pub struct MountRecord {
     pub service: String,
     /// Where the container has it.
     pub path: String,
-    pub place: Place,
+    #[serde(rename = "place")]
+    pub source: MountSource,
     pub since: Timestamp,
     /// Whether the service has gone on with another place or host.
     #[serde(default)]
@@ -56,24 +57,27 @@ pub enum Files {
 pub struct Scan {
     /// The time of the look.
     pub(crate) at: Option<Timestamp>,
-    pub(crate) contents: Vec<(Place, Contents)>,
+    pub(crate) contents: Vec<(MountSource, Contents)>,
     /// The directories that a service stops mounting, and that hold only logs.
-    pub(crate) log_directories: Vec<Place>,
+    pub(crate) log_directories: Vec<MountSource>,
     /// The places of running containers of other projects, each with the container's name.
-    pub(crate) strangers: Vec<(String, Usage)>,
+    pub(crate) foreign_mounts: Vec<(String, MountRecord)>,
 }
 
 /// Adds a usage, or makes a former one the present one again.
-pub(crate) fn renew(usages: &mut Vec<Usage>, usage: &Usage) {
-    match usages.iter_mut().find(|known| known.is_same(usage)) {
+pub(crate) fn renew(records: &mut Vec<MountRecord>, record: &MountRecord) {
+    match records.iter_mut().find(|known| known.is_same(record)) {
         Some(known) => known.is_former = false,
-        None => usages.push(usage.clone()),
+        None => records.push(record.clone()),
     }
 }
 
 impl Scan {
-    pub(crate) fn of(&self, place: Option<&Place>) -> Contents {
-        let found = self.contents.iter().find(|(known, _)| Some(known) == place);
+    pub(crate) fn of(&self, source: Option<&MountSource>) -> Contents {
+        let found = self
+            .contents
+            .iter()
+            .find(|(known, _)| Some(known) == source);
         found.map(|(_, contents)| *contents).unwrap_or_default()
     }
 }
@@ -93,19 +97,19 @@ impl From<Files> for Contents {
     }
 }
 
-impl Usage {
+impl MountRecord {
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        (&self.service, &self.path, &self.place) == (&other.service, &other.path, &other.place)
+        (&self.service, &self.path, &self.source) == (&other.service, &other.path, &other.source)
     }
 }
 
-impl Place {
+impl MountSource {
     pub(crate) fn is_anonymous(&self) -> bool {
         matches!(self, Self::Anonymous(_))
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for MountSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Volume(name) => write!(f, "the volume {name}"),

@@ -34,7 +34,8 @@ pub enum Code {
     NoGossipKey,
     AgentNotReady,
     /// The project, and the hosts of another one with its name.
-    Stranger,
+    #[serde(rename = "stranger")]
+    NameConflict,
     /// The project.
     UnseenProject,
     /// `PROJECT/SERVICE`, and the other hosts that run it.
@@ -131,7 +132,7 @@ impl CheckId {
             (Code::AgentNotReady, []) => {
                 "the agent may not know the services of the other hosts yet".to_owned()
             }
-            (Code::Stranger, [project, hosts @ ..]) => {
+            (Code::NameConflict, [project, hosts @ ..]) => {
                 format!("another project named {project} runs on {}", list(hosts))
             }
             (Code::UnseenProject, [project]) => {

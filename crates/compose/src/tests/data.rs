@@ -7,17 +7,17 @@ use super::*;
 use crate::{
     data::{
         doubts::doubts,
-        local::{relocates, remember_usages},
+        local::{record_mounts, relocates},
     },
-    project::Usage,
+    project::MountRecord,
 };
 
 /// A source with a slash is a directory, and an empty one an anonymous volume.
-fn place(source: &str) -> Place {
+fn place(source: &str) -> MountSource {
     match source {
-        "" => Place::Anonymous("0a1b".into()),
-        path if path.starts_with('/') => Place::Path(path.into()),
-        name => Place::Volume(name.into()),
+        "" => MountSource::Anonymous("0a1b".into()),
+        path if path.starts_with('/') => MountSource::Path(path.into()),
+        name => MountSource::Volume(name.into()),
     }
 }
 
@@ -42,10 +42,10 @@ fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
 
 /// The database, with this source at `/data`.
 fn running(source: &str) -> LocalContainer {
-    let usage = Usage {
+    let record = MountRecord {
         service: "db".into(),
         path: "/data".into(),
-        place: place(source),
+        source: place(source),
         since: Timestamp::EPOCH,
         is_former: false,
     };
@@ -53,7 +53,7 @@ fn running(source: &str) -> LocalContainer {
         service: "db".into(),
         is_running: true,
         last_run: Some(Timestamp::EPOCH),
-        usages: vec![usage],
+        records: vec![record],
         ..LocalContainer::default()
     }
 }
@@ -161,7 +161,7 @@ fn changed_link_with_an_unknown_old_target_is_accepted_only_for_logs() {
     for (directory, is_data) in [("logs", false), ("uploads", true)] {
         let target = format!("/srv/2/{directory}");
         let mut project = shop(&format!("/srv/current/{directory}:/data"), &[]);
-        project.services.get_mut("db").unwrap().volumes[0].place = Some(place(&target));
+        project.services.get_mut("db").unwrap().volumes[0].real_source = Some(place(&target));
         let (cluster, containers) = (cluster(&[]), [running(&target)]);
         assert_eq!(is_refused(&project, &cluster, &containers), is_data);
         let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
@@ -195,8 +195,8 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
     for _ in 0..2 {
         let mut plan = Plan::new(&project, names("db"), previous.as_ref(), &cluster, &stopped);
         assert!(preflight::failed_checks(&plan, &stopped).is_empty() && relocates(&plan, "db"));
-        remember_usages(&mut plan);
-        previous = Some(plan.choice);
+        record_mounts(&mut plan);
+        previous = Some(plan.placement);
     }
 }
 

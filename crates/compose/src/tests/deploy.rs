@@ -4,7 +4,7 @@ use docker::{ContainerState, Exec};
 
 use super::*;
 use crate::{
-    deploy::{Changes, Release, Replacement, Step, Way, changes::SharedNetwork, forecast},
+    deploy::{Changes, Release, Replacement, Step, Strategy, changes::SharedNetwork, forecast},
     options::{Stage, StageKind},
 };
 
@@ -79,11 +79,11 @@ impl Host {
     }
 }
 
-fn replacement(Replacement { services, way }: &Replacement<'_>) -> String {
-    let verb = match way {
-        Way::StartFirst => "swap",
-        Way::ViaTemporary => "double-swap",
-        Way::StopFirst(_) => "recreate",
+fn replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
+    let verb = match strategy {
+        Strategy::StartFirst => "swap",
+        Strategy::ViaTemporary => "double-swap",
+        Strategy::StopFirst(_) => "recreate",
     };
     format!("{verb} {}", services.join(" "))
 }
@@ -190,7 +190,7 @@ fn service_stops_first_if_it_cannot_or_may_not_run_twice() {
             "recreate",
         ),
     ] {
-        for (order, way) in [
+        for (order, strategy) in [
             ("", by_default),
             ("start-first", on_request),
             ("stop-first", "recreate"),
@@ -198,7 +198,7 @@ fn service_stops_first_if_it_cannot_or_may_not_run_twice() {
             let mut settings = settings.clone();
             settings["deploy"] = json!({ "update_config": { "order": order } });
             let mut host = Host::new(json!({ "app": settings }), "app-1");
-            assert_eq!(host.steps("app-1"), format!("{way} app"), "{settings}");
+            assert_eq!(host.steps("app-1"), format!("{strategy} app"), "{settings}");
         }
     }
 }
@@ -426,8 +426,8 @@ fn dry_run_that_is_unreadable_or_replaces_a_network_is_an_error() {
             "shop_default has new settings",
         ),
     ] {
-        let failure = forecast::parse(report, &[&container("api-1")]).unwrap_err();
-        assert!(format!("{failure:?}").contains(expected), "{failure:?}");
+        let error = forecast::parse(report, &[&container("api-1")]).unwrap_err();
+        assert!(format!("{error:?}").contains(expected), "{error:?}");
     }
 }
 
@@ -454,14 +454,14 @@ fn service_that_moves_here_keeps_its_mode() {
         };
         let (cluster, previous) = (
             cluster(&[other]),
-            Choice {
+            Placement {
                 services: names(earlier),
-                ..Choice::default()
+                ..Placement::default()
             },
         );
         let mut plan = Plan::new(&project, names("db"), Some(&previous), &cluster, &[]);
         plan.inherit_modes();
-        assert_eq!(plan.choice.http, names(expected), "{mode} {earlier}");
+        assert_eq!(plan.placement.http, names(expected), "{mode} {earlier}");
     }
 }
 
@@ -471,12 +471,12 @@ fn mode_http_is_a_label_that_yields_to_the_users_own() {
         project(json!({ "api": {}, "chat": { "labels": { "ProxyMode": "ws" } }, "db": {} }));
     let cluster = cluster(&[]);
     let mut plan = Plan::new(&project, names("api chat db"), None, &cluster, &[]);
-    plan.choice.http = names("api chat");
+    plan.placement.http = names("api chat");
     let file = override_file::render(&plan, "/state");
     let has_label =
         ["api", "chat", "db"].map(|name| settings(&file, name).contains(r#""ProxyMode":"http""#));
     assert_eq!(has_label, [true, false, false]);
-    assert_eq!(Choice::of_file(&file).unwrap().http, plan.choice.http);
+    assert_eq!(Placement::of_file(&file).unwrap().http, plan.placement.http);
 }
 
 #[test]

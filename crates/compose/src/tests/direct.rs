@@ -65,10 +65,10 @@ fn new_direct_service_has_no_stand_in_on_its_host() {
 fn invalid_value_is_refused() {
     let (project, cluster) = (callers_of_bus("ture"), cluster(&[]));
     let plan = Plan::new(&project, names("bus"), None, &cluster, &[]);
-    let failure = check_labels(&plan).unwrap_err().to_string();
+    let error = check_labels(&plan).unwrap_err().to_string();
     assert!(
-        failure.contains("SidecarDirect of bus") && failure.contains("\"ture\", expected true"),
-        "{failure}"
+        error.contains("SidecarDirect of bus") && error.contains("\"ture\", expected true"),
+        "{error}"
     );
 }
 

@@ -53,17 +53,17 @@ fn outcome(
     [before, now]: [&str; 2],
     cluster: &ClusterFacts,
 ) -> (Vec<Code>, Option<HomeReason>, bool) {
-    let previous = Choice {
+    let previous = Placement {
         project: "shop".into(),
         services: names(before),
-        ..Choice::default()
+        ..Placement::default()
     };
     let mut plan = Plan::new(project, names(now), Some(&previous), cluster, &[]);
     let failed_checks = preflight::failed_checks(&plan, &[]).into_iter();
     let codes = failed_checks.map(|check| check.id.code).collect();
     accept_copies(&mut plan);
     let reason = new_homes(&plan).first().map(|(_, reason)| *reason);
-    (codes, reason, plan.choice.copies.contains("db"))
+    (codes, reason, plan.placement.copies.contains("db"))
 }
 
 const ADDED: [&str; 2] = ["web", "web db"];
@@ -114,10 +114,10 @@ fn repeated_choice_of_a_former_home_never_gets_the_callers_back() {
 #[test]
 fn former_home_is_not_advised_to_keep_a_copy_with_an_anonymous_volume() {
     let (project, cluster) = (shop(true), with_home("there", Some("Alive"), |_| {}));
-    let previous = Choice {
+    let previous = Placement {
         project: "shop".into(),
         services: names("web db"),
-        ..Choice::default()
+        ..Placement::default()
     };
     let containers = [LocalContainer {
         service: "db".into(),

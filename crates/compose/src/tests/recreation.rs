@@ -69,7 +69,7 @@ pub(super) struct Host {
 impl Host {
     /// Returns the services that `up` recreates, all of which the plan has to foresee.
     pub(super) fn deploy(&mut self, project: &Project, chosen: &str) -> String {
-        let (previous, cluster) = (Choice::of_file(&self.file), cluster(&[]));
+        let (previous, cluster) = (Placement::of_file(&self.file), cluster(&[]));
         let containers = containers_of(&self.file);
         let mut plan = Plan::new(
             project,

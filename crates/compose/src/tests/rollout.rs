@@ -39,7 +39,7 @@ impl Run {
         matches!(self.outcome, Some(Ok(())))
     }
 
-    fn failure(&self) -> &Error {
+    fn error(&self) -> &Error {
         self.outcome.as_ref().unwrap().as_ref().unwrap_err()
     }
 }
@@ -262,7 +262,7 @@ async fn old_containers_return_after_a_crash() {
     for (before, after) in situations() {
         let world = running(&before).await;
         let run = deploy(&world, &with_image(&after, CRASHES), None).await;
-        assert_eq!(run.failure().exit, Exit::Unhealthy);
+        assert_eq!(run.error().exit, Exit::Unhealthy);
         for name in before.as_object().unwrap().keys() {
             assert_eq!(run.world.serving(name), world.serving(name), "{run:?}");
         }
@@ -346,7 +346,7 @@ async fn no_call_reaches_a_container_before_it_has_passed() {
     .await;
     assert!(run.outages.is_empty(), "{run:?}");
     assert!(
-        run.failure()
+        run.error()
             .to_string()
             .contains("it listens at port 9404, but"),
         "{run:?}"
@@ -366,7 +366,7 @@ async fn service_with_data_returns_only_on_request() {
         let mut world = running(&services).await;
         for _repetition in 0..2 {
             let run = deploy(&world, &with_image(&services, ERRS), None).await;
-            assert!(run.failure().to_string().contains(advice), "{run:?}");
+            assert!(run.error().to_string().contains(advice), "{run:?}");
             assert_eq!(run.world.serving("db"), [serving]);
             world = run.world;
         }
@@ -380,7 +380,7 @@ async fn container_that_cannot_be_saved_serves_on() {
     world.containers[0].image_id = "lost".into();
     let run = deploy(&world, &with_image(&services, "new"), None).await;
     assert!(
-        run.failure()
+        run.error()
             .to_string()
             .contains("`docker stop web-1` first"),
         "{run:?}"
@@ -393,7 +393,7 @@ async fn failed_first_start_fails_again() {
     let project = with_image(&json!({ "web": published() }), HANGS);
     let first = deploy(&World::default(), &project, None).await;
     let second = deploy(&first.world, &project, None).await;
-    assert_eq!(first.failure().to_string(), second.failure().to_string());
+    assert_eq!(first.error().to_string(), second.error().to_string());
 }
 
 #[tokio::test(start_paused = true)]

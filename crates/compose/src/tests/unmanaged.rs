@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::{
-    engine::store::last_choice,
+    engine::store::last_placement,
     override_file::unmanaged::*,
     programs::{Files, OverrideFile, Variables},
 };
@@ -19,12 +19,12 @@ fn running(service: &str, has_labels: bool) -> LocalContainer {
 }
 
 /// A choice of this version, or of 0.4.0.
-fn choice(services: &str, is_current: bool) -> Choice {
-    Choice {
+fn placement(services: &str, is_current: bool) -> Placement {
+    Placement {
         project: "shop".into(),
         services: names(services),
         profiles: is_current.then(BTreeSet::new),
-        ..Choice::default()
+        ..Placement::default()
     }
 }
 
@@ -35,18 +35,23 @@ fn shop() -> Project {
 #[test]
 fn service_of_an_active_profile_needs_a_name_unless_0_4_0_ran_it_here() {
     let cluster = cluster(&[]);
-    let kept = Choice {
+    let kept = Placement {
         kept_tools: names("cron"),
-        ..choice("web", true)
+        ..placement("web", true)
     };
     for (active, previous, container, is_tool) in [
         ("", None, None, true),
         ("cron", None, None, false),
         ("", None, Some(false), false),
-        ("cron", Some(choice("web", true)), Some(true), false),
-        ("cron", Some(choice("web", false)), None, false),
-        ("cron", Some(choice("web", false)), Some(true), true),
-        ("cron", Some(choice("web cron", false)), Some(true), false),
+        ("cron", Some(placement("web", true)), Some(true), false),
+        ("cron", Some(placement("web", false)), None, false),
+        ("cron", Some(placement("web", false)), Some(true), true),
+        (
+            "cron",
+            Some(placement("web cron", false)),
+            Some(true),
+            false,
+        ),
         ("cron", Some(kept), None, true),
     ] {
         let mut project = project(json!({ "web": {}, "cron": { "profiles": ["full"] } }));
@@ -63,10 +68,10 @@ fn service_of_an_active_profile_needs_a_name_unless_0_4_0_ran_it_here() {
 fn container_is_a_stray_only_against_a_choice_and_beside_the_data() {
     let (project, home) = (shop(), [database("Alive", &[])]);
     for (previous, others, has_labels, expected) in [
-        (Some(choice("web", true)), &home[..], false, true),
-        (Some(choice("web", true)), &home[..], true, false),
-        (Some(choice("web", true)), &[][..], false, false),
-        (Some(choice("web db", true)), &home[..], false, false),
+        (Some(placement("web", true)), &home[..], false, true),
+        (Some(placement("web", true)), &home[..], true, false),
+        (Some(placement("web", true)), &[][..], false, false),
+        (Some(placement("web db", true)), &home[..], false, false),
         (None, &home[..], false, false),
     ] {
         let cluster = cluster(others);
@@ -103,7 +108,12 @@ fn newest_container_shows_whether_the_file_is_passed() {
         previous,
     };
     let shows = |target: &str, containers: &[LocalContainer]| {
-        is_passed(&file(target, None), &files, &choice("", true), containers)
+        is_passed(
+            &file(target, None),
+            &files,
+            &placement("", true),
+            containers,
+        )
     };
     let (own, with) = (
         "compose.sidecar.yaml",
@@ -120,7 +130,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
     assert!(!shows(own, &[]));
     let by_default = created("1", "compose.yaml,compose.override.yaml");
     assert!(!shows("compose.override.yaml", &[by_default]));
-    let released = choice("", false);
+    let released = placement("", false);
     assert!(is_passed(
         &file(own, Some(released.clone())),
         &files,
@@ -128,7 +138,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
         &[]
     ));
     // A new release directory, and a variable that is no longer set.
-    let [mut passed, mut listed] = [choice("", true), choice("", true)];
+    let [mut passed, mut listed] = [placement("", true), placement("", true)];
     passed.is_passed = true;
     listed.was_listed = true;
     assert!(!is_passed(&file(own, None), &files, &passed, &[]));
@@ -144,11 +154,11 @@ fn newest_container_shows_whether_the_file_is_passed() {
 fn last_choice_is_that_of_the_engine_unless_0_4_0_made_it() {
     let project = shop();
     let services = |in_file, stored, containers: &[LocalContainer]| {
-        last_choice(in_file, stored, &project, containers).map(|choice| choice.services)
+        last_placement(in_file, stored, &project, containers).map(|placement| placement.services)
     };
-    let stored = || Some(choice("web", true));
+    let stored = || Some(placement("web", true));
     assert_eq!(services(None, stored(), &[]), Some(names("web")));
-    let (current, released) = (Some(choice("db", true)), Some(choice("db", false)));
+    let (current, released) = (Some(placement("db", true)), Some(placement("db", false)));
     assert_eq!(services(current, stored(), &[]), Some(names("web")));
     assert_eq!(services(released, stored(), &[]), Some(names("db")));
     let (web, db) = (running("web", true), running("db", false));
@@ -182,9 +192,9 @@ fn project_with_the_same_services_is_named_until_this_one_runs_elsewhere() {
 
 #[test]
 fn service_that_a_rollback_has_removed_is_chosen_again_when_it_returns() {
-    let mut stored = choice("db", true);
+    let mut stored = placement("db", true);
     stored.missing = names("web worker");
-    let last = last_choice(None, Some(stored), &shop(), &[]).unwrap();
+    let last = last_placement(None, Some(stored), &shop(), &[]).unwrap();
     assert_eq!(
         [last.services, last.missing],
         [names("db web"), names("worker")]
@@ -201,6 +211,6 @@ fn pruned_choice_keeps_the_modes_that_the_file_does_not_set() {
         is_http: name != "db",
         ..LocalContainer::default()
     });
-    let choice = last_choice(None, None, &project, &containers).unwrap();
-    assert_eq!(choice.http, names("api"));
+    let placement = last_placement(None, None, &project, &containers).unwrap();
+    assert_eq!(placement.http, names("api"));
 }

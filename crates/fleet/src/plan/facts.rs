@@ -8,7 +8,7 @@ use problem::Problem;
 
 use crate::{
     compat::StageRequest,
-    messages::{Container, Description, HostReport, Place, Revision, Service, Teardown, Work},
+    messages::{Container, DataMount, Description, HostReport, Revision, Service, Teardown, Work},
 };
 
 /// The user's arguments.
@@ -40,7 +40,7 @@ pub struct Host {
     /// Its services in the file.
     pub listed: Vec<String>,
     /// Its services at the end of this run.
-    pub choice: Vec<String>,
+    pub placement: Vec<String>,
     pub description: Description,
     pub report: HostReport,
     pub work: Work,
@@ -95,8 +95,9 @@ impl Host {
     }
 
     /// The volumes and directories of a service.
-    pub(super) fn places(&self, name: &str) -> &[Place] {
-        self.service(name).map_or(&[], |service| &service.places)
+    pub(super) fn data_mounts(&self, name: &str) -> &[DataMount] {
+        self.service(name)
+            .map_or(&[], |service| &service.data_mounts)
     }
 
     pub(super) fn data_facts(&self, name: &str) -> HostFacts<'_> {
@@ -109,7 +110,7 @@ impl Host {
             home: self
                 .service(name)
                 .and_then(|service| service.home.as_deref()),
-            path: self.places(name).first().map(|place| &*place.target),
+            path: self.data_mounts(name).first().map(|mount| &*mount.target),
             is_placed: has(&self.description.services, name),
             is_target: has(&self.listed, name),
             risks,
@@ -121,7 +122,7 @@ impl Host {
         self.description
             .services
             .iter()
-            .filter(|name| !self.choice.contains(name) && self.service(name).is_some())
+            .filter(|name| !self.placement.contains(name) && self.service(name).is_some())
     }
 }
 

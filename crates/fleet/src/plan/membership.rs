@@ -60,15 +60,15 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
 }
 
 /// The faults of hosts that have the name of an earlier one.
-pub fn twins(hosts: &[Host]) -> Vec<Problem> {
-    let fault = |(index, host): (usize, &Host)| {
+pub fn name_conflicts(hosts: &[Host]) -> Vec<Problem> {
+    let error = |(index, host): (usize, &Host)| {
         let name = &host.description.name;
-        let twin = hosts[..index]
+        let other = hosts[..index]
             .iter()
             .find(|other| other.description.name == *name)?;
-        let what = format!("its name is {name}, like that of {}", twin.destination);
+        let what = format!("its name is {name}, like that of {}", other.destination);
         let problem = Problem::failed(&host.destination, what);
         Some(problem.fix("list each machine once, and give each its own host name"))
     };
-    hosts.iter().enumerate().filter_map(fault).collect()
+    hosts.iter().enumerate().filter_map(error).collect()
 }

@@ -16,5 +16,5 @@ pub use self::{
     facts::{Host, UpOptions},
     membership::Joining,
     moves::Move,
-    schedule::Step,
+    schedule::RunStep,
 };

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use problem::{Error, Problem, shell_word};
 
 use super::facts::{Host, has, services};
-use crate::messages::{Extent, Place};
+use crate::messages::{DataMount, Extent};
 
 /// Services whose data goes from one host to another. They share files or a namespace, so they stop together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,8 +25,8 @@ pub struct Move {
 /// The copy of one volume, directory or file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transfer {
-    pub source: Place,
-    pub target: Place,
+    pub source: DataMount,
+    pub target: DataMount,
     pub bytes: u64,
 }
 
@@ -34,7 +34,7 @@ pub struct Transfer {
 #[derive(Debug, Clone, Copy)]
 pub struct Location<'a> {
     pub host: usize,
-    pub place: &'a Place,
+    pub mount: &'a DataMount,
 }
 
 /// Questions to the hosts about their files.
@@ -47,15 +47,17 @@ pub trait Storage {
 /// Adds the move of a service, merged with the moves of the services that share something with it.
 pub(super) fn add(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
     let host = &hosts[from];
-    let overlap =
-        |one: &Place, other: &Place| within(one, other).or_else(|| within(other, one)).is_some();
+    let overlap = |one: &DataMount, other: &DataMount| {
+        within(one, other).or_else(|| within(other, one)).is_some()
+    };
     let is_related = |other: &String| {
         host.service(name)
             .is_some_and(|service| service.shares.contains(other))
-            || host
-                .places(name)
-                .iter()
-                .any(|own| host.places(other).iter().any(|theirs| overlap(own, theirs)))
+            || host.data_mounts(name).iter().any(|own| {
+                host.data_mounts(other)
+                    .iter()
+                    .any(|theirs| overlap(own, theirs))
+            })
     };
     let related = moves.extract_if(.., |other| {
         (other.from, other.to) == (from, to) && other.services.iter().any(is_related)
@@ -84,14 +86,14 @@ pub fn recognise_shared_storage(hosts: &mut [Host], storage: &mut dyn Storage) {
             holders.partition(|host| has(&hosts[*host].description.services, name));
         let [home] = running[..] else { continue };
         for host in idle {
-            let is_shared_or_empty = |place| {
-                let target = Location { host, place };
-                let source = counterpart(hosts, home, place);
+            let is_shared_or_empty = |mount| {
+                let target = Location { host, mount };
+                let source = counterpart(hosts, home, mount);
                 source.and_then(|source| storage.is_shared(source, target)) == Some(true)
                     || storage.measure(target).is_ok_and(|extent| !extent.has_data)
             };
-            let places = hosts[host].places(name);
-            if !places.is_empty() && places.iter().all(is_shared_or_empty) {
+            let data_mounts = hosts[host].data_mounts(name);
+            if !data_mounts.is_empty() && data_mounts.iter().all(is_shared_or_empty) {
                 let services = hosts[host].report.services.iter_mut();
                 services
                     .filter(|service| service.name == *name)
@@ -128,7 +130,7 @@ pub fn preflight(
         for name in planned
             .services
             .iter()
-            .filter(|name| old.places(name).is_empty())
+            .filter(|name| old.data_mounts(name).is_empty())
         {
             let problem = Problem::failed("data", format!("{name} cannot move"))
                 .because("its data is in no local volume or directory")
@@ -138,16 +140,16 @@ pub fn preflight(
         let mut sources: Vec<_> = planned
             .services
             .iter()
-            .flat_map(|name| old.places(name))
+            .flat_map(|name| old.data_mounts(name))
             .collect();
         // A directory comes before the mounts inside it.
-        sources.sort_by_key(|place| &place.source);
-        for place in sources {
+        sources.sort_by_key(|mount| &mount.source);
+        for mount in sources {
             preflight.add_transfer(
                 planned,
                 Location {
                     host: planned.from,
-                    place,
+                    mount,
                 },
             )?;
         }
@@ -165,7 +167,7 @@ struct Preflight<'a> {
 
 impl Preflight<'_> {
     fn add_transfer(&mut self, planned: &mut Move, source: Location<'_>) -> Result<(), Error> {
-        let name = &source.place.service;
+        let name = &source.mount.service;
         let old = &self.hosts[planned.from].destination;
         let new = &self.hosts[planned.to].destination;
         let refusal = |cause: String| {
@@ -175,10 +177,10 @@ impl Preflight<'_> {
         if original.is_of_project {
             return Ok(());
         }
-        let Some(target) = counterpart(self.hosts, planned.to, source.place) else {
+        let Some(target) = counterpart(self.hosts, planned.to, source.mount) else {
             let problem = refusal(format!(
                 "it would have no named volume without a driver at {}",
-                source.place.target
+                source.mount.target
             ));
             self.problems.push(problem.fix(
                 "mount one there, and the move fills it; or set `data: false` for the service",
@@ -188,11 +190,11 @@ impl Preflight<'_> {
         if planned
             .transfers
             .iter()
-            .any(|transfer| transfer.covers(source.place, target.place))
+            .any(|transfer| transfer.covers(source.mount, target.mount))
         {
             return Ok(());
         }
-        let (path, is_shared) = (&target.place.source, self.storage.is_shared(source, target));
+        let (path, is_shared) = (&target.mount.source, self.storage.is_shared(source, target));
         if is_shared == Some(true) {
             self.problems.push(Problem::warning("data", format!("{path} is shared storage of {old} and {new}, so {name} moves without copying it")));
             return Ok(());
@@ -216,8 +218,8 @@ impl Preflight<'_> {
             )));
         }
         planned.transfers.push(Transfer {
-            source: source.place.clone(),
-            target: target.place.clone(),
+            source: source.mount.clone(),
+            target: target.mount.clone(),
             bytes: original.used_bytes,
         });
         Ok(())
@@ -248,23 +250,23 @@ fn offer_both_copies(
 
 impl Transfer {
     /// Whether this transfer also carries another mount: the same one, or one nested in it.
-    fn covers(&self, source: &Place, target: &Place) -> bool {
+    fn covers(&self, source: &DataMount, target: &DataMount) -> bool {
         let nested = within(&self.target, target);
         self.target.source == target.source
             || (nested.is_some() && nested == within(&self.source, source))
     }
 }
 
-fn within<'a>(outer: &Place, inner: &'a Place) -> Option<&'a Path> {
+fn within<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Path> {
     Path::new(&inner.source).strip_prefix(&outer.source).ok()
 }
 
 /// The mount that the same service has at the same path on another host.
-fn counterpart<'a>(hosts: &'a [Host], host: usize, of: &Place) -> Option<Location<'a>> {
-    let mut places = hosts[host].places(&of.service).iter();
+fn counterpart<'a>(hosts: &'a [Host], host: usize, of: &DataMount) -> Option<Location<'a>> {
+    let mut data_mounts = hosts[host].data_mounts(&of.service).iter();
     Some(Location {
         host,
-        place: places.find(|place| place.target == of.target)?,
+        mount: data_mounts.find(|mount| mount.target == of.target)?,
     })
 }
 
@@ -289,12 +291,12 @@ pub fn describe_copies(problem: &mut Problem, hosts: &[Host], storage: &mut dyn 
     for host in holders {
         let destination = &hosts[host].destination;
         let is_current = hosts[host].data(name) == Data::Here;
-        for place in hosts[host].places(name) {
-            let extent = storage.measure(Location { host, place }).ok();
+        for mount in hosts[host].data_mounts(name) {
+            let extent = storage.measure(Location { host, mount }).ok();
             if let Some(extent) = extent.filter(|extent| is_current || extent.has_data) {
                 copies.push(format!(
                     "{} on {destination}: {}",
-                    place.source,
+                    mount.source,
                     summary(&extent)
                 ));
                 earlier_home = earlier_home.or_else(|| (!is_current).then_some(destination));

@@ -20,11 +20,11 @@ use crate::{
 pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
-        !options.services.is_empty() || (settings.places(name) && !reached.contains(name))
+        !options.services.is_empty() || (settings.is_placed(name) && !reached.contains(name))
     };
     for host in hosts {
         let listed = host.listed.iter().filter(|name| options.includes(name));
-        host.choice = listed
+        host.placement = listed
             .chain(host.description.services.iter().filter(stays))
             .cloned()
             .collect();
@@ -32,7 +32,7 @@ pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
 }
 
 /// A project that takes its name from a directory would start a second time from a clone with another name, without its data.
-pub fn namesake(hosts: &[Host], project: &str, settings: &Settings) -> Option<Problem> {
+pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Option<Problem> {
     let containers = || hosts.iter().flat_map(|host| &host.description.containers);
     if containers().any(|container| container.project == project) {
         return None;
@@ -40,7 +40,7 @@ pub fn namesake(hosts: &[Host], project: &str, settings: &Settings) -> Option<Pr
     let is_alike = |other: &&String| {
         let own = || containers().filter(|container| container.project == **other);
         2 * own()
-            .filter(|container| settings.places(&container.service))
+            .filter(|container| settings.is_placed(&container.service))
             .count()
             > own().count()
     };
@@ -71,18 +71,18 @@ pub fn lost_directory(hosts: &[Host]) -> Option<FailedCheck> {
     taken_down.find_map(|host| {
         let directory = &host.description.directory;
         let services = host.report.services.iter();
-        let place = services
+        let mount = services
             .filter(|service| service.data == Data::Declared)
-            .flat_map(|service| &service.places)
-            .find(|place| Path::new(&place.source).starts_with(directory))?;
+            .flat_map(|service| &service.data_mounts)
+            .find(|mount| Path::new(&mount.source).starts_with(directory))?;
         let what = "the project has run here, but no container shows its directory";
         let problem = Problem::failed(&host.destination, what)
             .because(format!(
                 "{} may have data there, which {} lacks",
-                place.service, place.source
+                mount.service, mount.source
             ))
             .fix("run `docker compose up -d` in that directory, and repeat this command");
-        Some(FailedCheck::data_at_risk(&place.service, problem))
+        Some(FailedCheck::data_at_risk(&mount.service, problem))
     })
 }
 
@@ -93,29 +93,29 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
     if known.is_empty() {
         return Vec::new();
     }
-    let mut faults = settings.unknown_services(&known);
+    let mut errors = settings.unknown_services(&known);
     for name in options
         .services
         .iter()
         .chain(&options.deploy.recreate)
         .filter(|name| !known.contains(&name.as_str()))
     {
-        faults.push(Problem::failed("up", unknown("service", name, &known)));
+        errors.push(Problem::failed("up", unknown("service", name, &known)));
     }
     for service in all
         .iter()
-        .filter(|service| !service.is_job && !settings.places(&service.name))
+        .filter(|service| !service.is_job && !settings.is_placed(&service.name))
     {
         if service.is_active || options.services.contains(&service.name) {
             let problem =
                 Problem::failed("file", format!("no host has the service {}", service.name));
-            faults.push(problem.fix(format!(
+            errors.push(problem.fix(format!(
                 "add it to a host in {}, or put it into a profile",
                 settings.title
             )));
         }
     }
-    faults
+    errors
 }
 
 /// Files that only some hosts have would give one service different settings. Contents may differ on purpose.
@@ -189,7 +189,7 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let empty_start = |name: &String| {
         let target = hosts
             .iter()
-            .find(|host| host.choice.contains(name) && host.data(name) == Data::Declared)?;
+            .find(|host| host.placement.contains(name) && host.data(name) == Data::Declared)?;
         let what = format!("{name} has no data to start with on {}", target.destination);
         let problem = Problem::failed("data", what)
         .because("none of the hosts in this run has any")

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use compose::options::{Stage, StageKind};
 
-use super::{facts::Host, moves::Move, schedule::Step};
+use super::{facts::Host, moves::Move, schedule::RunStep};
 
 /// A run that has failed.
 #[derive(Debug)]
 pub struct FailedRun<'a> {
-    pub completed: &'a [Step],
+    pub completed: &'a [RunStep],
     /// A failed stage has stored its placement too. A failed move undoes itself.
-    pub failed: &'a Step,
+    pub failed: &'a RunStep,
 }
 
 impl<'a> FailedRun<'a> {
@@ -72,14 +72,14 @@ impl<'a> FailedRun<'a> {
 
     fn moves(&self) -> impl DoubleEndedIterator<Item = &'a Move> {
         self.completed.iter().filter_map(|step| match step {
-            Step::Move(planned) => Some(planned),
-            Step::Release(_) => None,
+            RunStep::Move(planned) => Some(planned),
+            RunStep::Release(_) => None,
         })
     }
 }
 
-fn stage_for(host: usize, step: &Step) -> Option<&Stage> {
-    let Step::Release(stages) = step else {
+fn stage_for(host: usize, step: &RunStep) -> Option<&Stage> {
+    let RunStep::Release(stages) = step else {
         return None;
     };
     stages

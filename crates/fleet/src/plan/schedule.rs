@@ -21,7 +21,7 @@ use super::{
 use crate::messages::Service;
 
 #[derive(Debug)]
-pub enum Step {
+pub enum RunStep {
     Move(Move),
     /// These hosts work at the same time.
     Release(Vec<(usize, Stage)>),
@@ -43,10 +43,10 @@ struct Scheduler<'a> {
     /// The moves whose services start and are checked before any other work.
     active_moves: Vec<&'a Move>,
     unchecked: Vec<Assignment<'a>>,
-    steps: Vec<Step>,
+    steps: Vec<RunStep>,
 }
 
-pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<Step> {
+pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep> {
     let mut scheduler = Scheduler {
         hosts,
         graph: graph(services(hosts)),
@@ -70,14 +70,14 @@ pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<Step> {
     // A forced move back to a copy that still runs has no task.
     scheduler
         .steps
-        .extend(scheduler.open_moves.drain(..).cloned().map(Step::Move));
+        .extend(scheduler.open_moves.drain(..).cloned().map(RunStep::Move));
     let unchecked = std::mem::take(&mut scheduler.unchecked);
     scheduler.add_step(StageKind::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
     if has_changes && options.services.is_empty() {
         let stages = (0..hosts.len())
             .map(|host| (host, scheduler.stage(host, StageKind::Remove, Vec::new())));
-        scheduler.steps.push(Step::Release(stages.collect()));
+        scheduler.steps.push(RunStep::Release(stages.collect()));
     }
     scheduler.steps
 }
@@ -201,7 +201,7 @@ impl<'a> Scheduler<'a> {
             self.active_moves.push(planned);
         }
         self.open_moves.remove(position);
-        self.steps.push(Step::Move(planned.clone()));
+        self.steps.push(RunStep::Move(planned.clone()));
     }
 
     fn is_stopped_for_move(&self, name: &str) -> bool {
@@ -243,19 +243,19 @@ impl<'a> Scheduler<'a> {
         // Only a replacement has a way back, so a further host gets a release that has passed.
         for action in [Action::Run, Action::Replace, Action::Start] {
             for host in 0..self.hosts.len() {
-                let turn: Vec<_> = tasks
+                let batch: Vec<_> = tasks
                     .extract_if(.., |task| (task.host, task.action) == (host, action))
                     .collect();
                 let is_needed = |other: &mut Assignment<'a>| {
                     action == Action::Replace
-                        && turn.iter().any(|task| {
+                        && batch.iter().any(|task| {
                             let (own, theirs) = (&task.service.name, &other.service.name);
                             own == theirs || self.graph.uses(own, theirs)
                         })
                 };
                 let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
                 self.add_step(StageKind::Check, &needed);
-                self.add_step(StageKind::Release, &turn);
+                self.add_step(StageKind::Release, &batch);
             }
         }
     }
@@ -280,7 +280,7 @@ impl<'a> Scheduler<'a> {
             }
         }
         self.steps
-            .extend((!stages.is_empty()).then_some(Step::Release(stages)));
+            .extend((!stages.is_empty()).then_some(RunStep::Release(stages)));
     }
 
     /// A service stays in the choice of its old host until the end. One with data is only in that of the host which has it.
@@ -291,7 +291,7 @@ impl<'a> Scheduler<'a> {
             .iter()
             .flat_map(|moved| moved.services.clone())
             .collect();
-        let mut services = host.choice.clone();
+        let mut services = host.placement.clone();
         if kind != StageKind::Remove {
             services.extend(
                 host.leaving()

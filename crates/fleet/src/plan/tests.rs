@@ -11,9 +11,9 @@ use super::{
     Host, UpOptions,
     membership::{self, Joining},
     placement,
-    schedule::{self, Step},
+    schedule::{self, RunStep},
 };
-use crate::messages::{Place, Service};
+use crate::messages::{DataMount, Service};
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 6;
@@ -80,7 +80,7 @@ fn hosts_with(specs: &[Spec]) -> Vec<Host> {
             host.description
                 .services
                 .extend(was_local.then(|| name.clone()));
-            host.choice.extend(is_local.then(|| name.clone()));
+            host.placement.extend(is_local.then(|| name.clone()));
             host.work.has_more |= was_local != is_local;
             if is_local && (spec.is_changed || !was_local) {
                 host.work.actions.push((
@@ -126,7 +126,7 @@ proptest! {
         }
         let (mut unchecked, mut choices) = (Vec::new(), hosts.iter().map(|host| host.description.services.clone()).collect::<Vec<_>>());
         for step in schedule::steps(&hosts, &[], &UpOptions::default()) {
-            let Step::Release(stages) = step else { panic!("nothing moves") };
+            let RunStep::Release(stages) = step else { panic!("nothing moves") };
             let was_open = open.clone();
             for (index, stage) in &stages {
                 let loses = choices[*index].iter().any(|name| !stage.services.contains(name));
@@ -148,7 +148,7 @@ proptest! {
             }
         }
         prop_assert!(open.is_empty() && unchecked.is_empty());
-        prop_assert!(hosts.iter().map(|host| &host.choice).eq(&choices));
+        prop_assert!(hosts.iter().map(|host| &host.placement).eq(&choices));
     }
 }
 
@@ -156,7 +156,7 @@ proptest! {
 fn with_database(listed_on: &[usize]) -> Vec<Host> {
     let mut hosts = hosts();
     for (index, host) in hosts.iter_mut().enumerate() {
-        let places = vec![Place {
+        let data_mounts = vec![DataMount {
             service: "db".into(),
             target: "/data".into(),
             source: "rows".into(),
@@ -169,7 +169,7 @@ fn with_database(listed_on: &[usize]) -> Vec<Host> {
             } else {
                 Data::Declared
             },
-            places,
+            data_mounts,
             ..Service::default()
         });
         host.listed
@@ -249,7 +249,7 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
         let mut hosts = with_database(&[1]);
         hosts[1].description.was_taken_down = true;
         hosts[1].description.directory = "/srv/shop".into();
-        hosts[1].report.services[0].places[0].source = "/srv/shop/rows".into();
+        hosts[1].report.services[0].data_mounts[0].source = "/srv/shop/rows".into();
         change(&mut hosts);
         placement::lost_directory(&hosts).is_some()
     };
@@ -305,6 +305,6 @@ fn home_moves_also_to_a_copy_that_needs_no_start() {
     let moves = placement::moves(&hosts, &options, &mut Vec::new());
     assert!(matches!(
         schedule::steps(&hosts, &moves, &options)[..],
-        [Step::Move(_), Step::Release(_)]
+        [RunStep::Move(_), RunStep::Release(_)]
     ));
 }

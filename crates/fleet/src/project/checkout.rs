@@ -46,7 +46,7 @@ impl Checkout {
         };
         let references = match References::find(&root, &settings, &is_sent) {
             // The faults of the settings are the better explanation.
-            Err(_) if !settings.faults.is_empty() => References::default(),
+            Err(_) if !settings.errors.is_empty() => References::default(),
             found => found?,
         };
         Ok(Self {

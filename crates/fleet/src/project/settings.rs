@@ -36,7 +36,7 @@ pub struct Settings {
     pub profiles: Vec<String>,
     pub exclude: Vec<String>,
     /// The settings above are those that could be read in spite of these.
-    pub faults: Vec<Problem>,
+    pub errors: Vec<Problem>,
     /// The file's name, for messages.
     pub title: String,
     text: String,
@@ -65,10 +65,10 @@ impl Settings {
                 "files" => self.files = self.paths(&key, value),
                 "env_files" => self.env_files = self.paths(&key, value),
                 "exclude" => self.exclude = self.paths(&key, value),
-                "profiles" => self.profiles = self.words(&[&key], value),
+                "profiles" => self.profiles = self.names(&[&key], value),
                 // As in a Compose file, these hold anchors.
                 _ if key.starts_with("x-") => {}
-                _ => self.faults.push(self.unknown("key", &[&key], &KEYS)),
+                _ => self.errors.push(self.unknown("key", &[&key], &KEYS)),
             }
         }
         if self.hosts.is_empty() || self.hosts.len() > HOSTS_MAX {
@@ -83,7 +83,7 @@ impl Settings {
     }
 
     fn read_host(&mut self, host: String, services: &Value) {
-        let services = self.words(&["hosts", &host], services);
+        let services = self.names(&["hosts", &host], services);
         if host.is_empty()
             || host.starts_with('-')
             || host.contains(|char: char| char.is_whitespace() || char.is_control())
@@ -99,17 +99,20 @@ impl Settings {
     fn read_services(&mut self, services: &Value) {
         for (service, keys) in self.mapping(&["services"], services, "web: {http: true}") {
             for (key, value) in self.mapping(&["services", &service], keys, "http: true") {
-                let place = ["services", &service, &key];
+                let key_path = ["services", &service, &key];
                 match (
                     LABELS.iter().find(|(known, ..)| *known == key),
                     value.as_bool(),
                 ) {
                     (None, _) => {
-                        self.faults
-                            .push(self.unknown("key", &place, &LABELS.map(|(key, ..)| key)));
+                        self.errors.push(self.unknown(
+                            "key",
+                            &key_path,
+                            &LABELS.map(|(key, ..)| key),
+                        ));
                     }
                     (_, None) => self.reject(
-                        &place,
+                        &key_path,
                         &format!(
                             "{key} of {service} is {:?}, expected true or false",
                             word(value).unwrap_or_default()
@@ -135,36 +138,36 @@ impl Settings {
 
     fn mapping<'a>(
         &mut self,
-        place: &[&str],
+        key_path: &[&str],
         value: &'a Value,
         example: &str,
     ) -> Vec<(String, &'a Value)> {
         if !value.is_mapping() && !value.is_null() {
             self.reject(
-                place,
+                key_path,
                 &format!(
                     "expected keys below {}, such as `{example}`",
-                    place.join(".")
+                    key_path.join(".")
                 ),
             );
         }
         pairs(value).collect()
     }
 
-    fn words(&mut self, place: &[&str], value: &Value) -> Vec<String> {
-        let words: Vec<_> = items(value).iter().filter_map(word).collect();
-        if words.len() < items(value).len() {
+    fn names(&mut self, key_path: &[&str], value: &Value) -> Vec<String> {
+        let names: Vec<_> = items(value).iter().filter_map(word).collect();
+        if names.len() < items(value).len() {
             self.reject(
-                place,
-                &format!("expected a list of names for {}", place.join(".")),
+                key_path,
+                &format!("expected a list of names for {}", key_path.join(".")),
             );
         }
-        words
+        names
     }
 
     fn paths(&mut self, key: &str, value: &Value) -> Vec<String> {
         let mut paths = Vec::new();
-        for path in self.words(&[key], value) {
+        for path in self.names(&[key], value) {
             match inside("", &path).filter(|path| !path.is_empty() && !path.contains('*')) {
                 Some(path) => paths.push(path),
                 // Such a file is on the hosts.
@@ -177,48 +180,51 @@ impl Settings {
 
     /// The faults for the names that the Compose file lacks.
     pub fn unknown_services(&self, known: &[&str]) -> Vec<Problem> {
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         for (host, services) in &self.hosts {
             let unknown = services
                 .iter()
                 .filter(|name| !known.contains(&name.as_str()));
-            faults
+            errors
                 .extend(unknown.map(|name| self.unknown("service", &["hosts", host, name], known)));
         }
         let labelled = self.labels.iter().map(|label| &label.service);
         let unknown = labelled.filter(|name| !known.contains(&name.as_str()));
-        faults.extend(unknown.map(|name| self.unknown("service", &["services", name], known)));
-        faults
+        errors.extend(unknown.map(|name| self.unknown("service", &["services", name], known)));
+        errors
     }
 
-    pub fn places(&self, service: &str) -> bool {
+    pub fn is_placed(&self, service: &str) -> bool {
         self.hosts
             .iter()
             .flat_map(|(_, services)| services)
             .any(|name| name == service)
     }
 
-    fn unknown(&self, kind: &str, place: &[&str], known: &[&str]) -> Problem {
-        self.fault(place, &unknown(kind, place.last().unwrap_or(&""), known))
+    fn unknown(&self, kind: &str, key_path: &[&str], known: &[&str]) -> Problem {
+        self.error_at(
+            key_path,
+            &unknown(kind, key_path.last().unwrap_or(&""), known),
+        )
     }
 
-    fn reject(&mut self, place: &[&str], text: &str) {
-        self.faults.push(self.fault(place, text));
+    fn reject(&mut self, key_path: &[&str], text: &str) {
+        self.errors.push(self.error_at(key_path, text));
     }
 
-    fn fault(&self, place: &[&str], text: &str) -> Problem {
+    fn error_at(&self, key_path: &[&str], text: &str) -> Problem {
         let line = self
-            .line_of(place)
+            .line_of(key_path)
             .map(|line| format!(", line {line}"))
             .unwrap_or_default();
         Problem::failed("file", format!("{}{line}: {text}", self.title))
     }
 
     /// The parser keeps no positions, so this finds each key of a place after the one before.
-    fn line_of(&self, place: &[&str]) -> Option<usize> {
+    fn line_of(&self, key_path: &[&str]) -> Option<usize> {
         let is_in_word = |char: char| char.is_alphanumeric() || "-_.@/".contains(char);
         let mut found = None;
-        for key in place {
+        for key in key_path {
             let mut lines = self.text.lines().enumerate().skip(found.unwrap_or(0));
             let (number, _) = lines.find(|(_, line)| {
                 let code = line.split('#').next().unwrap_or_default();

@@ -44,7 +44,7 @@ fn file_is_read_as_editors_save_it() {
             references,
             ..
         } = open(root.path());
-        assert_eq!(settings.faults, []);
+        assert_eq!(settings.errors, []);
         assert_eq!(
             settings.hosts,
             [("web-01".into(), vec!["web".into(), "db".into()])]
@@ -57,7 +57,7 @@ fn file_is_read_as_editors_save_it() {
 fn all_faults_are_reported_with_their_lines() {
     let text = "# wbe\nhosts:\n  -oProxyCommand=x: []\n  one:\n    - wbe\nservices:\n  web: {htpp: true, data: maybe}\nfile: a\nexclude: [../b]\nname: My Shop";
     let settings = Settings::parse("f", text);
-    let faults = [settings.faults.clone(), settings.unknown_services(&["web"])].concat();
+    let errors = [settings.errors.clone(), settings.unknown_services(&["web"])].concat();
     let expected = [
         "f, line 3: \"-oProxyCommand=x\" is no destination",
         "f, line 7: unknown key \"htpp\"; did you mean http?",
@@ -67,12 +67,12 @@ fn all_faults_are_reported_with_their_lines() {
         "f, line 10: the name is \"My Shop\"",
         "f, line 5: unknown service \"wbe\"; did you mean web?",
     ];
-    assert_eq!(faults.len(), expected.len(), "{faults:?}");
-    for (fault, start) in faults.iter().zip(expected) {
-        assert!(fault.what.starts_with(start), "{fault}");
+    assert_eq!(errors.len(), expected.len(), "{errors:?}");
+    for (error, start) in errors.iter().zip(expected) {
+        assert!(error.what.starts_with(start), "{error}");
     }
     for text in ["", "hosts: [a]", "hosts: {a: [], a: []}", "hosts:\n\ta: []"] {
-        assert_ne!(Settings::parse("f", text).faults, [], "{text}");
+        assert_ne!(Settings::parse("f", text).errors, [], "{text}");
     }
 }
 

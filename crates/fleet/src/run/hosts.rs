@@ -74,7 +74,7 @@ impl Hosts {
         let mut hosts = Self {
             facts: Vec::new(),
             sessions: Vec::new(),
-            problems: checkout.settings.faults.clone(),
+            problems: checkout.settings.errors.clone(),
             printed: Vec::new(),
             reporter,
         };
@@ -103,7 +103,7 @@ impl Hosts {
                         ..Host::default()
                     });
                 }
-                Err(fault) => hosts.problems.push(*fault.problem),
+                Err(error) => hosts.problems.push(*error.problem),
             }
         }
         hosts.collect(&|_| true, &mut |host, answer| host.description = answer);
@@ -154,10 +154,10 @@ impl Hosts {
 
     /// Acquires the project's lock on each host. All runs go by the order of the names, so none waits for another in a circle.
     pub(super) fn lock(&mut self) -> Result<(), Error> {
-        let twins = membership::twins(&self.facts);
-        if !twins.is_empty() {
+        let name_conflicts = membership::name_conflicts(&self.facts);
+        if !name_conflicts.is_empty() {
             // One machine would wait for itself.
-            self.problems.extend(twins);
+            self.problems.extend(name_conflicts);
             return self.conclude(UNCHANGED);
         }
         let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
@@ -173,8 +173,8 @@ impl Hosts {
     pub(super) fn drop_failed(&mut self, outcomes: Vec<Result<(), Error>>) {
         let mut position = 0;
         for outcome in outcomes {
-            if let Err(fault) = outcome {
-                self.problems.push(*fault.problem);
+            if let Err(error) = outcome {
+                self.problems.push(*error.problem);
                 self.facts.remove(position);
                 self.sessions.remove(position);
             } else {

@@ -20,8 +20,8 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Storage for Vec<Session> {
-    fn measure(&mut self, Location { host, place }: Location<'_>) -> Result<Extent, Error> {
-        self[host].ask(&Request::Measure(place.clone()))
+    fn measure(&mut self, Location { host, mount }: Location<'_>) -> Result<Extent, Error> {
+        self[host].ask(&Request::Measure(mount.clone()))
     }
 
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool> {
@@ -29,8 +29,8 @@ impl Storage for Vec<Session> {
         if from.revision.min(to.revision) < Revision::V0_7 {
             return None;
         }
-        let name = from.ask(&Request::CreateProbe(source.place.clone())).ok()?;
-        let is_found = to.ask(&Request::FindProbe(target.place.clone(), name));
+        let name = from.ask(&Request::CreateProbe(source.mount.clone())).ok()?;
+        let is_found = to.ask(&Request::FindProbe(target.mount.clone(), name));
         from.ask::<()>(&Request::RemoveProbe).and(is_found).ok()
     }
 }
@@ -152,8 +152,8 @@ pub(super) fn roll_back(
             .filter(|name| stage.services.contains(name))
             .cloned()
             .collect();
-        if let Err(fault) = session.ask::<()>(&Request::Release(options.request(stage.clone()))) {
-            (hosts.reporter.problems)(&[*fault.problem]);
+        if let Err(error) = session.ask::<()>(&Request::Release(options.request(stage.clone()))) {
+            (hosts.reporter.problems)(&[*error.problem]);
             still_down.extend(stage.subjects);
         }
     }

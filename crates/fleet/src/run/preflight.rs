@@ -43,12 +43,12 @@ pub(super) fn all(
         let outcome = hosts.sessions[host].ask::<()>(&Request::RequireRoot);
         hosts
             .problems
-            .extend(outcome.err().map(|fault| *fault.problem));
+            .extend(outcome.err().map(|error| *error.problem));
     }
     if checkout.references.name_source == NameSource::Directory {
         hosts
             .problems
-            .extend(placement::namesake(&hosts.facts, project, settings));
+            .extend(placement::renamed_project(&hosts.facts, project, settings));
     }
 
     let manifest = checkout.manifest()?;
@@ -64,7 +64,7 @@ pub(super) fn all(
         problems.extend(unlisted.clone());
     }
     for host in facts {
-        problems.extend(host.own(&faults_of_files(host, checkout, &manifest, options)));
+        problems.extend(host.own(&file_errors(host, checkout, &manifest, options)));
     }
     if options.deploy.force && options.deploy.move_data && unlisted.is_some() {
         // Such a host cannot be checked again after its join, and would apply `--force` to data that it learns of then.
@@ -91,7 +91,7 @@ pub(super) fn after_join(
 fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     let request = |host: &Host| {
         Request::Check(options.request(Stage {
-            services: host.choice.clone(),
+            services: host.placement.clone(),
             subjects: options.services.clone(),
             ..Stage::default()
         }))
@@ -128,7 +128,7 @@ fn check_data(
         let problems = moves::preflight(&mut moves, &hosts.facts, project, storage);
         hosts
             .problems
-            .extend(problems.unwrap_or_else(|fault| vec![*fault.problem]));
+            .extend(problems.unwrap_or_else(|error| vec![*error.problem]));
     }
     let options = &options.deploy;
     let may_pass = |check: &FailedCheck| check.is_warning() || check.may_override(options);
@@ -177,17 +177,17 @@ fn send(session: &mut Session, checkout: &Checkout, manifest: &Manifest) -> Resu
     session.answer()
 }
 
-fn faults_of_files(
+fn file_errors(
     host: &Host,
     checkout: &Checkout,
     manifest: &Manifest,
     options: &UpOptions,
 ) -> Vec<Problem> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for conflict in &host.report.conflicts {
         let is_settled = (conflict.is_of_other_sender && options.replace_secrets)
             || git::has(&checkout.root, &conflict.id);
-        faults.extend((!is_settled).then(|| conflict.problem.clone()));
+        errors.extend((!is_settled).then(|| conflict.problem.clone()));
     }
     let was_deleted = |file: &&HostFile| {
         file.sender == checkout.sender() && !checkout.root.join(&file.path).exists()
@@ -196,7 +196,7 @@ fn faults_of_files(
         let what =
             format!("{path} is gone here, but stays in use there, since that may be its only copy");
         let problem = Problem::warning("files", what);
-        faults.push(problem.fix("to end its use, send an empty one"));
+        errors.push(problem.fix("to end its use, send an empty one"));
     }
     // Docker would mount an empty directory in their place.
     for mount in host.report.mounts.iter().filter(|mount| mount.is_missing) {
@@ -211,11 +211,11 @@ fn faults_of_files(
             let what = format!("{} mounts {}, which is not sent", mount.service, mount.path);
             let problem = Problem::failed("files", what)
                 .because("it is missing here, not tracked by Git, or excluded");
-            faults.push(problem.fix(format!(
+            errors.push(problem.fix(format!(
                 "change that, or put it into {} there",
                 host.description.directory
             )));
         }
     }
-    faults
+    errors
 }

@@ -6,15 +6,15 @@ use problem::Error;
 use super::{hosts::Hosts, moves, preflight, preflight::Checked};
 use crate::{
     messages::Request,
-    plan::{Joining, Step, UpOptions, moves::image_warnings, rollback::FailedRun, schedule},
+    plan::{Joining, RunStep, UpOptions, moves::image_warnings, rollback::FailedRun, schedule},
     project::Checkout,
 };
 
 /// The changes of a run.
 #[derive(Debug)]
-pub struct Schedule {
+pub struct RunPlan {
     pub joining: Joining,
-    pub steps: Vec<Step>,
+    pub steps: Vec<RunStep>,
 }
 
 /// Runs the preflight checks, and has the images built. It changes no container.
@@ -22,7 +22,7 @@ pub fn prepare(
     hosts: &mut Hosts,
     checkout: &Checkout,
     options: &UpOptions,
-) -> Result<Schedule, Error> {
+) -> Result<RunPlan, Error> {
     let Checked { joining, moves } = preflight::all(hosts, checkout, options)?;
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     for host in &hosts.facts {
@@ -33,16 +33,16 @@ pub fn prepare(
         (hosts.reporter.problems)(&image_warnings(planned, &hosts.facts));
     }
     let steps = schedule::steps(&hosts.facts, &moves, options);
-    Ok(Schedule { joining, steps })
+    Ok(RunPlan { joining, steps })
 }
 
 /// Joins the hosts to one cluster. Returns the steps, which may change with what the new members learn.
 pub fn join(
     hosts: &mut Hosts,
-    Schedule { joining, steps }: Schedule,
+    RunPlan { joining, steps }: RunPlan,
     project: &str,
     options: &UpOptions,
-) -> Result<Vec<Step>, Error> {
+) -> Result<Vec<RunStep>, Error> {
     let Some(inviter) = joining.inviter else {
         return Ok(steps);
     };
@@ -68,26 +68,26 @@ pub fn join(
 }
 
 /// Runs the steps. If one fails, its host rolls it back, and this function rolls back the unconfirmed moves.
-pub fn run(hosts: &mut Hosts, steps: &[Step], options: &UpOptions) -> Result<(), Error> {
+pub fn run(hosts: &mut Hosts, steps: &[RunStep], options: &UpOptions) -> Result<(), Error> {
     for (position, step) in steps.iter().enumerate() {
         let outcome = match step {
-            Step::Move(planned) => moves::run(hosts, planned).map_err(with_host),
-            Step::Release(stages) => {
+            RunStep::Move(planned) => moves::run(hosts, planned).map_err(with_host),
+            RunStep::Release(stages) => {
                 let requests = stages
                     .iter()
                     .map(|(host, stage)| (*host, Request::Release(options.request(stage.clone()))));
                 together(hosts, &requests.collect::<Vec<_>>())
             }
         };
-        if let Err(mut failure) = outcome {
+        if let Err(mut error) = outcome {
             let run = FailedRun {
                 completed: &steps[..position],
                 failed: step,
             };
             let mut sentences = moves::roll_back(hosts, &run, options);
-            sentences.extend(Some(failure.problem.remedy).filter(|remedy| !remedy.is_empty()));
-            failure.problem.remedy = sentences.join("; ");
-            return Err(failure);
+            sentences.extend(Some(error.problem.remedy).filter(|remedy| !remedy.is_empty()));
+            error.problem.remedy = sentences.join("; ");
+            return Err(error);
         }
     }
     if !options.services.is_empty() {
@@ -95,7 +95,7 @@ pub fn run(hosts: &mut Hosts, steps: &[Step], options: &UpOptions) -> Result<(),
     }
     let last = hosts.facts.iter().map(|host| {
         Request::Finish(options.request(Stage {
-            services: host.choice.clone(),
+            services: host.placement.clone(),
             ..Stage::default()
         }))
     });
@@ -108,15 +108,15 @@ pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Resu
     for (host, request) in requests {
         hosts.sessions[*host].request(request);
     }
-    let mut faults = requests
+    let mut errors = requests
         .iter()
         .filter_map(|(host, _)| hosts.sessions[*host].answer::<()>().err());
-    let first = faults.next();
-    (hosts.reporter.problems)(&faults.map(|fault| *fault.problem).collect::<Vec<_>>());
-    first.map_or(Ok(()), |fault| Err(with_host(fault)))
+    let first = errors.next();
+    (hosts.reporter.problems)(&errors.map(|error| *error.problem).collect::<Vec<_>>());
+    first.map_or(Ok(()), |error| Err(with_host(error)))
 }
 
-fn with_host(mut fault: Error) -> Error {
-    fault.problem.what = format!("{}: {}", fault.problem.part, fault.problem.what);
-    fault
+fn with_host(mut error: Error) -> Error {
+    error.problem.what = format!("{}: {}", error.problem.part, error.problem.what);
+    error
 }

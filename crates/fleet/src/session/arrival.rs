@@ -19,7 +19,7 @@ pub(super) async fn abort(
 ) -> Result<bool, Error> {
     let received: Vec<_> = received
         .iter()
-        .filter(|received| names.contains(&received.place.service))
+        .filter(|received| names.contains(&received.mount.service))
         .collect();
     let mut new = machine.containers(names).await?;
     let may_have_writes = async || {
@@ -48,7 +48,7 @@ pub(super) async fn abort(
         return Ok(false);
     }
     for received in received {
-        data::record_copy(deployment, &received.place, &received.path)?;
+        data::record_copy(deployment, &received.mount, &received.path)?;
     }
     Ok(true)
 }

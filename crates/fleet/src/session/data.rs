@@ -12,13 +12,13 @@ use problem::{Error, shell_word};
 
 use super::{deployment::Deployment, storage, storage::fingerprint};
 use crate::{
-    messages::{Extent, Place},
+    messages::{DataMount, Extent},
     transport::Inbox,
 };
 
 /// A volume or directory that this session has filled.
 pub(super) struct Received {
-    pub(super) place: Place,
+    pub(super) mount: DataMount,
     pub(super) path: PathBuf,
     pub(super) checksum: String,
     fingerprint: String,
@@ -30,14 +30,18 @@ impl Received {
     }
 }
 
-pub(super) fn measure(deployment: &Deployment, place: &Place, path: &Path) -> io::Result<Extent> {
+pub(super) fn measure(
+    deployment: &Deployment,
+    mount: &DataMount,
+    path: &Path,
+) -> io::Result<Extent> {
     let directory = &deployment.upload.directory;
     let root = directory
         .root
         .canonicalize()
         .unwrap_or_else(|_| directory.root.clone());
     if root.starts_with(path) {
-        let name = &place.service;
+        let name = &mount.service;
         return Err(io::Error::other(format!(
             "{name} may write to the whole project, which is not moved; mount that with :ro, or set `{name}: {{data: false}}`"
         )));
@@ -46,7 +50,7 @@ pub(super) fn measure(deployment: &Deployment, place: &Place, path: &Path) -> io
     let is_of_project =
         below(&root, path).is_some_and(|path| deployment.upload.has_only_project(&path));
     extent.is_of_project = extent.has_data && is_of_project;
-    let recorded = directory.record.fingerprints.get(&place.source);
+    let recorded = directory.record.fingerprints.get(&mount.source);
     let is_unused_copy = recorded.is_some() && recorded == fingerprint(path).ok().as_ref();
     if is_of_project || is_unused_copy {
         extent.has_data = false;
@@ -54,20 +58,20 @@ pub(super) fn measure(deployment: &Deployment, place: &Place, path: &Path) -> io
     }
     extent.backup_command = extent
         .last_write
-        .map(|time| backup_command(place, path, time));
+        .map(|time| backup_command(mount, path, time));
     Ok(extent)
 }
 
 /// A volume's backup goes to the user's home directory, where `docker volume rm` does not reach it.
-fn backup_command(place: &Place, path: &Path, last_write: i64) -> String {
+fn backup_command(mount: &DataMount, path: &Path, last_write: i64) -> String {
     let sudo = if env::var_os("SUDO_USER").is_some() {
         "sudo "
     } else {
         ""
     };
     let original = shell_word(&path.to_string_lossy());
-    let backup = match place.is_volume() {
-        true => format!("~/{}.backup-{last_write}", place.source),
+    let backup = match mount.is_volume() {
+        true => format!("~/{}.backup-{last_write}", mount.source),
         false => format!("{original}.backup-{last_write}"),
     };
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
@@ -86,37 +90,37 @@ fn backup_command(place: &Place, path: &Path, last_write: i64) -> String {
 pub(super) async fn receive(
     docker: &DockerClient,
     deployment: &mut Deployment,
-    place: Place,
+    mount: DataMount,
     inbox: &Inbox,
 ) -> Result<Received, Error> {
     // First, since the project's files may include a link that changes where the mount leads.
     deployment.install()?;
-    let mut path = path_of(docker, &place).await?;
+    let mut path = path_of(docker, &mount).await?;
     // Builds and other releases have taken time since the check.
-    if measure(deployment, &place, &path)?.has_data {
+    if measure(deployment, &mount, &path)?.has_data {
         return Err(Error::msg(format!(
             "{} has got data since the check",
-            place.source
+            mount.source
         )));
     }
-    record_copy(deployment, &place, &path)?;
-    if place.is_volume() {
+    record_copy(deployment, &mount, &path)?;
+    if mount.is_volume() {
         let labels = Vec::from_iter(
-            place
+            mount
                 .labels
                 .iter()
                 .filter_map(|label| label.split_once('=')),
         );
         docker
-            .create_volume(&place.source, &labels)
+            .create_volume(&mount.source, &labels)
             .await
             .map_err(io::Error::other)?;
-        path = path_of(docker, &place).await?;
+        path = path_of(docker, &mount).await?;
     }
     let outcome = storage::receive(&path, inbox);
-    let recorded = record_copy(deployment, &place, &path);
+    let recorded = record_copy(deployment, &mount, &path);
     Ok(Received {
-        place,
+        mount,
         path,
         checksum: outcome?,
         fingerprint: recorded?,
@@ -126,14 +130,14 @@ pub(super) async fn receive(
 /// Records that a later move may replace the files, as long as they stay as they are now. Returns their fingerprint.
 pub(super) fn record_copy(
     deployment: &mut Deployment,
-    place: &Place,
+    mount: &DataMount,
     path: &Path,
 ) -> io::Result<String> {
     let (mut directory, fingerprint) =
         (deployment.install()?, fingerprint(path).unwrap_or_default());
     let copy = UnfinishedCopy {
-        service: place.service.clone(),
-        source: place.source.clone(),
+        service: mount.service.clone(),
+        source: mount.source.clone(),
     };
     let record = &mut directory.record;
     if !record.copies.contains(&copy) {
@@ -141,15 +145,15 @@ pub(super) fn record_copy(
     }
     record
         .fingerprints
-        .insert(place.source.clone(), fingerprint.clone());
+        .insert(mount.source.clone(), fingerprint.clone());
     directory.save()?;
     Ok(fingerprint)
 }
 
 /// A volume that does not exist gets a path on the disk that it would be on.
-pub(super) async fn path_of(docker: &DockerClient, place: &Place) -> io::Result<PathBuf> {
-    let name = &place.source;
-    if !place.is_volume() {
+pub(super) async fn path_of(docker: &DockerClient, mount: &DataMount) -> io::Result<PathBuf> {
+    let name = &mount.source;
+    if !mount.is_volume() {
         let path = Path::new(name);
         return if path.is_symlink() {
             path.canonicalize().map_err(at(path))

@@ -84,7 +84,7 @@ impl Deployment {
         inbox.supervise(child);
         let mut report: HostReport = ask(child, &Frame::of(request))?
             .message()
-            .map_err(|fault| self.without_scratch(fault))?;
+            .map_err(|error| self.without_scratch(error))?;
         let chosen: Vec<_> = report
             .services
             .iter()
@@ -151,7 +151,7 @@ impl Deployment {
         inbox.wait(child)?;
         let work: Work = answer?
             .message()
-            .map_err(|fault| self.without_scratch(fault))?;
+            .map_err(|error| self.without_scratch(error))?;
         self.is_override_outdated = work.is_override_outdated;
         Ok(work)
     }
@@ -165,7 +165,7 @@ impl Deployment {
     }
 
     /// Lets a message name the files as the user knows them.
-    fn without_scratch(&self, mut fault: Error) -> Error {
+    fn without_scratch(&self, mut error: Error) -> Error {
         let view = self
             .upload
             .scratch
@@ -173,11 +173,11 @@ impl Deployment {
             .join(compose::files::scratch::VIEW)
             .display()
             .to_string();
-        fault.problem.cause = fault.problem.cause.replace(&view, "");
-        if fault.problem.cause.contains("no such file") {
-            fault.problem.remedy = "put that file into your checkout, or on this host".to_owned();
+        error.problem.cause = error.problem.cause.replace(&view, "");
+        if error.problem.cause.contains("no such file") {
+            error.problem.remedy = "put that file into your checkout, or on this host".to_owned();
         }
-        fault
+        error
     }
 
     /// Returns the directory as it is now. A host keeps its files until it has something to do.

@@ -44,31 +44,31 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
     }
     listed.retain(|container| container.label(PROJECT) == Some(&opening.project));
     let store = Store::open(docker, &opening.project).await?;
-    let choice = store.choice()?;
+    let placement = store.placement()?;
     let running = host
         .containers
         .iter()
         .filter(|container| container.project == opening.project && container.is_running);
-    host.services = match &choice {
-        Some(choice) => choice.services.iter().cloned().collect(),
+    host.services = match &placement {
+        Some(placement) => placement.services.iter().cloned().collect(),
         None => running.map(|container| container.service.clone()).collect(),
     };
-    if choice.is_none() && listed.is_empty() {
+    if placement.is_none() && listed.is_empty() {
         let filter = Filter::Label(&project_label(&opening.project));
         host.was_taken_down = !engine::list_volumes(docker, &[filter]).await?.is_empty();
     }
     let newest = listed.iter().max_by_key(|container| container.created);
-    let of_choice = choice
+    let of_placement = placement
         .as_ref()
-        .and_then(|choice| choice.directory.as_deref());
+        .and_then(|placement| placement.directory.as_deref());
     host.directory = directory(
         opening,
-        of_choice.or_else(|| newest?.label(WORKING_DIRECTORY)),
+        of_placement.or_else(|| newest?.label(WORKING_DIRECTORY)),
     )?
     .display()
     .to_string();
     match agent.describe(&mut host).await {
-        Err(failure) if opening.is_agent_optional && failure.exit == Exit::Unreachable => {
+        Err(error) if opening.is_agent_optional && error.exit == Exit::Unreachable => {
             host.name = rustix::system::uname()
                 .nodename()
                 .to_string_lossy()

@@ -45,7 +45,7 @@ impl Down {
             .collect();
         let mut removal = Removal::plan(docker, &opening.project, project, removes_volumes).await?;
         let teardown = &mut removal.teardown;
-        if let Err(failure) = &source
+        if let Err(error) = &source
             && !(teardown.services.is_empty() && teardown.volumes.is_empty())
         {
             let what = format!(
@@ -54,7 +54,7 @@ impl Down {
             );
             teardown
                 .warnings
-                .push(Problem::warning("down", what).because(failure));
+                .push(Problem::warning("down", what).because(error));
         }
         // The prefix finds services that the file no longer has.
         let is_own = |name: &String| {
@@ -113,22 +113,22 @@ impl Down {
             .source
             .as_ref()
             .and_then(|source| source.target.previous.clone());
-        let Some(choice) = store.choice()?.or(in_file) else {
+        let Some(placement) = store.placement()?.or(in_file) else {
             return Ok(());
         };
-        let choice = choice.after_teardown(&list_volumes(docker, &[]).await?);
+        let placement = placement.after_teardown(&list_volumes(docker, &[]).await?);
         // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
         if let Some(Source { target, files, .. }) = &self.source
             && target.previous.is_some()
         {
-            target.replace_with(target.draft(&(choice.head() + "services: {}\n"), files)?)?;
+            target.replace_with(target.draft(&(placement.head() + "services: {}\n"), files)?)?;
         }
         let is_default =
             |directory: &String| Path::new(directory).starts_with(default_directory(opening));
-        if choice.services.is_empty() && choice.directory.as_ref().is_none_or(is_default) {
+        if placement.services.is_empty() && placement.directory.as_ref().is_none_or(is_default) {
             Ok(store.clear().await?)
         } else {
-            Ok(store.reset(&choice).await?)
+            Ok(store.reset(&placement).await?)
         }
     }
 }

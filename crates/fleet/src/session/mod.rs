@@ -41,7 +41,7 @@ use self::{
     storage::Probe,
 };
 use crate::{
-    messages::{Description, Opening, Place, Request},
+    messages::{DataMount, Description, Opening, Request},
     transport::{
         Frame, Inbox,
         frames::{GREETING, PROTOCOL},
@@ -90,7 +90,7 @@ pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<
             Ok(request) => state.answer(request, &machine, &inbox).await,
             Err(unknown) => Err(unknown),
         };
-        reply(&answer.unwrap_or_else(|fault| Frame::of_error(&fault)));
+        reply(&answer.unwrap_or_else(|error| Frame::of_error(&error)));
     }
     state.departures.resume(&machine).await?;
     Ok(Exit::Ok)
@@ -111,7 +111,7 @@ impl State {
         let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
         let (project, host, departures) =
             (&opening.project, &self.description, &mut self.departures);
-        let path_of = async |place: &Place| data::path_of(docker, place).await;
+        let path_of = async |mount: &DataMount| data::path_of(docker, mount).await;
         let too_early = || Error::msg("the request came before the files or the teardown plan");
         let deployment = self.deployment.as_mut().ok_or_else(too_early);
         let down = self.down.as_ref().ok_or_else(too_early);
@@ -120,7 +120,7 @@ impl State {
                 self.description = description::describe(machine).await?;
                 return Ok(Frame::of(&self.description));
             }
-            Request::Lock => return Ok(Frame::of(&self.take_turn(machine, inbox))),
+            Request::Lock => return Ok(Frame::of(&self.acquire_lock(machine, inbox))),
             Request::Offer(manifest) => {
                 description::check_root(opening, host, &manifest, docker).await?;
                 self.deployment = Some(Deployment::receive(opening, host, manifest, inbox)?);
@@ -135,24 +135,24 @@ impl State {
                 deployment?.finish(&request, inbox)?;
                 agent.note_deploy(project, request.commit.as_deref()).await;
             }
-            Request::Measure(place) => {
-                return framed(data::measure(deployment?, &place, &path_of(&place).await?));
+            Request::Measure(mount) => {
+                return framed(data::measure(deployment?, &mount, &path_of(&mount).await?));
             }
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
-            Request::Send(place) => return framed(storage::send(&path_of(&place).await?, inbox)),
-            Request::Receive(place) => {
-                let received = data::receive(docker, deployment?, place, inbox).await?;
+            Request::Send(mount) => return framed(storage::send(&path_of(&mount).await?, inbox)),
+            Request::Receive(mount) => {
+                let received = data::receive(docker, deployment?, mount, inbox).await?;
                 let answer = Frame::of(&received.checksum);
                 self.received.push(received);
                 return Ok(answer);
             }
             Request::MoveHome(host) => departures.move_home(&host, agent).await?,
-            Request::CreateProbe(place) => {
-                let probe = Probe::create(&path_of(&place).await?)?;
+            Request::CreateProbe(mount) => {
+                let probe = Probe::create(&path_of(&mount).await?)?;
                 return Ok(Frame::of(&self.probe.insert(probe).name));
             }
-            Request::FindProbe(place, name) => {
-                return framed(Probe::exists(&path_of(&place).await?, &name));
+            Request::FindProbe(mount, name) => {
+                return framed(Probe::exists(&path_of(&mount).await?, &name));
             }
             Request::RemoveProbe => self.probe = None,
             Request::AbortMove(names) => {
@@ -176,7 +176,7 @@ impl State {
     }
 
     /// Returns whether another run came first.
-    fn take_turn(&mut self, machine: &Machine<impl Member>, inbox: &Inbox) -> bool {
+    fn acquire_lock(&mut self, machine: &Machine<impl Member>, inbox: &Inbox) -> bool {
         let (name, mut has_waited) = (lock::name("up", &machine.opening.project), false);
         while !inbox.is_closed() {
             if let Ok(lock) = lock::try_take(&name) {

@@ -39,10 +39,10 @@ pub(super) async fn logs(
     }
     std::env::set_current_dir("/")?;
     let (compose, _) = Compose::find(Some(project), &[]).await?;
-    let words = compose.with(&[]);
-    let mut command = Command::new(&words[0]);
+    let args = compose.with(&[]);
+    let mut command = Command::new(&args[0]);
     command
-        .args(&words[1..])
+        .args(&args[1..])
         .args(["--ansi=never", "logs"])
         .args(flags)
         .arg("--")

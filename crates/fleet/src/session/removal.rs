@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use compose::{
     engine::{Store, describe_all, list_volumes, project_label, run_stop_hooks},
     errors::Context as _,
-    project::{LocalContainer, Place, Project},
+    project::{LocalContainer, MountSource, Project},
 };
 use discovery::{
     docker::{compose::PROJECT, project::DATA},
@@ -49,12 +49,12 @@ impl Removal {
             &[Filter::Label(&project_label(name)), Filter::Label(ONE_OFF)],
         )
         .await?;
-        let choice = Store::open(docker, name).await?.choice()?;
-        let knows_directory = choice
+        let placement = Store::open(docker, name).await?.placement()?;
+        let knows_directory = placement
             .as_ref()
-            .is_some_and(|choice| choice.directory.is_some());
+            .is_some_and(|placement| placement.directory.is_some());
         let teardown = Teardown {
-            is_managed: choice.is_some(),
+            is_managed: placement.is_some(),
             dependencies: project
                 .services
                 .keys()
@@ -71,20 +71,20 @@ impl Removal {
         };
         for description in &described {
             let container = LocalContainer::new(name, description);
-            let is_forgotten = |place: &&Place| match place {
-                Place::Volume(_) => false,
-                Place::Anonymous(_) => !removes_volumes,
-                Place::Path(_) => !knows_directory,
+            let is_forgotten = |source: &&MountSource| match source {
+                MountSource::Volume(_) => false,
+                MountSource::Anonymous(_) => !removes_volumes,
+                MountSource::Path(_) => !knows_directory,
             };
             let forgotten = container
-                .usages
+                .records
                 .iter()
-                .map(|usage| &usage.place)
+                .map(|record| &record.source)
                 .find(is_forgotten);
-            if let Some(place) = forgotten.filter(|_| {
+            if let Some(source) = forgotten.filter(|_| {
                 !is_disposable(description) && !removal.project.is_job(&container.service)
             }) {
-                removal.keep(&container.name, place);
+                removal.keep(&container.name, source);
             }
             removal.add_container(container);
         }
@@ -95,14 +95,14 @@ impl Removal {
         Ok(removal)
     }
 
-    fn keep(&mut self, container: &str, place: &Place) {
-        let remedy = match place {
-            Place::Path(_) => "to remove it, deploy the project once with `sidecar up`",
+    fn keep(&mut self, container: &str, source: &MountSource) {
+        let remedy = match source {
+            MountSource::Path(_) => "to remove it, deploy the project once with `sidecar up`",
             _ => "if that data is disposable, deploy the service with `data: false`",
         };
         let warning = Problem::warning("data", format!("{container} is stopped, but not removed"))
             .because(format!(
-                "without it, a later `sidecar up` would not find the data in {place}"
+                "without it, a later `sidecar up` would not find the data in {source}"
             ));
         self.teardown.warnings.push(warning.fix(remedy));
         self.kept.insert(container.to_owned());

@@ -1,10 +1,10 @@
 //! A plan and its steps, in the terms of `fleet::messages`. Pure.
 
 use compose::{
-    data::{hazards, local::present_usages},
+    data::{hazards, local::present_records},
     deploy::{Release, Step},
     plan::Plan,
-    project::{Place, Project, Role},
+    project::{MountSource, Project, Role},
     rules::{Action, Data},
 };
 use docker::is_for_logs_or_sockets;
@@ -51,14 +51,14 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
         is_local: plan.local.contains(name) && plan.is_active(name),
         is_unmanaged: plan
             .container(name)
-            .is_some_and(|container| container.is_running && container.is_uncovered()),
+            .is_some_and(|container| container.is_running && container.is_unmanaged()),
         is_built: service.build.is_some(),
         shares: others(project, name, |other| {
             has_same_files(other) || !project.shared(name, other).is_empty()
         }),
         data,
         home: plan.home(name).map(|home| home.host.clone()),
-        places: places(plan, name, data),
+        data_mounts: data_mounts(plan, name, data),
         ..dependencies(project, name)
     }
 }
@@ -84,51 +84,53 @@ fn others(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec
         .collect()
 }
 
-fn places(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::Place> {
-    let usages = if data == Data::Here {
-        present_usages(plan, name)
+fn data_mounts(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::DataMount> {
+    let records = if data == Data::Here {
+        present_records(plan, name)
     } else {
         Vec::new()
     };
-    let mut found: Vec<_> = usages
+    let mut found: Vec<_> = records
         .iter()
-        .map(|usage| (&*usage.path, &usage.place))
+        .map(|record| (&*record.path, &record.source))
         .collect();
     if found.is_empty() {
         let mounts = plan.project.services[name]
             .data_mounts()
             .filter(|mount| !plan.project.has_driver(mount));
-        found.extend(
-            mounts.filter_map(|mount| {
-                Some((mount.target.trim_end_matches('/'), mount.place.as_ref()?))
-            }),
-        );
+        found.extend(mounts.filter_map(|mount| {
+            Some((
+                mount.target.trim_end_matches('/'),
+                mount.real_source.as_ref()?,
+            ))
+        }));
     }
     // A text file makes no service one with data. But a service that has data may write to it too.
     for mount in &plan.project.services[name].volumes {
-        if let (Role::Config, Some(place)) = (mount.role, &mount.place) {
-            found.push((mount.target.trim_end_matches('/'), place));
+        if let (Role::Config, Some(source)) = (mount.role, &mount.real_source) {
+            found.push((mount.target.trim_end_matches('/'), source));
         }
     }
     found.retain(|(target, _)| !is_for_logs_or_sockets(target));
-    let place = |(target, place): (&str, &Place)| messages::Place {
+    let data_mount = |(target, source): (&str, &MountSource)| messages::DataMount {
         service: name.to_owned(),
         target: target.to_owned(),
-        source: match place {
-            Place::Volume(name) | Place::Anonymous(name) => name.clone(),
-            Place::Path(path) => path.display().to_string(),
+        source: match source {
+            MountSource::Volume(name) | MountSource::Anonymous(name) => name.clone(),
+            MountSource::Path(path) => path.display().to_string(),
         },
-        labels: plan.project.labels_of_volume(place),
+        labels: plan.project.labels_of_volume(source),
     };
-    found.into_iter().map(place).collect()
+    found.into_iter().map(data_mount).collect()
 }
 
 pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
-    let (choice, previous) = (&release.plan.choice, &release.plan.previous);
-    let has_more = choice.services != previous.services || choice.profiles != previous.profiles;
+    let (placement, previous) = (&release.plan.placement, &release.plan.previous);
+    let has_more =
+        placement.services != previous.services || placement.profiles != previous.profiles;
     let mut work = Work {
         has_more,
-        is_override_outdated: choice.sets_name != previous.sets_name,
+        is_override_outdated: placement.sets_name != previous.sets_name,
         ..Work::default()
     };
     // A renamed service takes the place of its orphan, which has to return if it fails.

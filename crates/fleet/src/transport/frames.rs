@@ -34,8 +34,8 @@ impl Frame {
         Self::Message(json::encode_text(message))
     }
 
-    pub fn of_error(fault: &Error) -> Self {
-        Self::Error(json::encode_text(fault))
+    pub fn of_error(error: &Error) -> Self {
+        Self::Error(json::encode_text(error))
     }
 
     pub fn write(&self, pipe: &mut dyn Write) -> io::Result<()> {
@@ -75,22 +75,22 @@ impl Frame {
     pub fn message<T: DeserializeOwned>(self) -> Result<T, Error> {
         match self {
             Self::Message(text) => json::decode(&text).map_err(|_| unexpected().into()),
-            other => Err(other.fault()),
+            other => Err(other.error()),
         }
     }
 
     pub fn chunk(self) -> Result<Vec<u8>, Error> {
         match self {
             Self::Chunk(bytes) => Ok(bytes),
-            other => Err(other.fault()),
+            other => Err(other.error()),
         }
     }
 
-    fn fault(self) -> Error {
+    fn error(self) -> Error {
         if let Self::Error(text) = self
-            && let Ok(fault) = json::decode(&text)
+            && let Ok(error) = json::decode(&text)
         {
-            return fault;
+            return error;
         }
         unexpected().into()
     }

@@ -39,7 +39,7 @@ impl Session {
     }
 
     pub fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
-        self.frame()?.message().map_err(|fault| self.own(fault))
+        self.frame()?.message().map_err(|error| self.own(error))
     }
 
     pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
@@ -48,7 +48,7 @@ impl Session {
     }
 
     pub fn chunk(&mut self) -> Result<Vec<u8>, Error> {
-        self.frame()?.chunk().map_err(|fault| self.own(fault))
+        self.frame()?.chunk().map_err(|error| self.own(error))
     }
 
     fn frame(&mut self) -> Result<Frame, Error> {
@@ -60,9 +60,9 @@ impl Session {
         })
     }
 
-    fn own(&self, mut fault: Error) -> Error {
-        fault.problem.part.clone_from(&self.destination);
-        fault
+    fn own(&self, mut error: Error) -> Error {
+        error.problem.part.clone_from(&self.destination);
+        error
     }
 
     /// Ends the session. The host undoes an unfinished step.

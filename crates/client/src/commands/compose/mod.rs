@@ -120,7 +120,7 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
     let store = Store::open(docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
     CONSOLE.warn_if_failed(async { store?.clear().await }.await);
-    let Some(choice) = &target.previous else {
+    let Some(placement) = &target.previous else {
         output.lines([match was_stored {
             true => "Removed this host's choice. The project has no file of sidecar compose.",
             false => "This project has no file of sidecar compose.",
@@ -129,7 +129,7 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
     };
     target.remove()?;
     for (name, service) in &project.services {
-        if service.shows_data() && choice.stand_ins.contains_key(name) {
+        if service.is_stateful() && placement.stand_ins.contains_key(name) {
             let risk = format!(
                 "{name} was left to another host, and would start here with old data or none"
             );

@@ -17,7 +17,7 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
     for name in plan.project.services.keys() {
         let role = match (
             plan.local.contains(name.as_str()),
-            plan.choice.stand_ins.get(name),
+            plan.placement.stand_ins.get(name),
         ) {
             (true, _) if !plan.is_active(name) => "on demand",
             (true, _) if plan.project.is_job(name) => "job",

@@ -27,7 +27,7 @@ use tokio::time::sleep;
 use super::{progress::Printer, report, signals::Interruption};
 use crate::{
     api_client::{address::Connection, agent::Agent, rollout::LocalAgent},
-    commands::{compose::report as choice_report, home, local_host::CONSOLE},
+    commands::{compose::report as compose_report, home, local_host::CONSOLE},
 };
 
 pub(super) async fn deploy(
@@ -48,7 +48,7 @@ pub(super) async fn deploy(
         .then(|| git::commit(&source.files.absolute_directory()));
     let mut plan = facts.plan(invocation)?;
     // The next `sidecar compose` must not conclude from the new containers that the user passes the file.
-    plan.choice.was_listed = true;
+    plan.placement.was_listed = true;
     let provide_image = async {
         if options.dry_run {
             Ok(())
@@ -126,7 +126,7 @@ fn announce(
             .own_command_line("deploy", source.files.flagged()),
     ));
     if invocation.options.dry_run || !invocation.is_repetition() {
-        progress.table(&choice_report::table(release.plan));
+        progress.table(&compose_report::table(release.plan));
         progress.lines(&notes::all(release.plan, &source.command_line()));
     } else {
         progress.lines(&notes::cautions(release.plan));
@@ -148,7 +148,7 @@ async fn roll_out(
         CONSOLE.warn_if_failed(snapshots::release_images(docker).await);
     }
     let is_whole = rollout.changes.borrow().stage.is_none();
-    let Err(failure) = outcome else {
+    let Err(error) = outcome else {
         if is_whole {
             progress.lines(&[report::summary(release, steps, progress.began.elapsed())]);
         }
@@ -174,10 +174,10 @@ async fn roll_out(
             &instances,
         ));
     }
-    if failure.exit == Exit::Unhealthy && is_whole {
+    if error.exit == Exit::Unhealthy && is_whole {
         progress.lines(&[report::UP_INSTALLS_IT.to_owned()]);
     }
-    Err(failure)
+    Err(error)
 }
 
 /// Refuses to remove the last instance of a service unasked, and to recreate one of another host.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Instance;
 use compose::{
-    deploy::{Release, Replacement, Step, Way, release::services_of},
+    deploy::{Release, Replacement, Step, Strategy, release::services_of},
     programs::OverrideFile,
     project::LocalContainer,
 };
@@ -23,7 +23,7 @@ pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> 
     let problem = Problem::warning("compose", format!("no host runs {}", some_of(&unplaced)));
     let all: Vec<_> = release
         .plan
-        .choice
+        .placement
         .services
         .iter()
         .map(String::as_str)
@@ -102,14 +102,14 @@ pub(super) fn plan(
         .collect()
 }
 
-fn replacement(Replacement { services, way }: &Replacement<'_>) -> String {
+fn replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
     let services = services.join(", ");
-    match way {
-        Way::StartFirst => format!("replace {services}: start it beside the old one"),
-        Way::ViaTemporary => format!(
+    match strategy {
+        Strategy::StartFirst => format!("replace {services}: start it beside the old one"),
+        Strategy::ViaTemporary => format!(
             "replace {services}: start it beside the old one, then again at the old address"
         ),
-        Way::StopFirst(reason) => format!("replace {services}: stop it first, since {reason}"),
+        Strategy::StopFirst(reason) => format!("replace {services}: stop it first, since {reason}"),
     }
 }
 
@@ -140,7 +140,7 @@ pub(super) fn direct_callers(
         .iter()
         .filter(|container| container.is_up() && !container.is_stand_in);
     let (new, mut left): (Vec<_>, Vec<_>) = running.cloned().partition(is_new);
-    left.retain(LocalContainer::is_uncovered);
+    left.retain(LocalContainer::is_unmanaged);
     if new.is_empty() || left.is_empty() {
         return None;
     }

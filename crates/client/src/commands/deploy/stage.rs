@@ -47,7 +47,7 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
             &Error::msg("not every host has confirmed that it routes to the new containers")
                 .with_exit(exit),
         ),
-        Err(failure) => Frame::of_error(&failure),
+        Err(error) => Frame::of_error(&error),
     };
     // The session may have ended.
     let _ = answer.write(&mut io::stdout());

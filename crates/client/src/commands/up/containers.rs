@@ -66,7 +66,7 @@ pub struct ExecOptions {
     no_tty: bool,
     /// A service, and the command for its container.
     #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
-    words: Vec<String>,
+    args: Vec<String>,
 }
 
 /// Also returns the failure to end with, if a host is missing.
@@ -138,15 +138,15 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
 
 /// The command has no other thread that would notice the end of its reader.
 fn print_log(host: &str, line: &str) {
-    if let Err(failure) = Output::stdout().write(&format!("{host}  {}\n", printable_log(line))) {
-        std::process::exit(failure.exit as i32);
+    if let Err(error) = Output::stdout().write(&format!("{host}  {}\n", printable_log(line))) {
+        std::process::exit(error.exit as i32);
     }
 }
 
 /// Becomes `ssh`, so that input, output and exit code are those of the command.
 pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
-    let (service, command) = options.words.split_at(1);
+    let (service, command) = options.args.split_at(1);
     let only = options
         .host
         .as_deref()

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use compose::{options::StageKind, rules::Action};
 use fleet::{
-    plan::{Host, Step, facts::UpOptions, moves::size},
-    run::up::Schedule,
+    plan::{Host, RunStep, facts::UpOptions, moves::size},
+    run::up::RunPlan,
 };
 use host::text::counted;
 use problem::Problem;
@@ -40,7 +40,7 @@ pub(super) fn print_problems(problems: &[Problem]) {
 }
 
 /// The output of `--dry-run`.
-pub(super) fn plan(hosts: &[Host], Schedule { joining, steps }: &Schedule, builds: bool) -> Table {
+pub(super) fn plan(hosts: &[Host], RunPlan { joining, steps }: &RunPlan, builds: bool) -> Table {
     let build = |host: &Host| {
         let built = host
             .report
@@ -91,10 +91,10 @@ pub(super) fn numbered(
     table
 }
 
-fn actions(hosts: &[Host], step: &Step) -> Vec<(usize, String)> {
+fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let stages = match step {
-        Step::Release(stages) => stages,
-        Step::Move(moved) => {
+        RunStep::Release(stages) => stages,
+        RunStep::Move(moved) => {
             let what = if moved.transfers.is_empty() {
                 "only the home".to_owned()
             } else {

@@ -7,7 +7,7 @@ use host::text::values::print_duration;
 use problem::{Error, Exit, Problem};
 use tokio::time::{Instant, timeout};
 
-use super::task::{LOOK_INTERVAL, Task};
+use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
         effects::{Agent, Check, Ending, Engine},
@@ -32,7 +32,7 @@ pub(super) enum Patience {
 }
 
 /// The reason why a container is not healthy.
-enum Fault {
+enum Symptom {
     /// It may still become so.
     Pending(String),
     /// The same for a missing port.
@@ -42,7 +42,7 @@ enum Fault {
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Waits until containers are healthy, and have stayed so for a while. `containers` have their earlier numbers of restarts.
-    pub(super) async fn prove(
+    pub(super) async fn wait_until_stable(
         &self,
         containers: &[LocalContainer],
         patience: Patience,
@@ -56,16 +56,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             if !watch.is_zero() {
                 self.begin(&subject, &format!("watch for {}", print_duration(watch)));
             }
-            match self.first_fault(&healthy, patience, watch).await? {
+            match self.first_symptom(&healthy, patience, watch).await? {
                 None => return Ok(()),
-                Some((container, Fault::Pending(reason) | Fault::Port(reason)))
+                Some((container, Symptom::Pending(reason) | Symptom::Port(reason)))
                     if Instant::now() < deadline =>
                 {
                     self.end(Ending::Failed);
                     self.warn(&format!("{}: {reason}", container.name));
                     self.begin(&subject, "wait until healthy again");
                 }
-                Some((container, fault)) => return Err(self.give_up(&container, fault).await),
+                Some((container, symptom)) => return Err(self.give_up(&container, symptom).await),
             }
         }
     }
@@ -97,7 +97,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut known = containers.to_vec();
         let healthy = async || {
             let present = self.refresh(&known).await?;
-            let Some((container, fault)) = self.worst(&known, &present, patience).await else {
+            let Some((container, symptom)) = self.worst(&known, &present, patience).await else {
                 return Ok(Some(present));
             };
             // A `healthcheck` has a limit of its own, which its author has chosen.
@@ -107,32 +107,32 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             {
                 deadline = self.deadline();
             }
-            match fault {
-                Fault::Pending(reason) | Fault::Port(reason) if Instant::now() < deadline => {
+            match symptom {
+                Symptom::Pending(reason) | Symptom::Port(reason) if Instant::now() < deadline => {
                     self.detail(&reason);
                 }
-                fault => return Err(self.give_up(&container, fault).await),
+                symptom => return Err(self.give_up(&container, symptom).await),
             }
             known = present;
             Ok(None)
         };
-        self.wait_until(LOOK_INTERVAL, healthy).await
+        self.wait_until(POLL_INTERVAL, healthy).await
     }
 
     /// Looks at healthy containers for some time.
-    async fn first_fault(
+    async fn first_symptom(
         &self,
         containers: &[LocalContainer],
         patience: Patience,
         time: Duration,
-    ) -> Result<Option<(LocalContainer, Fault)>, Error> {
+    ) -> Result<Option<(LocalContainer, Symptom)>, Error> {
         let until = Instant::now() + time;
         let verdict = async || {
             let present = self.refresh(containers).await?;
-            let fault = self.worst(containers, &present, patience).await;
-            Ok((fault.is_some() || Instant::now() >= until).then_some(fault))
+            let symptom = self.worst(containers, &present, patience).await;
+            Ok((symptom.is_some() || Instant::now() >= until).then_some(symptom))
         };
-        self.wait_until(LOOK_INTERVAL, verdict).await
+        self.wait_until(POLL_INTERVAL, verdict).await
     }
 
     pub(super) async fn are_healthy(&self, containers: &[LocalContainer]) -> bool {
@@ -147,24 +147,24 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         earlier: &[LocalContainer],
         present: &[LocalContainer],
         patience: Patience,
-    ) -> Option<(LocalContainer, Fault)> {
+    ) -> Option<(LocalContainer, Symptom)> {
         let mut pending = None;
         for (earlier, container) in earlier.iter().zip(present) {
-            match self.fault(earlier, container, patience).await {
+            match self.symptom(earlier, container, patience).await {
                 None => {}
-                Some(fault @ Fault::Final(_)) => return Some((container.clone(), fault)),
-                Some(fault) => pending = Some((container.clone(), fault)),
+                Some(symptom @ Symptom::Final(_)) => return Some((container.clone(), symptom)),
+                Some(symptom) => pending = Some((container.clone(), symptom)),
             }
         }
         pending
     }
 
-    async fn fault(
+    async fn symptom(
         &self,
         earlier: &LocalContainer,
         container: &LocalContainer,
         patience: Patience,
-    ) -> Option<Fault> {
+    ) -> Option<Symptom> {
         if let Some(reason) = end_of(earlier, container) {
             // The successor of a renamed service replaces one that has worked, and that is down meanwhile.
             let is_successor = !self.is_outdated(container)
@@ -173,19 +173,19 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                     .orphans()
                     .any(|orphan| orphan.is_up() && orphan.conflicts_with(container));
             return match patience {
-                _ if is_successor => Some(Fault::Final(reason)),
-                Patience::Restarts if container.is_running => Some(Fault::Pending(reason)),
+                _ if is_successor => Some(Symptom::Final(reason)),
+                Patience::Restarts if container.is_running => Some(Symptom::Pending(reason)),
                 Patience::Restarts
                     if container.has_succeeded()
                         && self.release.plan.project.may_end(&container.service) =>
                 {
                     None
                 }
-                _ => Some(Fault::Final(reason)),
+                _ => Some(Symptom::Final(reason)),
             };
         }
         if container.status == ContainerState::Paused {
-            return Some(Fault::Pending("it is paused".to_owned()));
+            return Some(Symptom::Pending("it is paused".to_owned()));
         }
         match container.health {
             HealthState::Unhealthy => {
@@ -195,10 +195,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 } else {
                     output
                 };
-                return Some(Fault::Final(format!("its healthcheck fails: {output}")));
+                return Some(Symptom::Final(format!("its healthcheck fails: {output}")));
             }
             HealthState::Starting => {
-                return Some(Fault::Pending(
+                return Some(Symptom::Pending(
                     "its healthcheck has not passed yet".to_owned(),
                 ));
             }
@@ -206,14 +206,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         if !self.release.has_own_check(container)
             && let Some(listeners) = self.engine.listeners(container)
-            && let Some(reason) = self.required_ports(container).fault(&listeners)
+            && let Some(reason) = self.required_ports(container).mismatch(&listeners)
         {
-            return Some(Fault::Port(reason));
+            return Some(Symptom::Port(reason));
         }
-        self.objection_of_agent(container).await.map(Fault::Pending)
+        self.agent_complaint(container).await.map(Symptom::Pending)
     }
 
-    async fn objection_of_agent(&self, container: &LocalContainer) -> Option<String> {
+    async fn agent_complaint(&self, container: &LocalContainer) -> Option<String> {
         if !self.is_instance(container) {
             return None;
         }
@@ -226,11 +226,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 None
             }
             Ok(Check::Fails(evidence)) => Some(format!("its check: {evidence}")),
-            Err(failure) if failure.is_not_found() => Some(format!(
+            Err(error) if error.is_not_found() => Some(format!(
                 "the agent has not announced it; see `sidecar explain {}`",
                 container.name
             )),
-            Err(failure) => Some(failure.to_string()),
+            Err(error) => Some(error.to_string()),
         }
     }
 
@@ -254,7 +254,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     ) -> Result<T, Error> {
         let mut task = Box::pin(task);
         // The looks alternate with the task, since a cancelled one would cost its connection to the engine.
-        let finished = async || match timeout(LOOK_INTERVAL, &mut task).await {
+        let finished = async || match timeout(POLL_INTERVAL, &mut task).await {
             Ok(outcome) => outcome.map(Some),
             Err(_) => self.require_running(containers).await.map(|()| None),
         };
@@ -265,7 +265,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let present = self.refresh(containers).await?;
         for (earlier, container) in containers.iter().zip(&present) {
             if let Some(reason) = end_of(earlier, container) {
-                return Err(self.blame(container, &reason).await);
+                return Err(self.fail_with_logs(container, &reason).await);
             }
         }
         Ok(())
@@ -290,7 +290,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let limit = print_duration(limit);
             if !container.is_stand_in {
                 return Err(self
-                    .blame(
+                    .fail_with_logs(
                         &container,
                         &format!("its healthcheck has not passed within {limit}"),
                     )
@@ -315,34 +315,35 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             }
             if container.is_stand_in {
                 self.detail(&absence_of(&self.release.qualified(&container.service)));
-            } else if let Some(Fault::Final(reason)) =
-                self.fault(&container, &container, Patience::Restarts).await
+            } else if let Some(Symptom::Final(reason)) = self
+                .symptom(&container, &container, Patience::Restarts)
+                .await
             {
-                return Err(self.blame(&container, &reason).await);
+                return Err(self.fail_with_logs(&container, &reason).await);
             }
             Ok((Instant::now() >= deadline).then_some(false))
         };
-        self.wait_until(LOOK_INTERVAL, verdict).await
+        self.wait_until(POLL_INTERVAL, verdict).await
     }
 
-    async fn give_up(&self, container: &LocalContainer, fault: Fault) -> Error {
+    async fn give_up(&self, container: &LocalContainer, symptom: Symptom) -> Error {
         let limit = print_duration(self.changes().options.timeout.unwrap_or(TIMEOUT));
         let late = |reason| format!("it is not healthy after {limit}: {reason}");
-        let (reason, remedy) = match fault {
-            Fault::Final(reason) => (reason, ""),
-            Fault::Pending(reason) => (late(reason), ""),
-            Fault::Port(reason) => (
+        let (reason, remedy) = match symptom {
+            Symptom::Final(reason) => (reason, ""),
+            Symptom::Pending(reason) => (late(reason), ""),
+            Symptom::Port(reason) => (
                 late(reason),
                 "to change a port, name only the new one in `expose` or `ports`, or add a healthcheck",
             ),
         };
-        let mut failure = self.blame(container, &reason).await;
-        failure.problem.remedy = remedy.to_owned();
-        failure
+        let mut error = self.fail_with_logs(container, &reason).await;
+        error.problem.remedy = remedy.to_owned();
+        error
     }
 
     /// Shows the end of a failed container's log, and returns the failure.
-    pub(super) async fn blame(&self, container: &LocalContainer, reason: &str) -> Error {
+    pub(super) async fn fail_with_logs(&self, container: &LocalContainer, reason: &str) -> Error {
         let mut log = self.engine.last_lines(&container.id).await;
         // This output ends in the log of a pipeline, which more people read than that of a host.
         for secret in self

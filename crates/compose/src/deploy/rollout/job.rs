@@ -6,7 +6,7 @@ use docker::ContainerState;
 use problem::Error;
 use tokio::time::Instant;
 
-use super::task::{LOOK_INTERVAL, Task};
+use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::effects::{Agent, Engine, Existing},
     files::Event,
@@ -33,15 +33,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         // The old containers may mount them too.
         self.tolerate(self.engine.change_files(&[job], Event::Rollback));
-        let mut failure = self
-            .blame(
+        let mut error = self
+            .fail_with_logs(
                 failed,
                 &format!("it has ended with code {}", failed.exit_code),
             )
             .await;
-        failure.problem.remedy =
+        error.problem.remedy =
             "to go back to a release whose job rejects the newer data, add --no-jobs".to_owned();
-        Err(failure)
+        Err(error)
     }
 
     async fn start_job(&self, job: &str) -> Result<(), Error> {
@@ -55,7 +55,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             started = self.up(&services, Existing::ReplaceOutdated) => started,
             interrupted = self.follow_log(&lock) => interrupted,
         };
-        let Err(failure) = started else {
+        let Err(error) = started else {
             return Ok(());
         };
         for container in self.engine.containers(&lock).await? {
@@ -63,10 +63,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.engine.stop(&container, None).await?;
             if container.status == ContainerState::Exited && container.exit_code != 0 {
                 let reason = self.engine.last_lines(&container.id).await.pop();
-                return Err(Error::msg(reason.unwrap_or_else(|| failure.to_string())));
+                return Err(Error::msg(reason.unwrap_or_else(|| error.to_string())));
             }
         }
-        Err(failure)
+        Err(error)
     }
 
     /// Shows the last line of a service's log, until the user interrupts the command.
@@ -98,6 +98,6 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let containers = self.engine.containers(job).await?;
             Ok((!containers.iter().any(is_awaited)).then_some(containers))
         };
-        self.wait_until(LOOK_INTERVAL, ended).await
+        self.wait_until(POLL_INTERVAL, ended).await
     }
 }

@@ -60,7 +60,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
                 task.close_record();
                 Ok(())
             }
-            Err(failure) => Err(Box::pin(task.restore_orphans(failure)).await),
+            Err(error) => Err(Box::pin(task.restore_orphans(error)).await),
         };
         task.tolerate(task.store_record().await);
         outcome
@@ -75,9 +75,9 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
             outcome
         };
         let outcomes = join_all(replacements.iter().enumerate().map(replace)).await;
-        let mut failures = outcomes.into_iter().filter_map(Result::err);
-        let first = failures.next();
-        for other in failures {
+        let mut errors = outcomes.into_iter().filter_map(Result::err);
+        let first = errors.next();
+        for other in errors {
             self.progress.warn(&other.to_string());
         }
         first.map_or(Ok(()), Err)
@@ -120,12 +120,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error> {
         self.engine.change_files(services, Event::Start)?;
         let started = self.engine.up(services, existing).await;
-        started.map_err(|failure| failure.with_exit(Exit::Unhealthy))
+        started.map_err(|error| error.with_exit(Exit::Unhealthy))
     }
 
     async fn check(&self, services: &[&str]) -> Result<(), Error> {
         let containers = self.containers(services).await?;
-        self.prove(&containers, Patience::Restarts).await?;
+        self.wait_until_stable(&containers, Patience::Restarts)
+            .await?;
         let mut running = self.refresh(&containers).await?;
         running.retain(LocalContainer::is_up);
         let routed = self.guarded(&running, self.await_routes(&running)).await;

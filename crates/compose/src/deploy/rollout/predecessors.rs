@@ -11,7 +11,7 @@ use crate::{
         ports,
         ports::{PortUse, Ports, Required},
         record::Record,
-        release::{Step, Way},
+        release::{Step, Strategy},
     },
     files::Event,
     options::StageKind,
@@ -75,7 +75,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 for replacement in replacements {
                     for name in &replacement.services {
                         self.record_predecessors(name).await?;
-                        if replacement.way == Way::ViaTemporary {
+                        if replacement.strategy == Strategy::ViaTemporary {
                             let cached = self.changes().cached_addresses(name);
                             self.record()
                                 .pending_addresses
@@ -84,7 +84,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                     }
                 }
             }
-            Step::Retire(orphan) if self.release.may_return(&[orphan]) => {
+            Step::Retire(orphan) if self.release.can_roll_back(&[orphan]) => {
                 let ids = self
                     .release
                     .containers(orphan)

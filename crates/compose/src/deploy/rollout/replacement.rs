@@ -7,7 +7,7 @@ use super::{health::Patience, rollback::Save, task::Task};
 use crate::{
     deploy::{
         effects::{Agent, Ending, Engine, Existing},
-        release::{Replacement, Way},
+        release::{Replacement, Strategy},
     },
     project::LocalContainer,
 };
@@ -18,14 +18,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.await_dependencies(&replacement.services).await?;
         self.end(Ending::Done);
         let attempt = Box::pin(self.attempt(replacement));
-        if let Way::StopFirst(reason) = replacement.way {
+        if let Strategy::StopFirst(reason) = replacement.strategy {
             self.announce_stop(name, reason);
         }
-        let outcome = if replacement.way == Way::StartFirst {
+        let outcome = if replacement.strategy == Strategy::StartFirst {
             attempt.await
         } else {
             let attempt = Box::pin(self.keeping_addresses(&replacement.services, attempt));
-            self.in_turn(name, attempt).await
+            self.with_lock(name, attempt).await
         };
         if outcome.is_ok() {
             self.record().pending_addresses.remove(name);
@@ -36,19 +36,19 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     async fn attempt(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let (services, name) = (&replacement.services, replacement.services[0]);
-        let outcome = match replacement.way {
-            Way::StartFirst | Way::ViaTemporary => self.start_first(name).await,
-            Way::StopFirst(_) => self.stop_first(services).await,
+        let outcome = match replacement.strategy {
+            Strategy::StartFirst | Strategy::ViaTemporary => self.start_first(name).await,
+            Strategy::StopFirst(_) => self.stop_first(services).await,
         };
         match outcome {
             Ok(new) => {
                 self.accept(services, &new);
-                if replacement.way == Way::ViaTemporary {
+                if replacement.strategy == Strategy::ViaTemporary {
                     Box::pin(self.reclaim_addresses(name)).await?;
                 }
                 self.reduce(name, self.release.replicas(name)).await
             }
-            Err(failure) => Err(self.take_back(replacement, failure).await),
+            Err(error) => Err(self.roll_back(replacement, error).await),
         }
     }
 
@@ -88,7 +88,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let before = self.containers(services).await?;
         self.heed_interruption()?;
         let existing = if before.iter().any(|container| self.is_outdated(container)) {
-            self.retire(&before, &[], self.save_unless_data(services))
+            self.retire(&before, &[], self.save_unless_stateful(services))
                 .await?;
             Existing::ReplaceAll
         } else {
@@ -116,18 +116,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let started = self.up(services, existing).await;
             let mut new = self.containers(services).await?;
             new.retain(|container| !self.is_outdated(container));
-            if let Err(failure) = started {
+            if let Err(error) = started {
                 // A container cannot join one that has ended, whose own failure says more.
                 new.retain(|container| container.status != ContainerState::Created);
                 self.require_running(&new).await?;
-                return Err(failure);
+                return Err(error);
             }
             for container in &mut new {
                 // It may have crashed already.
                 let earlier = before.iter().find(|earlier| earlier.id == container.id);
                 container.restarts = earlier.map_or(0, |earlier| earlier.restarts);
             }
-            self.prove(&new, Patience::None).await?;
+            self.wait_until_stable(&new, Patience::None).await?;
             Ok(new)
         };
         let new = self.holding(services, before, Box::pin(proof)).await?;
@@ -153,16 +153,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         // Compose would start them.
         self.remove(&stopped).await?;
-        let Err(mut failure) = self.scale_up(name, &serving, missing).await else {
+        let Err(mut error) = self.scale_up(name, &serving, missing).await else {
             return Ok(());
         };
-        self.begin_undoing();
+        self.begin_rollback();
         self.discard(&self.added_containers(name, &serving).await?)
             .await?;
-        failure.problem.remedy = format!(
+        error.problem.remedy = format!(
             "{name} runs the new version; run the command again to give it its old address"
         );
-        Err(failure)
+        Err(error)
     }
 
     /// Adds containers of a version that has passed, so they are not watched.

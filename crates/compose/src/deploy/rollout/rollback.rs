@@ -12,7 +12,7 @@ use super::{health::Patience, task::Task};
 use crate::{
     deploy::{
         effects::{Agent, Ending, Engine},
-        release::{Replacement, Way, names_of, services_of},
+        release::{Replacement, Strategy, names_of, services_of},
         snapshots::Snapshot,
     },
     files::Event,
@@ -45,8 +45,8 @@ impl Predecessor {
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// For containers of these services that have to make room.
-    pub(super) fn save_unless_data(&self, services: &[&str]) -> Save {
-        if self.release.may_return(services) {
+    pub(super) fn save_unless_stateful(&self, services: &[&str]) -> Save {
+        if self.release.can_roll_back(services) {
             Save::Yes
         } else {
             Save::No
@@ -66,14 +66,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         for container in &saved {
             // The snapshot may fail for that, which is better known while the container serves.
             if !self.engine.has_image_of(container).await
-                && let Err(mut failure) = self.save(container).await
+                && let Err(mut error) = self.save(container).await
             {
-                failure.problem.what += ", whose image a build or a prune has removed";
-                return Err(failure);
+                error.problem.what += ", whose image a build or a prune has removed";
+                return Err(error);
             }
         }
         let drained = self.guarded(successors, self.drain(containers)).await;
-        if self.is_undoing() {
+        if self.is_rolling_back() {
             self.tolerate(drained);
         } else {
             drained?;
@@ -112,10 +112,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
         self.begin(&container.service, &format!("save {name}"));
-        let snapshot = self.engine.save(container).await.map_err(|mut failure| {
-            failure.problem.remedy =
+        let snapshot = self.engine.save(container).await.map_err(|mut error| {
+            error.problem.remedy =
                 format!("to release it without a way back, run `docker stop {name}` first");
-            failure
+            error
         })?;
         let snapshots = &mut self.changes_mut().snapshots;
         snapshots.retain(|earlier| earlier.container.id != container.id);
@@ -145,29 +145,32 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         {
             return self.retire(&containers, &[], Save::No).await;
         }
-        self.retire(&containers, &[], self.save_unless_data(&[name]))
+        self.retire(&containers, &[], self.save_unless_stateful(&[name]))
             .await?;
         self.remove(&containers).await
     }
 
     /// Undoes a replacement, and adds the outcome to its failure.
-    pub(super) async fn take_back(&self, replacement: &Replacement<'_>, failure: Error) -> Error {
-        self.begin_undoing();
+    pub(super) async fn roll_back(&self, replacement: &Replacement<'_>, error: Error) -> Error {
+        self.begin_rollback();
         let undone = self.undo(replacement).await;
-        self.with_outcome(failure, undone)
+        self.with_outcome(error, undone)
     }
 
     /// Returns a sentence on the release that the service has now.
-    async fn undo(&self, Replacement { services, way }: &Replacement<'_>) -> Result<String, Error> {
+    async fn undo(
+        &self,
+        Replacement { services, strategy }: &Replacement<'_>,
+    ) -> Result<String, Error> {
         let name = services[0];
         let mut others = self.containers(services).await?;
         let old = self.predecessors(services, &others);
         others.retain(|container| !self.is_predecessor(container));
-        let starts_first = !matches!(way, Way::StopFirst(_));
+        let starts_first = !matches!(strategy, Strategy::StopFirst(_));
         let has_run = others
             .iter()
             .any(|container| !self.is_outdated(container) && container.last_run.is_some());
-        if !starts_first && !self.release.may_return(services) && (has_run || old.is_empty()) {
+        if !starts_first && !self.release.can_roll_back(services) && (has_run || old.is_empty()) {
             return Ok(format!(
                 "{name} keeps the new release, since it may have changed its data; to go back, deploy the earlier files; \
                  if that is always safe, set `deploy.update_config.failure_action: rollback`"
@@ -178,8 +181,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 "{name} has no earlier container that worked; to go back, deploy the earlier files"
             ));
         }
-        let has_old_address =
-            |new: &LocalContainer| *way == Way::ViaTemporary && self.has_cached_address(new);
+        let has_old_address = |new: &LocalContainer| {
+            *strategy == Strategy::ViaTemporary && self.has_cached_address(new)
+        };
         // New containers that may run beside the old ones serve until those do.
         let (in_the_way, beside): (Vec<_>, Vec<_>) = others
             .into_iter()
@@ -200,18 +204,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Gives the retired orphans their places back, and adds the outcome to the failure of a run.
-    pub(super) async fn restore_orphans(&self, mut failure: Error) -> Error {
-        self.begin_undoing();
+    pub(super) async fn restore_orphans(&self, mut error: Error) -> Error {
+        self.begin_rollback();
         let unfinished: Vec<_> = self.record().unfinished.keys().cloned().collect();
         for orphan in unfinished
             .iter()
             .filter(|name| !self.release.project.services.contains_key(*name))
         {
             if let Some(undone) = self.restore_orphan(orphan).await.transpose() {
-                failure = self.with_outcome(failure, undone);
+                error = self.with_outcome(error, undone);
             }
         }
-        failure
+        error
     }
 
     /// Returns `None` if the orphan is gone, or has a successor that has passed.
@@ -267,19 +271,19 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if stopped.is_empty() {
             return Ok(());
         }
-        let mut started = self.bring_back(&stopped).await?;
+        let mut started = self.restart(&stopped).await?;
         match self
             .await_health(&started, Patience::None, self.deadline())
             .await
         {
             Ok(_) => {}
-            Err(failure) if failure.exit == Exit::Unhealthy => {
-                self.warn(&format!("{failure}; it starts anew from its image"));
-                started = self.bring_back_without_files(stopped, &started).await?;
+            Err(error) if error.exit == Exit::Unhealthy => {
+                self.warn(&format!("{error}; it starts anew from its image"));
+                started = self.restart_from_image(stopped, &started).await?;
                 self.await_health(&started, Patience::Restarts, self.deadline())
                     .await?;
             }
-            Err(failure) => return Err(failure),
+            Err(error) => return Err(error),
         }
         for container in &started {
             self.end_own_drain(container).await?;
@@ -289,7 +293,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Starts predecessors, and returns their containers.
-    async fn bring_back(&self, stopped: &[Predecessor]) -> Result<Vec<LocalContainer>, Error> {
+    async fn restart(&self, stopped: &[Predecessor]) -> Result<Vec<LocalContainer>, Error> {
         let (mut returned, mut started) = (BTreeMap::new(), Vec::new());
         for Predecessor {
             container,
@@ -314,7 +318,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// A program that its stop has killed leaves its pid file, and may start only in a new container. That is the second choice,
     /// since it lacks the secrets that Compose has copied into the old one.
-    async fn bring_back_without_files(
+    async fn restart_from_image(
         &self,
         mut stopped: Vec<Predecessor>,
         failed: &[LocalContainer],
@@ -327,18 +331,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             predecessor.snapshot = Some(snapshot.without_files());
         }
         self.discard(failed).await?;
-        self.bring_back(&stopped).await
+        self.restart(&stopped).await
     }
 
-    fn with_outcome(&self, mut failure: Error, undone: Result<String, Error>) -> Error {
+    fn with_outcome(&self, mut error: Error, undone: Result<String, Error>) -> Error {
         self.end(Ending::of(&undone));
-        let remedy = &mut failure.problem.remedy;
+        let remedy = &mut error.problem.remedy;
         *remedy = match undone {
             Ok(outcome) if remedy.is_empty() => outcome,
             Ok(outcome) => format!("{outcome}; {remedy}"),
             Err(second) => format!("the way back has failed too, so repeat the command: {second}"),
         };
-        failure
+        error
     }
 }
 

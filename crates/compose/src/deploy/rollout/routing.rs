@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::task::{LOOK_INTERVAL, Task};
+use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
         effects::{Agent, Engine},
@@ -73,9 +73,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.agent
                 .drain(&container.id, timeout, CONFIRMATION_TIMEOUT, idle)
         };
-        let commanded = match self.insist(drain).await {
+        let commanded = match self.retry(drain).await {
             // It is no instance, so no host routes to it.
-            Err(failure) if failure.is_not_found() => return Ok(()),
+            Err(error) if error.is_not_found() => return Ok(()),
             response => response?,
         };
         let name = &container.name;
@@ -100,7 +100,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !container.has_labels || self.release.plan.cluster.is_guest {
             return Ok(());
         }
-        unless_unknown(self.insist(|| self.agent.undrain(&container.id)).await)
+        unless_unknown(self.retry(|| self.agent.undrain(&container.id)).await)
     }
 
     /// The same, unless an operator has drained it before this run.
@@ -134,8 +134,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             }
             Ok(())
         };
-        match self.insist(&hold).await {
-            Err(failure) if failure.is_not_found() => self.warn(
+        match self.retry(&hold).await {
+            Err(error) if error.is_not_found() => self.warn(
                 "new containers get calls at once, since the agent is older than this command",
             ),
             taken => taken?,
@@ -147,7 +147,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     pub(super) async fn end_holds(&self, services: &[&str]) -> Result<(), Error> {
         for service in self.announced(services) {
-            unless_unknown(self.insist(|| self.agent.end_hold(&service)).await)?;
+            unless_unknown(self.retry(|| self.agent.end_hold(&service)).await)?;
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return Ok(());
         }
         let wait = || self.agent.wait(&container.id, CONFIRMATION_TIMEOUT);
-        let waited = self.insist(wait).await?;
+        let waited = self.retry(wait).await?;
         if !waited.unconfirmed.is_empty() {
             let problem = Problem::failed(
                 "deploy",
@@ -219,7 +219,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .into_iter()
             .find_map(|instance| instance.reason);
         Err(self
-            .blame(
+            .fail_with_logs(
                 container,
                 &format!(
                     "it is not routed: {}",
@@ -232,8 +232,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Without an old container that still serves, a missing confirmation is no reason to stop.
     pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Error>) -> Result<(), Error> {
         match routed {
-            Err(failure) if failure.exit == Exit::Unrouted => {
-                self.tolerate(Err(failure));
+            Err(error) if error.exit == Exit::Unrouted => {
+                self.tolerate(Err(error));
                 self.rollout.is_unconfirmed.set(true);
                 Ok(())
             }
@@ -242,7 +242,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Runs a task while no other host replaces this service.
-    pub(super) async fn in_turn(
+    pub(super) async fn with_lock(
         &self,
         service: &str,
         task: impl Future<Output = Result<(), Error>>,
@@ -252,18 +252,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         let name = self.release.qualified(service);
         self.begin(service, "wait for this host's turn");
-        self.await_turn(&name).await?;
-        let outcome = renewing(async || self.agent.take_turn(&name).await.map(drop), task).await;
+        self.await_lock(&name).await?;
+        let outcome = renewing(
+            async || self.agent.acquire_lock(&name).await.map(drop),
+            task,
+        )
+        .await;
         // Otherwise it ends by itself.
-        let _ = self.agent.end_turn(&name).await;
+        let _ = self.agent.release_lock(&name).await;
         outcome
     }
 
     /// The wait for another host has no limit, as for a job.
-    async fn await_turn(&self, name: &str) -> Result<(), Error> {
+    async fn await_lock(&self, name: &str) -> Result<(), Error> {
         let mut deadline = Instant::now() + RESTART_TIMEOUT;
         let granted = async || {
-            let turn = self.insist(|| self.agent.take_turn(name)).await?;
+            let turn = self.retry(|| self.agent.acquire_lock(name)).await?;
             let reason = turn.reason.unwrap_or_default();
             match turn.outcome {
                 TurnOutcome::Granted => return Ok(Some(())),
@@ -274,7 +278,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.detail(&reason);
             Ok(None)
         };
-        self.wait_until(LOOK_INTERVAL, granted).await
+        self.wait_until(POLL_INTERVAL, granted).await
     }
 
     /// Whether the check of a container selects the primary among the instances, and another host has that.
@@ -292,8 +296,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Whether an instance can take the calls of one on this host. A copy of data on another host cannot.
     fn serves(&self, instance: &Instance) -> bool {
         let is_here = instance.hostname == self.release.plan.cluster.hostname;
-        let has_data = instance.project.as_ref().is_some_and(|part| part.data);
-        instance.is_alive() && (is_here || !(has_data || instance.lacks_tunnel()))
+        let is_stateful = instance.project.as_ref().is_some_and(|part| part.data);
+        instance.is_alive() && (is_here || !(is_stateful || instance.lacks_tunnel()))
     }
 
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
@@ -301,16 +305,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Repeats a request while the agent is away.
-    async fn insist<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
         let deadline = Instant::now() + RESTART_TIMEOUT;
         let answer = async || match request().await {
-            Err(failure) if is_away(&failure) && Instant::now() < deadline => {
-                self.detail(&failure.to_string());
+            Err(error) if is_away(&error) && Instant::now() < deadline => {
+                self.detail(&error.to_string());
                 Ok(None)
             }
             outcome => outcome.map(Some),
         };
-        self.wait_until(LOOK_INTERVAL, answer).await
+        self.wait_until(POLL_INTERVAL, answer).await
     }
 }
 
@@ -334,14 +338,14 @@ async fn renewing<T>(
     tokio::join!(work, renewals).0
 }
 
-fn is_away(failure: &Error) -> bool {
-    failure.exit == Exit::Unreachable || failure.problem.code == Some(Code::Unavailable)
+fn is_away(error: &Error) -> bool {
+    error.exit == Exit::Unreachable || error.problem.code == Some(Code::Unavailable)
 }
 
 /// There is nothing to end where the agent knows nothing.
 fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
-        Err(failure) if failure.is_not_found() => Ok(()),
+        Err(error) if error.is_not_found() => Ok(()),
         outcome => outcome,
     }
 }

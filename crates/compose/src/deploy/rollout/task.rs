@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Pause between two looks at a container.
-pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Task<'a, E, A> {
     pub(super) rollout: &'a Rollout<'a, E, A>,
@@ -77,9 +77,9 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
 
     /// Shows the failure of an action without which the task can go on.
     pub(super) fn tolerate(&self, outcome: Result<(), Error>) {
-        if let Err(failure) = outcome {
+        if let Err(error) = outcome {
             self.end(Ending::Failed);
-            self.warn(&failure.to_string());
+            self.warn(&error.to_string());
         }
     }
 
@@ -87,10 +87,10 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     pub(super) async fn wait_until<T>(
         &self,
         interval: Duration,
-        mut look: impl AsyncFnMut() -> Result<Option<T>, Error>,
+        mut poll: impl AsyncFnMut() -> Result<Option<T>, Error>,
     ) -> Result<T, Error> {
         loop {
-            if let Some(found) = look().await? {
+            if let Some(found) = poll().await? {
                 return Ok(found);
             }
             sleep(interval).await;
@@ -109,12 +109,12 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         self.phase.set(Phase::Finishing);
     }
 
-    pub(super) fn begin_undoing(&self) {
+    pub(super) fn begin_rollback(&self) {
         self.end(Ending::Failed);
         self.phase.set(Phase::RollingBack);
     }
 
-    pub(super) fn is_undoing(&self) -> bool {
+    pub(super) fn is_rolling_back(&self) -> bool {
         self.phase.get() == Phase::RollingBack
     }
 

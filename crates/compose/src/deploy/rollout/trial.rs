@@ -70,7 +70,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                     "{} of its {} calls have failed",
                     instance.errors, instance.total
                 );
-                return Err(self.blame(container, &reason).await);
+                return Err(self.fail_with_logs(container, &reason).await);
             }
             sum += instances
                 .iter()

@@ -11,12 +11,12 @@ use crate::{
     data::{
         doubts::doubts,
         homes::{accept_copies, new_homes},
-        local::remember_usages,
+        local::record_mounts,
     },
     engine::{store, volumes},
     override_file::unmanaged::is_stray,
     plan,
-    project::Usage,
+    project::MountRecord,
 };
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
@@ -54,7 +54,7 @@ struct Host {
     places: [Option<Data>; 2],
     has_run_on: [bool; 2],
     databases: Vec<Database>,
-    choice: Option<Choice>,
+    placement: Option<Placement>,
     /// The place that its callers have last used, while plain Compose runs it.
     plain_place: Option<usize>,
 }
@@ -104,7 +104,7 @@ impl World {
     /// Against a choice, this is a mistake that `doctor` reports, and the callers' data stays that of the cluster.
     pub(super) fn plain_up(&mut self, host: usize) {
         self.start(host, true);
-        if self.hosts[host].choice.is_none() {
+        if self.hosts[host].placement.is_none() {
             self.hosts[host].plain_place = Some(self.place);
         }
     }
@@ -176,7 +176,7 @@ impl World {
         let mut plan = Plan::new(
             &project,
             chosen,
-            self.hosts[host].choice.as_ref(),
+            self.hosts[host].placement.as_ref(),
             &cluster,
             &containers,
         );
@@ -190,12 +190,12 @@ impl World {
         }
         self.has_warned = names_database && !doubts(&plan).is_empty();
         accept_copies(&mut plan);
-        remember_usages(&mut plan);
+        record_mounts(&mut plan);
         for (_, reason) in new_homes(&plan) {
             self.decide(host, reason);
             self.hosts[1 - host].plain_place = None;
         }
-        self.hosts[host].choice = Some(plan.choice);
+        self.hosts[host].placement = Some(plan.placement);
         self.hosts[host].plain_place = None;
         self.hosts[host]
             .databases
@@ -292,9 +292,9 @@ impl World {
 
     pub(super) fn has_chosen_database(&self, host: usize) -> bool {
         self.hosts[host]
-            .choice
+            .placement
             .as_ref()
-            .is_some_and(|choice| choice.services.contains(self.name))
+            .is_some_and(|placement| placement.services.contains(self.name))
     }
 
     /// Whether plain Compose has given the hosts a database each.
@@ -368,10 +368,10 @@ impl World {
 
 /// What the command is shown.
 impl World {
-    fn place(&self, number: usize) -> Place {
+    fn place(&self, number: usize) -> MountSource {
         match self.storage {
-            Storage::Volume => Place::Volume(format!("orders-{number}")),
-            Storage::Directory => Place::Path(format!("/srv/shop/{number}/data").into()),
+            Storage::Volume => MountSource::Volume(format!("orders-{number}")),
+            Storage::Directory => MountSource::Path(format!("/srv/shop/{number}/data").into()),
         }
     }
 
@@ -382,19 +382,19 @@ impl World {
         containers: &[LocalContainer],
     ) -> Project {
         let data = match self.place(self.place) {
-            Place::Path(path) => json!({ "type": "bind", "source": path, "target": "/data" }),
-            Place::Volume(name) | Place::Anonymous(name) => {
+            MountSource::Path(path) => json!({ "type": "bind", "source": path, "target": "/data" }),
+            MountSource::Volume(name) | MountSource::Anonymous(name) => {
                 json!({ "type": "volume", "source": name, "target": "/data" })
             }
         };
         let scripts = json!({ "type": "bind", "source": SCRIPTS, "target": "/init" });
         let mut project = project(json!({ "web": {}, self.name: { "volumes": [scripts, data] } }));
-        let previous = self.hosts[host].choice.as_ref();
-        let wanted = volumes::places(
+        let previous = self.hosts[host].placement.as_ref();
+        let wanted = volumes::sources(
             &project,
             chosen,
             previous,
-            &plan::usages(previous, containers),
+            &plan::records(previous, containers),
         );
         project.scan.at = Some(at(self.clock));
         let checkout = Contents {
@@ -405,7 +405,7 @@ impl World {
         project
             .scan
             .contents
-            .push((Place::Path(SCRIPTS.into()), checkout));
+            .push((MountSource::Path(SCRIPTS.into()), checkout));
         for (number, data) in self.hosts[host].places.iter().enumerate() {
             let Some(data) = data else { continue };
             let shows_use = !data.is_copy;
@@ -431,10 +431,10 @@ impl World {
             is_running: database.is_running,
             has_labels: !database.is_plain,
             last_run: Some(at(database.last_run)),
-            usages: vec![Usage {
+            records: vec![MountRecord {
                 service: database.name.into(),
                 path: "/data".into(),
-                place: self.place(database.place),
+                source: self.place(database.place),
                 since: at(database.last_run),
                 is_former: false,
             }],
@@ -474,11 +474,11 @@ impl World {
             directory_paths: Vec::new(),
         };
         let mut services: Vec<_> = host.databases.iter().map(service).collect();
-        services.extend(host.choice.iter().flat_map(store::data_services));
+        services.extend(host.placement.iter().flat_map(store::data_services));
         let mut volumes = Vec::new();
         for (number, data) in host.places.iter().enumerate() {
-            if let (Place::Volume(volume), Some(Data { is_copy: false, .. }), None) =
-                (self.place(number), data, &host.choice)
+            if let (MountSource::Volume(volume), Some(Data { is_copy: false, .. }), None) =
+                (self.place(number), data, &host.placement)
             {
                 volumes.push(volume);
             }

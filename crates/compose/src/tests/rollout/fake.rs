@@ -525,14 +525,14 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn take_turn(&self, _: &str) -> Result<Turn, Error> {
+    async fn acquire_lock(&self, _: &str) -> Result<Turn, Error> {
         self.call("take_turn").await.map(|_| Turn {
             outcome: TurnOutcome::Granted,
             reason: None,
         })
     }
 
-    async fn end_turn(&self, _: &str) -> Result<(), Error> {
+    async fn release_lock(&self, _: &str) -> Result<(), Error> {
         self.call("end_turn").await.map(drop)
     }
 }

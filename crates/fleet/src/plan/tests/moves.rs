@@ -51,7 +51,7 @@ impl Storage for Disks {
 fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
     let mut hosts = hosts();
     for &(name, sources) in services {
-        let places = sources.iter().map(|&source| Place {
+        let data_mounts = sources.iter().map(|&source| DataMount {
             service: name.into(),
             target: source.into(),
             source: source.into(),
@@ -62,7 +62,7 @@ fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
             host.report.services.push(Service {
                 name: name.into(),
                 data,
-                places: places.clone().collect(),
+                data_mounts: data_mounts.clone().collect(),
                 ..Service::default()
             });
         }
@@ -74,7 +74,7 @@ fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
             ..Container::default()
         });
         hosts[1].listed.push(name.into());
-        hosts[1].choice.push(name.into());
+        hosts[1].placement.push(name.into());
         hosts[1].work.actions.push((name.into(), Action::Start));
     }
     hosts
@@ -159,7 +159,7 @@ fn nested_mounts_move_with_their_parent() {
 }
 
 /// `db` and `queue` move, and `web` is replaced on their old host.
-fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<Step>) {
+fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<RunStep>) {
     let mut hosts = moving(&[("db", &["rows"]), ("queue", &["jobs"])]);
     hosts[0].report.services.push(Service {
         name: "web".into(),
@@ -172,10 +172,10 @@ fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<Step>) {
     (hosts, steps)
 }
 
-fn titles(steps: &[Step]) -> String {
+fn titles(steps: &[RunStep]) -> String {
     let titles = steps.iter().map(|step| match step {
-        Step::Move(planned) => format!("Move {}", planned.services.join(" ")),
-        Step::Release(stages) => {
+        RunStep::Move(planned) => format!("Move {}", planned.services.join(" ")),
+        RunStep::Release(stages) => {
             format!("{:?} {}", stages[0].1.kind, stages[0].1.subjects.join(" "))
         }
     });

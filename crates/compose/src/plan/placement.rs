@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     files::names::OVERRIDE_HEAD,
-    project::{Place, Usage},
+    project::{MountRecord, MountSource},
     rules::CheckId,
 };
 
@@ -18,7 +18,7 @@ const MARK: &str = "# sidecar-compose-1: ";
 /// Decisions of one call. The next call keeps as many as it can, since Compose recreates each container whose settings change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Choice {
+pub struct Placement {
     pub project: String,
     /// Whether the override file sets the project's name, so that plain Compose acts on this project. Only a directory of
     /// `sidecar up` is known to belong to a single project.
@@ -40,7 +40,7 @@ pub struct Choice {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) direct: BTreeSet<String>,
     /// Services that a stand-in replaces.
-    pub stand_ins: BTreeMap<String, StandInChoice>,
+    pub stand_ins: BTreeMap<String, StandInPlacement>,
     /// Guesses in the settings of the local services and tools. A container does not tell them from those of its image.
     pub(crate) guesses: BTreeMap<String, Guesses>,
     /// Services with data that the user wants here although another host runs them.
@@ -63,8 +63,8 @@ pub struct Choice {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<String>,
     /// The places of data on this host, present and former ones.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) usages: Vec<Usage>,
+    #[serde(skip_serializing_if = "Vec::is_empty", rename = "usages")]
+    pub(crate) records: Vec<MountRecord>,
     /// Objections that the user has overruled.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
     pub(crate) overridden: BTreeSet<CheckId>,
@@ -75,7 +75,7 @@ pub struct Choice {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct StandInChoice {
+pub struct StandInPlacement {
     pub has_check: bool,
     /// Whether it starts without the profiles of its service.
     pub is_active: bool,
@@ -99,27 +99,27 @@ pub(crate) struct Guesses {
     pub(crate) is_worker: bool,
 }
 
-impl Choice {
+impl Placement {
     /// Returns `None` for a file that this command has not made.
     pub fn of_file(text: &str) -> Option<Self> {
-        let choice = text.lines().find_map(|line| line.strip_prefix(MARK))?;
-        host::json::decode(choice).ok()
+        let placement = text.lines().find_map(|line| line.strip_prefix(MARK))?;
+        host::json::decode(placement).ok()
     }
 
     /// The choice after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
     pub fn after_teardown(mut self, remaining: &[Volume]) -> Self {
-        self.usages.retain(|usage| !matches!(&usage.place, Place::Volume(name) if remaining.iter().all(|volume| volume.name != *name)));
+        self.records.retain(|record| !matches!(&record.source, MountSource::Volume(name) if remaining.iter().all(|volume| volume.name != *name)));
         self.services.retain(|name| {
-            self.usages
+            self.records
                 .iter()
-                .any(|usage| usage.service == *name && !usage.is_former)
+                .any(|record| record.service == *name && !record.is_former)
         });
         Self {
             project: self.project,
             sets_name: self.sets_name,
             directory: self.directory,
             services: self.services,
-            usages: self.usages,
+            records: self.records,
             profiles: Some(BTreeSet::new()),
             ..Self::default()
         }
