@@ -139,7 +139,7 @@ fn known(project: &Project, word: &str) -> Result<String, Error> {
     if project.services.contains_key(name) {
         return Ok(name.to_owned());
     }
-    let names = Vec::from_iter(project.services.keys().map(String::as_str));
+    let names = Vec::from_iter(project.service_names());
     Err(Error::usage(match similar(name, &names).first() {
         Some(meant) => format!("unknown service {word:?}; did you mean {meant}?"),
         None => format!("unknown service {word:?}; {}", expected(project)),
@@ -147,6 +147,6 @@ fn known(project: &Project, word: &str) -> Result<String, Error> {
 }
 
 fn expected(project: &Project) -> String {
-    let names = Vec::from_iter(project.services.keys().map(String::as_str));
+    let names = Vec::from_iter(project.service_names());
     format!("project {} has {}", project.name, names.join(", "))
 }

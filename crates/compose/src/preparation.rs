@@ -91,12 +91,9 @@ impl Source {
     pub async fn find(invocation: &Invocation) -> Result<Self, Error> {
         // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
         let here = Directory::around(Path::new("."))?;
+        let flagged_name = invocation.project_name.as_deref();
         let is_meant = |sent: &Manifest| {
-            invocation.files.is_empty()
-                && invocation
-                    .project_name
-                    .as_ref()
-                    .is_none_or(|name| *name == sent.project)
+            invocation.files.is_empty() && flagged_name.is_none_or(|name| name == sent.project)
         };
         let of_up = here
             .map(|here| here.record.manifest)
@@ -109,10 +106,7 @@ impl Source {
                 flagged.to_vec()
             }
         };
-        let name = invocation
-            .project_name
-            .as_deref()
-            .or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
+        let name = flagged_name.or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
         let (compose, variables) =
             Compose::find(name, &or_of_up(&invocation.env_files, &of_up.env_files)).await?;
         let files = Files::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
@@ -163,24 +157,6 @@ impl Source {
 }
 
 impl Facts {
-    /// The services of which a move has left an unfinished copy here. Once a service has run on it, a copy is data.
-    fn unfinished_copies(&self) -> Vec<&str> {
-        let has_run = |name: &str| {
-            self.previous
-                .as_ref()
-                .is_some_and(|previous| previous.services.contains(name))
-                || self
-                    .containers
-                    .iter()
-                    .any(|container| container.service == name && !container.is_stand_in)
-        };
-        let copies = self.source.sent.iter().flat_map(|sent| &sent.record.copies);
-        copies
-            .map(|copy| copy.service.as_str())
-            .filter(|name| !has_run(name))
-            .collect()
-    }
-
     /// Asks the engine and the agent.
     pub async fn gather(
         mut source: Source,
@@ -221,10 +197,8 @@ impl Facts {
         // A filter in front of the socket may refuse this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
         let has_instance = |name: &str| {
-            cluster
-                .instances
-                .iter()
-                .any(|instance| instance.name == project.qualified(name) && !instance.is_removed())
+            let mut instances = cluster.instances_of(project.qualified(name));
+            instances.any(|instance| !instance.is_removed())
         };
         let may_have_finished = project.services.iter().any(|(name, service)| {
             service.profiles.is_empty()
@@ -296,15 +270,10 @@ impl Facts {
         let source = &self.source;
         let (files, project, target) = (&source.files, &source.project, &source.target);
         let (previous, containers) = (self.previous.as_ref(), &self.containers);
-        let mut plan = Plan::new(
-            project,
-            self.services.clone(),
-            previous,
-            &self.cluster,
-            containers,
-        );
+        let services = self.services.clone();
+        let mut plan = Plan::new(project, services, previous, &self.cluster, containers);
         plan.stage = invocation.stage().cloned();
-        plan.unfinished_copies = self.unfinished_copies();
+        plan.unfinished_copies = unfinished_copies(&plan, self.source.sent.as_ref());
         preflight::check_links(&plan)?;
         preflight::check_labels(&plan)?;
         plan.placement.directory = files.absolute_directory().to_str().map(str::to_owned);
@@ -315,10 +284,8 @@ impl Facts {
             plan.inherit_modes();
         }
         plan.placement.profiles = Some(self.profiles.clone());
-        plan.placement.kept_tools.clone_from(&self.kept_tools);
-        plan.placement
-            .kept_tools
-            .retain(|name| plan.tools.contains(name.as_str()));
+        let is_tool = |name: &&String| plan.tools.contains(name.as_str());
+        plan.placement.kept_tools = self.kept_tools.iter().filter(is_tool).cloned().collect();
         let is_passed = unmanaged::is_passed(target, files, &plan.previous, containers);
         plan.placement.is_passed = is_passed && files.needs_flag(target);
         plan.placement.was_listed =
@@ -431,4 +398,15 @@ fn enforce(
     }
     accept_copies(plan);
     Ok(())
+}
+
+/// The services of which a move has left an unfinished copy on this host. Once a service has run on it, a copy is data.
+fn unfinished_copies<'a>(plan: &Plan<'_>, sent: Option<&'a Directory>) -> Vec<&'a str> {
+    let has_run = |name: &str| {
+        plan.previous.services.contains(name)
+            || plan.containers_of(name).any(|own| !own.is_stand_in)
+    };
+    let copies = sent.iter().flat_map(|sent| &sent.record.copies);
+    let services = copies.map(|copy| copy.service.as_str());
+    services.filter(|name| !has_run(name)).collect()
 }

@@ -22,12 +22,8 @@ pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden() {
         return None;
     }
-    let mut hosts = BTreeSet::new();
-    hosts.extend(
-        plan.other_copies(name)
-            .iter()
-            .map(|copy| copy.hostname.clone()),
-    );
+    let copies = plan.other_copies(name);
+    let mut hosts = BTreeSet::from_iter(copies.iter().map(|copy| copy.hostname.clone()));
     let has_instance = !hosts.is_empty();
     if !has_instance {
         hosts.insert(host_without_instance(plan, name)?.to_owned());
@@ -57,13 +53,7 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
         .home(name)
         .is_some_and(|home| home.reason.is_explicit());
     let outdates = |home: &String| home != own || (is_named && lost_mount(plan, name).is_none());
-    let mut others = plan
-        .cluster
-        .inventories
-        .hosts
-        .iter()
-        .filter(|other| other.host != *own);
-    let traced = others.find(|other| {
+    let traced = plan.cluster.other_inventories().find(|other| {
         plan.trace(name, other).is_some_and(|trace| {
             plan.recorded_home(&trace.service)
                 .is_none_or(|home| *home == other.host || !outdates(home))

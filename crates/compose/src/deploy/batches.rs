@@ -34,7 +34,7 @@ pub(super) fn arrange<'a>(
     open.retain(|_, steps| !steps.is_empty());
     let project = release.project;
     let graph = &Graph::new(
-        &Vec::from_iter(project.services.keys().map(String::as_str)),
+        &Vec::from_iter(project.service_names()),
         |name, other| project.services[name].depends_on.contains_key(other),
         |name, other| release.is_local(name) && project.names(name, other),
         Calls::Advisory,

@@ -226,6 +226,14 @@ impl<'a> Release<'a> {
         instances.find(|instance| instance.id == container.id && !instance.is_gone())
     }
 
+    /// Whether a container did not exist at the beginning of the run.
+    pub fn is_new(&self, container: &LocalContainer) -> bool {
+        self.plan
+            .containers
+            .iter()
+            .all(|old| old.id != container.id)
+    }
+
     pub(super) fn has_anonymous_volume(&self, name: &str) -> bool {
         self.containers(name)
             .any(|container| container.anonymous_volume.is_some())

@@ -145,22 +145,10 @@ impl Directory {
     pub fn save(&self) -> io::Result<()> {
         self.own_directory()?
             .put(FILE.name, &mut &FILE.encode(&self.record)[..], 0o600)?;
-        for stored in self
-            .root
-            .join(OWN_DIRECTORY)
-            .join(CONTENTS)
-            .read_dir()
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        for stored in self.contents().read_dir().into_iter().flatten().flatten() {
             let id = stored.file_name();
-            if !self
-                .record
-                .changes
-                .iter()
-                .any(|change| change.knows(&id.to_string_lossy()))
-            {
+            let mut changes = self.record.changes.iter();
+            if !changes.any(|change| change.knows(&id.to_string_lossy())) {
                 fs::remove_file(stored.path())?;
             }
         }
@@ -203,7 +191,7 @@ impl Directory {
             };
             due.push((change, wanted.as_ref()));
         }
-        self.apply(&due, &|_, content| self.stored(content))?;
+        self.apply(&due, &|_, content| self.contents().join(&content.id))?;
         if event != Event::Success || due.is_empty() {
             return Ok(());
         }
@@ -253,11 +241,8 @@ impl Directory {
             .put(&path, &mut content::open(source)?, 0o600)
     }
 
-    fn stored(&self, content: &Content) -> PathBuf {
-        self.root
-            .join(OWN_DIRECTORY)
-            .join(CONTENTS)
-            .join(&content.id)
+    fn contents(&self) -> PathBuf {
+        self.root.join(OWN_DIRECTORY).join(CONTENTS)
     }
 
     fn own_directory(&self) -> io::Result<Root> {

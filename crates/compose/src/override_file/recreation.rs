@@ -183,11 +183,10 @@ fn wrong_link(
     let (project, service) = (plan.project, &plan.project.services[caller]);
     let Some(meaning) = meaning else {
         // A link without a target still hides the containers of other projects.
-        let has_external_network = service
-            .networks
-            .keys()
-            .any(|network| !project.is_own_network(network));
-        return match (has_external_network, service.mentions(host)) {
+        return match (
+            project.has_external_network(service),
+            service.mentions(host),
+        ) {
             (true, true) => Some(Recreate::All),
             (false, false) if !plan.doubles.contains(target) => None,
             _ => Some(Recreate::WithoutData),
@@ -257,13 +256,8 @@ fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
 
 /// The ports that the instances of a service announce.
 fn known_ports(plan: &Plan<'_>, name: &str) -> BTreeSet<String> {
-    let qualified = plan.project.qualified(name);
-    let instances = plan
-        .cluster
-        .instances
-        .iter()
-        .filter(|instance| instance.name == qualified);
-    instances
+    plan.cluster
+        .instances_of(plan.project.qualified(name))
         .flat_map(Instance::named_ports)
         .map(|port| format!("{}/{}", port.port, port.kind))
         .collect()

@@ -14,7 +14,7 @@ impl Plan<'_> {
 
     /// Whether it does so before the plan.
     pub(crate) fn was_direct(&self, name: &str) -> bool {
-        let mut containers = self.containers.iter();
-        containers.any(|own| own.service == name && own.is_direct && !own.is_stand_in)
+        self.containers_of(name)
+            .any(|own| own.is_direct && !own.is_stand_in)
     }
 }

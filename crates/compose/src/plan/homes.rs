@@ -9,11 +9,7 @@ use crate::project::{MountSource, mount::Persistence};
 impl<'a> Plan<'a> {
     /// The recorded home of a service, unless the service has no data any more.
     pub fn home(&self, name: &str) -> Option<&'a Home> {
-        let home = self
-            .cluster
-            .homes
-            .as_ref()?
-            .of(&self.project.qualified(name))?;
+        let home = self.home_record(name)?;
         let service = &self.project.services[name];
         let is_without_data = |instance: &Instance| {
             (&instance.name, &instance.hostname) == (&home.service, &home.host)
@@ -51,10 +47,8 @@ impl<'a> Plan<'a> {
                 .filter(|_| home.host != self.cluster.hostname)
                 .collect();
         }
-        let qualified = self.project.qualified(name);
-        let own = self.cluster.instances.iter().filter(|own| {
-            own.name == qualified && own.hostname == self.cluster.hostname && !own.is_gone()
-        });
+        let all = self.cluster.instances_of(self.project.qualified(name));
+        let own = all.filter(|own| own.hostname == self.cluster.hostname && !own.is_gone());
         let oldest = own.map(|own| (&own.created, &own.hostname)).min();
         let is_older =
             |other: &&Instance| oldest.is_none_or(|own| (&other.created, &other.hostname) < own);
@@ -128,14 +122,12 @@ impl<'a> Plan<'a> {
 
     /// The home of a service, which the file need not have any more.
     pub(crate) fn recorded_home(&self, name: &str) -> Option<&'a String> {
-        Some(
-            &self
-                .cluster
-                .homes
-                .as_ref()?
-                .of(&self.project.qualified(name))?
-                .host,
-        )
+        Some(&self.home_record(name)?.host)
+    }
+
+    fn home_record(&self, name: &str) -> Option<&'a Home> {
+        let homes = self.cluster.homes.as_ref()?;
+        homes.of(&self.project.qualified(name))
     }
 }
 

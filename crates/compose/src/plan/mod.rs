@@ -19,6 +19,7 @@ pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use discovery::docker::inventory::Inventory;
 use docker::EngineKind;
 use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 use problem::Problem;
@@ -52,6 +53,18 @@ pub struct ClusterFacts {
     pub older_agents: Option<Problem>,
     /// Empty unless a service comes to this host, or may have finished on another.
     pub inventories: Inventories,
+}
+
+impl ClusterFacts {
+    /// The instances on all hosts, including removed ones.
+    pub(crate) fn instances_of(&self, service: String) -> impl Iterator<Item = &Instance> {
+        self.instances.iter().filter(move |one| one.name == service)
+    }
+
+    pub(crate) fn other_inventories(&self) -> impl Iterator<Item = &Inventory> {
+        let all = self.inventories.hosts.iter();
+        all.filter(|other| other.host != self.hostname)
+    }
 }
 
 #[derive(Debug)]
@@ -110,7 +123,7 @@ impl<'a> Plan<'a> {
         containers: &'a [LocalContainer],
     ) -> Self {
         let previous = previous.cloned().unwrap_or_default();
-        let names = || project.services.keys().map(String::as_str);
+        let names = || project.service_names();
         let chosen = names().filter(|name| services.contains(*name));
         let mut plan = Self {
             project,
@@ -174,7 +187,7 @@ impl<'a> Plan<'a> {
         if self.cluster.is_guest {
             return;
         }
-        for name in self.project.services.keys().map(String::as_str) {
+        for name in self.project.service_names() {
             let has_container =
                 self.local.contains(name) || self.placement.stand_ins.contains_key(name);
             // A container with data may keep its link to a direct service, and an old one may return.
@@ -290,12 +303,7 @@ impl<'a> Plan<'a> {
 
     /// Whether another host has chosen a service that leaves no instance when it is done.
     fn may_have_finished(&self, name: &str) -> bool {
-        let others = self
-            .cluster
-            .inventories
-            .hosts
-            .iter()
-            .filter(|other| other.host != self.cluster.hostname);
+        let others = self.cluster.other_inventories();
         self.project.may_end(name)
             && others
                 .flat_map(|other| &other.chosen)
@@ -304,13 +312,9 @@ impl<'a> Plan<'a> {
 
     /// Instances of a service on other hosts, including dead hosts and removed instances.
     fn other_instances(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
-        let (name, cluster) = (self.project.qualified(name), self.cluster);
-        let all = cluster.instances.iter();
-        all.filter(move |instance| {
-            instance.name == name
-                && instance.project.is_some()
-                && instance.hostname != cluster.hostname
-        })
+        let host = &self.cluster.hostname;
+        let all = self.cluster.instances_of(self.project.qualified(name));
+        all.filter(move |instance| instance.project.is_some() && instance.hostname != *host)
     }
 
     /// The same without removed instances.
@@ -339,10 +343,7 @@ impl<'a> Plan<'a> {
         let is_awaited = local().any(|local| local.depends_on.contains_key(name));
         let has_foreign_callers = self.local.is_empty()
             || service.has_proxy_settings()
-            || service
-                .networks
-                .keys()
-                .any(|network| !project.is_own_network(network));
+            || project.has_external_network(service);
         if project.is_job(name) || !(is_awaited || has_foreign_callers || self.has_caller(name)) {
             return None;
         }
@@ -352,12 +353,8 @@ impl<'a> Plan<'a> {
             has_check: is_running,
             ..StandInPlacement::default()
         };
-        let mut stand_in = self
-            .previous
-            .stand_ins
-            .get(name)
-            .cloned()
-            .unwrap_or_else(new);
+        let previous = self.previous.stand_ins.get(name);
+        let mut stand_in = previous.cloned().unwrap_or_else(new);
         stand_in.data_host = self.data_host(name).map(str::to_owned);
         stand_in.has_check |= is_awaited && (is_running || !service.has_no_replicas());
         stand_in.is_active = self.is_active(name);

@@ -24,7 +24,7 @@ impl<'a> Plan<'a> {
             return None;
         }
         let (project, names) = (self.project, self.project.host_names(name));
-        let mut others = project.services.keys().map(String::as_str);
+        let mut others = project.service_names();
         others.find(|other| !project.host_names(other).is_disjoint(&names) && self.is_in_use(other))
     }
 
@@ -86,7 +86,7 @@ impl<'a> Plan<'a> {
     /// The inactive services without ports, on which only other commands depend.
     fn commands(&self) -> BTreeSet<&'a str> {
         let project = self.project;
-        let mut commands = BTreeSet::from_iter(project.services.keys().map(String::as_str));
+        let mut commands = BTreeSet::from_iter(project.service_names());
         commands.retain(|name| {
             let is_server = || {
                 project.services[*name].runs_forever()
@@ -132,7 +132,7 @@ impl<'a> Plan<'a> {
             (is_required && (project.is_job(other) || !self.is_active(other)))
                 || (may_own_files && !project.shared(name, other).is_empty())
         };
-        let others = project.services.keys().map(String::as_str);
+        let others = project.service_names();
         match others.filter(|other| !self.is_here(other)).find(is_missing) {
             Some(other) => Some(self.remote_tools.get(other).copied().unwrap_or(other)),
             None => (has_other_volume && self.data_host(name).is_some()).then_some(name),

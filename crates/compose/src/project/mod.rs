@@ -118,14 +118,11 @@ impl Project {
     pub(crate) fn find_sources(&mut self, directory: &Path) {
         let directory = Path::new(".").join(directory).canonicalize().ok();
         for service in self.services.values_mut() {
-            let context = service
-                .build
-                .as_ref()
-                .and_then(|build| build.context.as_ref());
+            let context = service.build_context().map(str::to_owned);
             for mount in service.volumes.iter_mut().filter(|mount| mount.is_bind()) {
                 let path = Path::new(&mount.source).canonicalize().ok();
-                mount.is_source =
-                    context == Some(&mount.source) || (path.is_some() && path == directory);
+                mount.is_source = context.as_ref() == Some(&mount.source)
+                    || (path.is_some() && path == directory);
             }
         }
     }
@@ -139,6 +136,10 @@ impl Project {
                 .and_then(ComposeService::own_project)
                 .unwrap_or(&self.name)
         )
+    }
+
+    pub fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.services.keys().map(String::as_str)
     }
 
     /// Whether another service waits for the end of this one.
@@ -384,6 +385,11 @@ impl Project {
         network.is_none_or(|network| !network.external && network.is_bridge())
     }
 
+    pub(crate) fn has_external_network(&self, service: &ComposeService) -> bool {
+        let mut networks = service.networks.keys();
+        networks.any(|network| !self.is_own_network(network))
+    }
+
     /// The fixed addresses of all services in a network, wherever they run.
     pub(crate) fn fixed_in(&self, network: &str) -> BTreeSet<IpAddr> {
         let services = self.services.values();
@@ -429,6 +435,10 @@ impl ComposeService {
 
     pub fn is_hidden(&self) -> bool {
         self.label("SidecarDiscover").and_then(parse_switch) == Some(false)
+    }
+
+    pub fn build_context(&self) -> Option<&str> {
+        self.build.as_ref()?.context.as_deref()
     }
 
     /// Whether plain Compose would start it: it has no profile, or an active one.

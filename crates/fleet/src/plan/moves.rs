@@ -145,13 +145,7 @@ pub fn preflight(
         // A directory comes before the mounts inside it.
         sources.sort_by_key(|mount| &mount.source);
         for mount in sources {
-            preflight.add_transfer(
-                planned,
-                Location {
-                    host: planned.from,
-                    mount,
-                },
-            )?;
+            preflight.add_transfer(planned, mount)?;
         }
     }
     Ok(preflight.problems)
@@ -166,7 +160,9 @@ struct Preflight<'a> {
 }
 
 impl Preflight<'_> {
-    fn add_transfer(&mut self, planned: &mut Move, source: Location<'_>) -> Result<(), Error> {
+    fn add_transfer(&mut self, planned: &mut Move, mount: &DataMount) -> Result<(), Error> {
+        let host = planned.from;
+        let source = Location { host, mount };
         let name = &source.mount.service;
         let old = &self.hosts[planned.from].destination;
         let new = &self.hosts[planned.to].destination;

@@ -13,13 +13,12 @@ use compose::files::{
     names::OVERRIDE_HEAD,
     tree::files,
 };
-use host::{files::user_file, text::at_most};
+use host::{files::user_file, text::some_of};
 use problem::Problem;
 
 use super::{references::References, settings::Settings, yaml::FILE_BYTES_MAX};
 
 const FILES_MAX: usize = 100_000;
-const NAMED_MAX: usize = 5;
 
 #[derive(Debug)]
 pub struct Checkout {
@@ -163,10 +162,7 @@ impl Checkout {
         if !left_out.is_empty() {
             let problem = Problem::failed(
                 "files",
-                format!(
-                    "this clone lacks the content of {}",
-                    at_most(&left_out, NAMED_MAX)
-                ),
+                format!("this clone lacks the content of {}", some_of(&left_out)),
             );
             problems.push(problem.fix("check it out, as by `git submodule update --init --recursive` or `git lfs pull`, or list it under `exclude`"));
         }
@@ -178,7 +174,7 @@ impl Checkout {
                 "files",
                 format!(
                     "not sent, since Git does not track them: {}",
-                    at_most(&untracked, NAMED_MAX)
+                    some_of(&untracked)
                 ),
             );
             problems.push(problem.fix("use `git add`, or .gitignore"));
@@ -189,7 +185,7 @@ impl Checkout {
                 "files",
                 format!(
                     "the hosts do not get {} from this shell",
-                    at_most(variables, NAMED_MAX)
+                    some_of(variables)
                 ),
             );
             problems.push(problem.fix("put variables into .env, or into a file under `env_files`"));

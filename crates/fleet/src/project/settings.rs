@@ -195,10 +195,13 @@ impl Settings {
     }
 
     pub fn is_placed(&self, service: &str) -> bool {
-        self.hosts
-            .iter()
-            .flat_map(|(_, services)| services)
-            .any(|name| name == service)
+        self.placed().any(|name| name == service)
+    }
+
+    /// The services of all hosts.
+    pub fn placed(&self) -> impl Iterator<Item = &str> {
+        let services = self.hosts.iter().flat_map(|(_, services)| services);
+        services.map(String::as_str)
     }
 
     fn unknown(&self, kind: &str, key_path: &[&str], known: &[&str]) -> Problem {

@@ -104,31 +104,15 @@ fn steps(hosts: &[Host]) -> Vec<TeardownStep> {
     steps
 }
 
-fn final_actions(
-    Teardown {
-        stand_ins,
-        networks,
-        volumes,
-        homes,
-        ..
-    }: &Teardown,
-) -> impl Iterator<Item = String> {
-    let stand_ins = (*stand_ins > 0).then(|| format!("remove {}", counted(stand_ins, "stand-in")));
-    stand_ins
-        .into_iter()
-        .chain(
-            networks
-                .iter()
-                .map(|name| format!("remove the network {name}")),
-        )
-        .chain(
-            volumes
-                .iter()
-                .map(|name| format!("delete the volume {name}")),
-        )
-        .chain(
-            homes
-                .iter()
-                .map(|name| format!("forget the home of {name}")),
-        )
+fn final_actions(teardown: &Teardown) -> impl Iterator<Item = String> {
+    let stand_ins = format!("remove {}", counted(teardown.stand_ins, "stand-in"));
+    let mut actions = Vec::from_iter((teardown.stand_ins > 0).then_some(stand_ins));
+    for (action, names) in [
+        ("remove the network", &teardown.networks),
+        ("delete the volume", &teardown.volumes),
+        ("forget the home of", &teardown.homes),
+    ] {
+        actions.extend(names.iter().map(|name| format!("{action} {name}")));
+    }
+    actions.into_iter()
 }

@@ -50,18 +50,17 @@ pub fn opening(checkout: &Checkout) -> Opening {
 
 /// Returns the destination that a word names, with or without its user.
 pub fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
-    let all: Vec<_> = checkout
-        .settings
-        .hosts
-        .iter()
-        .map(|(destination, _)| destination.as_str())
-        .collect();
+    let all = destinations(&checkout.settings.hosts);
     let found = all
         .iter()
         .find(|destination| **destination == word || destination.rsplit('@').next() == Some(word));
     found
         .copied()
         .ok_or_else(|| Error::usage(unknown("host", word, &all)))
+}
+
+fn destinations(hosts: &[(String, Vec<String>)]) -> Vec<&str> {
+    hosts.iter().map(|(host, _)| host.as_str()).collect()
 }
 
 impl Hosts {
@@ -89,11 +88,8 @@ impl Hosts {
         if listed.is_empty() {
             return Err(Error::usage("--skip leaves no host"));
         }
-        let destinations: Vec<_> = listed
-            .iter()
-            .map(|(destination, _)| destination.as_str())
-            .collect();
-        for (session, (destination, listed)) in connect(&destinations).into_iter().zip(listed) {
+        let sessions = connect(&destinations(&listed));
+        for (session, (destination, listed)) in sessions.into_iter().zip(listed) {
             match session {
                 Ok(session) => {
                     hosts.sessions.push(session);
@@ -183,18 +179,13 @@ impl Hosts {
         }
     }
 
-    pub(super) fn describe(&mut self) {
+    pub fn describe(&mut self) {
         self.ask_all(&|_| Request::Describe, &mut |host, description| {
             host.description = description;
         });
     }
 
     /// Afterwards no host prints anything.
-    pub fn describe_and_close(&mut self) {
-        self.describe();
-        self.close();
-    }
-
     pub fn close(&mut self) {
         self.sessions.iter().for_each(Session::close);
         self.sessions.clear();

@@ -73,42 +73,32 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
 fn copy(
     from: &mut Session,
     to: &mut Session,
-    Transfer {
-        source,
-        target,
-        bytes: total,
-    }: &Transfer,
+    transfer: &Transfer,
     print: Printer,
 ) -> Result<(), Error> {
+    let (source, total) = (&transfer.source, transfer.bytes);
     from.request(&Request::Send(source.clone()));
-    to.request(&Request::Receive(target.clone()));
+    to.request(&Request::Receive(transfer.target.clone()));
     let (name, old_host) = (&source.source, from.destination.clone());
-    print(
-        &old_host,
-        &format!("… {name}: copying {} to {}", size(*total), to.destination),
-    );
+    let progress = |text: &str| print(&old_host, &format!("… {name}: {text}"));
+    progress(&format!("copying {} to {}", size(total), to.destination));
     let (mut copied, began, mut reported) = (0, Instant::now(), Instant::now());
     let mut next = || {
         if reported.elapsed() >= PROGRESS_INTERVAL {
             // The archive can be larger than the files on disk.
-            let total = copied.max(*total).max(1);
+            let total = copied.max(total).max(1);
             let rate = size(copied / began.elapsed().as_secs());
-            print(
-                &old_host,
-                &format!(
-                    "… {name}: {} of {} copied ({}%, {rate}/s)",
-                    size(copied),
-                    size(total),
-                    copied * 100 / total
-                ),
-            );
+            let (percent, copied, total) = (copied * 100 / total, size(copied), size(total));
+            progress(&format!(
+                "{copied} of {total} copied ({percent}%, {rate}/s)"
+            ));
             reported = Instant::now();
         }
         from.chunk().inspect(|chunk| copied += chunk.len() as u64)
     };
     stream(&mut next, &mut |frame| to.send(frame))?;
     if began.elapsed() >= PROGRESS_INTERVAL {
-        print(&old_host, &format!("… {name}: verifying the copy"));
+        progress("verifying the copy");
     }
     if from.answer::<String>()? != to.answer::<String>()? {
         let what = format!("the copy of {name} differs from the original");

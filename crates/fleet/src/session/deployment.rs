@@ -9,7 +9,10 @@ use std::{
 };
 
 use compose::{
-    files::{Directory, Event, Manifest, Mount, Scratch, Upload, content::make_private_directory},
+    files::{
+        Directory, Event, Manifest, Mount, Scratch, Upload, content::make_private_directory,
+        scratch::VIEW,
+    },
     options::StageKind,
     rules::FailedCheck,
 };
@@ -117,15 +120,8 @@ impl Deployment {
         report
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
-        let sender = |path| {
-            self.upload
-                .directory
-                .record
-                .manifest
-                .entry(path)?
-                .sender
-                .clone()
-        };
+        let sent = &self.upload.directory.record.manifest;
+        let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload
             .own_files()
@@ -166,14 +162,8 @@ impl Deployment {
 
     /// Lets a message name the files as the user knows them.
     fn without_scratch(&self, mut error: Error) -> Error {
-        let view = self
-            .upload
-            .scratch
-            .path
-            .join(compose::files::scratch::VIEW)
-            .display()
-            .to_string();
-        error.problem.cause = error.problem.cause.replace(&view, "");
+        let view = self.upload.scratch.path.join(VIEW);
+        error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
         if error.problem.cause.contains("no such file") {
             error.problem.remedy = "put that file into your checkout, or on this host".to_owned();
         }
@@ -183,13 +173,8 @@ impl Deployment {
     /// Returns the directory as it is now. A host keeps its files until it has something to do.
     pub(super) fn install(&mut self) -> io::Result<Directory> {
         // Secrets are often readable for all, so that the user of a container can open them.
-        if let Some(projects) = self
-            .upload
-            .directory
-            .root
-            .parent()
-            .filter(|parent| parent.ends_with(PROJECTS))
-        {
+        let parent = self.upload.directory.root.parent();
+        if let Some(projects) = parent.filter(|parent| parent.ends_with(PROJECTS)) {
             make_private_directory(projects)?;
         }
         self.upload.install()?;

@@ -44,13 +44,7 @@ pub async fn run(
     let files = source.files.names();
     let found = source.files.of_user.iter().chain(&source.files.variables);
     let found_files = found.map(|path| path.display().to_string()).collect();
-    let mounts = preview::substitute(
-        scratch,
-        &directory,
-        &mut source.project,
-        &mut source.files,
-        &mut source.target,
-    )?;
+    let mounts = preview::substitute(scratch, &directory, &mut source)?;
     let facts = Facts::gather(source, invocation, agent, console).await?;
     facts.require_locks()?;
     let (mut plan, review) = facts.review(invocation)?;

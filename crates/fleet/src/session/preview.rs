@@ -13,7 +13,7 @@ use compose::{
         Directory, Mount,
         scratch::{FILES, VIEW},
     },
-    programs::{Files, OverrideFile},
+    preparation::Source,
     project::{Project, sections::unescaped},
 };
 use problem::{Error, Problem};
@@ -23,18 +23,11 @@ use serde_json::Value;
 pub(super) fn substitute(
     scratch: &Path,
     directory: &Directory,
-    project: &mut Project,
-    files: &mut Files,
-    target: &mut OverrideFile,
+    source: &mut Source,
 ) -> Result<Vec<Mount>, Error> {
-    let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
-    let prefixes = Prefixes {
-        view: escaped(&scratch.join(VIEW)),
-        root: escaped(&directory.root),
-        files: escaped(&scratch.join(FILES)),
-    };
+    let (project, files) = (&mut source.project, &mut source.files);
     let mut document: Value = host::json::decode(&project.document).unwrap_or_default();
-    prefixes.rewrite(&mut document);
+    leave_view(&mut document, scratch, &directory.root);
     let document = document.to_string();
 
     let mounts = project.mounts_in(directory);
@@ -64,31 +57,24 @@ pub(super) fn substitute(
         .join(".sidecar-preview.json");
     fs::write(&file, document)
         .map_err(|error| Error::msg(format!("cannot write {}: {error}", file.display())))?;
-    target.path = file.with_extension("yaml");
+    source.target.path = file.with_extension("yaml");
     files.of_user = vec![file];
     Ok(mounts)
 }
 
-/// Paths as Compose prints them.
-struct Prefixes {
-    view: String,
-    /// The project's directory in the view.
-    root: String,
-    files: String,
-}
-
-impl Prefixes {
-    /// The files of secrets stay in the view, where a build finds the new ones.
-    fn rewrite(&self, document: &mut Value) {
-        for (_, service) in document["services"].as_object_mut().into_iter().flatten() {
-            if let Some(build) = service.get_mut("build") {
-                replace_in(build, &self.root, &self.files);
-            }
-            replace_in(service, &self.view, "");
+/// Rewrites the paths that lead into the view, where `root` is the project's directory. The files of secrets stay in the view, so
+/// that a build finds the new ones.
+fn leave_view(document: &mut Value, scratch: &Path, root: &Path) {
+    let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
+    let view = escaped(&scratch.join(VIEW));
+    for (_, service) in document["services"].as_object_mut().into_iter().flatten() {
+        if let Some(build) = service.get_mut("build") {
+            replace_in(build, &escaped(root), &escaped(&scratch.join(FILES)));
         }
-        if let Some(volumes) = document.get_mut("volumes") {
-            replace_in(volumes, &self.view, "");
-        }
+        replace_in(service, &view, "");
+    }
+    if let Some(volumes) = document.get_mut("volumes") {
+        replace_in(volumes, &view, "");
     }
 }
 
@@ -99,10 +85,7 @@ pub(super) fn check_contexts(
     project: &Project,
 ) -> Result<(), Error> {
     for (name, service) in &project.services {
-        let context = service
-            .build
-            .as_ref()
-            .and_then(|build| build.context.as_deref());
+        let context = service.build_context();
         let context = PathBuf::from(unescaped(context.unwrap_or_default()));
         if context.starts_with(scratch) && !context.starts_with(&directory.root) {
             let problem = Problem::failed("files", format!("the files for the build of {name} are not sent"))

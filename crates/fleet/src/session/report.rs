@@ -137,14 +137,8 @@ pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
     let retires = steps.iter().any(|step| matches!(step, Step::Retire(_)));
     for step in steps {
         let (action, names) = match step {
-            Step::Start(names) => (
-                if retires {
-                    Action::Replace
-                } else {
-                    Action::Start
-                },
-                names.clone(),
-            ),
+            Step::Start(names) if retires => (Action::Replace, names.clone()),
+            Step::Start(names) => (Action::Start, names.clone()),
             Step::Check(names) => (Action::Check, names.clone()),
             Step::Job(name) => (Action::Run, vec![*name]),
             Step::Replace(together) => (

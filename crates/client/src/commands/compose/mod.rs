@@ -83,7 +83,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     for change in &moved {
         output.lines(&home::report(change, &facts.cluster.instances))?;
     }
-    output.lines(&report::next_steps(&plan, target, files, compose, is_read))?;
+    output.lines(&report::next_steps(&plan, &facts.source, is_read))?;
     let mut services = project.services.keys();
     if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
         return Err(Error::msg("`up` would apply the choice of another project"));
@@ -109,15 +109,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Needs no agent, which may be uninstalled already.
 async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
-    let Source {
-        docker,
-        compose,
-        files,
-        project,
-        target,
-        ..
-    } = source;
-    let store = Store::open(docker, &project.name).await;
+    let (project, target) = (&source.project, &source.target);
+    let store = Store::open(&source.docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
     CONSOLE.warn_if_failed(async { store?.clear().await }.await);
     let Some(placement) = &target.previous else {
@@ -138,6 +131,6 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
             ]);
         }
     }
-    output.lines(&report::after_removal(target, files, compose))?;
+    output.lines(&report::after_removal(source))?;
     Ok(Exit::Ok)
 }

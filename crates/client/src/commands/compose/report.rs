@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use api::schema::InstanceStatus;
-use compose::{
-    plan::Plan,
-    programs::{Compose, Files, OverrideFile, Selection},
-};
+use compose::{plan::Plan, preparation::Source, programs::Selection};
 use host::text::some_of;
 
 use crate::terminal::table::Table;
@@ -38,13 +35,8 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
 }
 
 /// Says how to apply the file.
-pub(super) fn next_steps(
-    plan: &Plan<'_>,
-    target: &OverrideFile,
-    files: &Files,
-    compose: &Compose,
-    is_read: bool,
-) -> Vec<String> {
+pub(super) fn next_steps(plan: &Plan<'_>, source: &Source, is_read: bool) -> Vec<String> {
+    let (target, files) = (&source.target, &source.files);
     let path = target.path.display();
     let mut lines = Vec::new();
     let mut flagged = Vec::new();
@@ -62,7 +54,7 @@ pub(super) fn next_steps(
             "or name the files in each command:".to_owned(),
         ]);
     }
-    let command = compose.command_line(&flagged);
+    let command = source.compose.command_line(&flagged);
     let mut earlier = plan
         .previous
         .services
@@ -76,16 +68,13 @@ pub(super) fn next_steps(
     lines
 }
 
-pub(super) fn after_removal(
-    target: &OverrideFile,
-    files: &Files,
-    compose: &Compose,
-) -> Vec<String> {
+pub(super) fn after_removal(source: &Source) -> Vec<String> {
+    let (target, files) = (&source.target, &source.files);
     let mut lines = vec![format!("Removed {}.", target.path.display())];
     if files.is_listed(target) {
         lines.push("Remove it from COMPOSE_FILE too.".to_owned());
     }
-    let command = compose.command_line(files.flagged());
+    let command = source.compose.command_line(files.flagged());
     lines.extend([
         "To take the project off this host, and keep its volumes:".to_owned(),
         format!("  {command} down --remove-orphans"),

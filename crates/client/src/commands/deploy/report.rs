@@ -129,13 +129,7 @@ pub(super) fn direct_callers(
     release: &Release<'_>,
     containers: &[LocalContainer],
 ) -> Option<Problem> {
-    let is_new = |container: &LocalContainer| {
-        release
-            .plan
-            .containers
-            .iter()
-            .all(|earlier| earlier.id != container.id)
-    };
+    let is_new = |container: &LocalContainer| release.is_new(container);
     let running = containers
         .iter()
         .filter(|container| container.is_up() && !container.is_stand_in);
@@ -167,15 +161,10 @@ pub(super) fn versions(
 ) -> Table {
     let mut table = Table::new(["SERVICE", "HERE", "OTHER HOSTS"]);
     let describe = |container: &LocalContainer| {
-        let was_there = release
-            .plan
-            .containers
-            .iter()
-            .any(|earlier| earlier.id == container.id);
         let age = match outdated.contains(&container.id) {
             true => "old",
-            false if was_there => "unchanged",
-            false => "new",
+            false if release.is_new(container) => "new",
+            false => "unchanged",
         };
         let state = if container.is_up() {
             String::new()

@@ -81,14 +81,7 @@ fn open(
         .extend(name::conflict_with_shell(checkout).map(Problem::demoted));
     let completeness = hosts.conclude(INCOMPLETE);
     let mut known = report::services(&hosts.facts, &checkout.references.name);
-    known.extend(
-        checkout
-            .settings
-            .hosts
-            .iter()
-            .flat_map(|(_, services)| services)
-            .map(String::as_str),
-    );
+    known.extend(checkout.settings.placed());
     if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
         return Err(Error::usage(unknown(
             "service",

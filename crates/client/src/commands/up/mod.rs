@@ -46,7 +46,8 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
 
     let steps = up::join(&mut hosts, schedule, project, options)?;
     let outcome = up::run(&mut hosts, &steps, options);
-    hosts.describe_and_close();
+    hosts.describe();
+    hosts.close();
     // The exit code is that of the release, also if the reader of the output has gone.
     let _ = output.table(&report::containers(&hosts.facts, project, &[]));
     outcome?;
