@@ -7,7 +7,7 @@ mod world;
 
 use std::collections::HashSet;
 
-use self::world::{HOSTS, Storage, World};
+use self::world::{HOSTS, Storage, UpFlag, World};
 use super::*;
 
 #[derive(Debug, Clone, Copy)]
@@ -17,6 +17,8 @@ enum Step {
     Name(usize),
     /// `sidecar compose web && up`.
     LeaveOut(usize),
+    /// `sidecar up`, with the database on this host.
+    Up(usize, UpFlag),
     Stop(usize),
     Down(usize),
     /// Stops the database, and copies its data to the place that the file names on this host.
@@ -39,6 +41,9 @@ fn steps() -> Vec<Step> {
         Step::PlainUp,
         Step::Name,
         Step::LeaveOut,
+        |host| Step::Up(host, UpFlag::None),
+        |host| Step::Up(host, UpFlag::MoveData),
+        |host| Step::Up(host, UpFlag::SkipOther),
         Step::Stop,
         Step::Down,
         Step::Copy,
@@ -66,6 +71,19 @@ fn command(
     }
     remedy(world.clone(), host, names_database)
         .map_err(|fault| format!("the remedy for {code:?} fails: {fault}"))
+}
+
+/// A run that fails halfway has to keep the data too.
+fn up(world: &mut World, host: usize, flag: UpFlag, tally: &mut Tally) -> Result<(), String> {
+    let before = world.clone();
+    if world.up(host, flag) {
+        tally.accepted += 1;
+    } else if before.has_had_data() {
+        tally.refused += 1;
+    } else {
+        return Err("refused without any data".to_owned());
+    }
+    world.keeps_the_data_of(&before)
 }
 
 /// Does what the refusals say, until the command passes.
@@ -103,6 +121,7 @@ fn explore(storage: Storage) {
                 match step {
                     Step::Name(host) => outcome = command(&mut world, host, true, &mut tally),
                     Step::LeaveOut(host) => outcome = command(&mut world, host, false, &mut tally),
+                    Step::Up(host, flag) => outcome = up(&mut world, host, flag, &mut tally),
                     Step::PlainUp(host) => world.plain_up(host),
                     Step::Stop(host) => world.stop(host),
                     Step::Down(host) => world.down(host),

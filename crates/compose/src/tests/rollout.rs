@@ -19,6 +19,7 @@ use crate::{
         Changes, Release, Rollout, changes::SharedNetwork, effects::Engine as _,
         neighbours::last_addresses,
     },
+    files::Event,
     options::DeployOptions,
 };
 
@@ -270,6 +271,24 @@ async fn old_containers_return_after_a_crash() {
             run.world.snapshots.is_empty() && !run.output.contains("starts anew"),
             "{run:?}"
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn mounted_files_have_the_version_of_the_containers_that_serve() {
+    for (services, _) in situations() {
+        let mut world = running(&services).await;
+        world.files.clear();
+        for (image, last_event) in [("new", Event::Success), (CRASHES, Event::Rollback)] {
+            let files = deploy(&world, &with_image(&services, image), None)
+                .await
+                .world
+                .files;
+            assert!(
+                !files.is_empty() && files.values().all(|event| *event == last_event),
+                "{services} {image}: {files:?}"
+            );
+        }
     }
 }
 

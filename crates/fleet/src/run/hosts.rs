@@ -159,7 +159,7 @@ impl Hosts {
         let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
         order.sort_by_key(|(host, _)| &host.description.name);
         for (_, session) in order {
-            session.ask::<bool>(&Request::Lock)?;
+            session.ask::<bool>(&Request::Lock).map_err(with_host)?;
         }
         // Even without a wait, another run may have finished since the login.
         self.describe();
@@ -216,4 +216,10 @@ impl Drop for Hosts {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Lets the error of a request name its host.
+pub(super) fn with_host(mut error: Error) -> Error {
+    error.problem.what = format!("{}: {}", error.problem.part, error.problem.what);
+    error
 }

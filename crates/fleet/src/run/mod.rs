@@ -7,4 +7,6 @@ pub mod down;
 pub mod hosts;
 mod moves;
 mod preflight;
+#[cfg(test)]
+mod tests;
 pub mod up;

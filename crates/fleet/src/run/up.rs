@@ -3,7 +3,11 @@
 use compose::options::Stage;
 use problem::Error;
 
-use super::{hosts::Hosts, moves, preflight, preflight::Checked};
+use super::{
+    hosts::{Hosts, with_host},
+    moves, preflight,
+    preflight::Checked,
+};
 use crate::{
     messages::Request,
     plan::{Joining, RunStep, UpOptions, moves::image_warnings, rollback::FailedRun, schedule},
@@ -114,9 +118,4 @@ pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Resu
     let first = errors.next();
     (hosts.reporter.problems)(&errors.map(|error| *error.problem).collect::<Vec<_>>());
     first.map_or(Ok(()), |error| Err(with_host(error)))
-}
-
-fn with_host(mut error: Error) -> Error {
-    error.problem.what = format!("{}: {}", error.problem.part, error.problem.what);
-    error
 }

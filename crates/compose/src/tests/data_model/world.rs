@@ -11,12 +11,14 @@ use crate::{
     data::{
         doubts::doubts,
         homes::{accept_copies, new_homes},
-        local::record_mounts,
+        local::{present_records, record_mounts},
     },
     engine::{store, volumes},
+    options::Stage,
     override_file::unmanaged::is_stray,
     plan,
     project::MountRecord,
+    rules::{Copying, data::apply},
 };
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
@@ -72,6 +74,39 @@ pub(super) struct World {
     /// Whether the last command has started the database with a warning.
     has_warned: bool,
     clock: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UpFlag {
+    None,
+    MoveData,
+    SkipOther,
+}
+
+/// The inputs of a command on one host.
+struct View {
+    project: Project,
+    cluster: ClusterFacts,
+    previous: Option<Placement>,
+    services: BTreeSet<String>,
+    containers: Vec<LocalContainer>,
+}
+
+impl View {
+    /// Also returns the containers that the preflight checks consider.
+    fn plan(&self, stage: Option<Stage>) -> (Plan<'_>, Vec<LocalContainer>) {
+        let mut plan = Plan::new(
+            &self.project,
+            self.services.clone(),
+            self.previous.as_ref(),
+            &self.cluster,
+            &self.containers,
+        );
+        plan.stage = stage;
+        let mut planned = self.containers.clone();
+        planned.retain(|container| !is_stray(&plan, container));
+        (plan, planned)
+    }
 }
 
 fn at(minute: u64) -> Timestamp {
@@ -162,26 +197,102 @@ impl World {
         self.decide(host, HomeReason::Command);
     }
 
-    /// `sidecar compose && up`, in the order of the command. The error is its first objection.
+    /// `sidecar compose && up`, in the order of the command. The error is its first failed check.
     pub(super) fn compose(
         &mut self,
         host: usize,
         names_database: bool,
         forces: bool,
     ) -> Result<(), Code> {
-        let mut chosen = names("web");
-        chosen.extend(names_database.then(|| self.name.to_owned()));
-        let (cluster, containers) = (self.cluster(host), self.containers(host));
-        let project = self.project(host, &chosen, &containers);
-        let mut plan = Plan::new(
-            &project,
-            chosen,
-            self.hosts[host].placement.as_ref(),
-            &cluster,
-            &containers,
+        self.deploy(host, names_database, forces, None)
+    }
+
+    /// `sidecar up` with the database on `target`. Returns whether it has succeeded.
+    pub(super) fn up(&mut self, target: usize, flag: UpFlag) -> bool {
+        let reached = match flag {
+            UpFlag::SkipOther => vec![target],
+            UpFlag::None | UpFlag::MoveData => vec![target, 1 - target],
+        };
+        let views = Vec::from_iter(reached.iter().map(|&host| self.view(host, host == target)));
+        let plans = Vec::from_iter(views.iter().map(|view| view.plan(Some(Stage::default()))));
+        let facts = Vec::from_iter(
+            plans
+                .iter()
+                .map(|(plan, containers)| preflight::data_facts(plan, self.name, containers)),
         );
-        let mut planned = containers.clone();
-        planned.retain(|container| !is_stray(&plan, container));
+        let copying = if flag == UpFlag::MoveData {
+            Copying::Requested
+        } else {
+            Copying::No
+        };
+        let decision = apply(self.name, &facts, copying);
+        for check in &decision.failed_checks {
+            assert!(check.is_about_data() && !check.problem.to_string().contains("SidecarData"));
+        }
+        if !decision.failed_checks.is_empty() {
+            return false;
+        }
+        let mut stage = Stage::default();
+        if let Some((from, _)) = decision.change_of_home {
+            if !self.move_data(&plans[from].0, target) {
+                return false;
+            }
+            stage.moving.push(self.name.into());
+        }
+        let has_passed = reached.iter().all(|&host| {
+            self.deploy(host, host == target, false, Some(stage.clone()))
+                .is_ok()
+        });
+        self.has_warned = !doubts(&plans[0].0).is_empty();
+        has_passed
+    }
+
+    /// Copies the first data mount that the old host reports. A move never replaces files.
+    fn move_data(&mut self, old: &Plan<'_>, target: usize) -> bool {
+        let mut records = present_records(old, self.name);
+        records.retain(|record| record.path == "/data");
+        let reported = (0..2).find(|number| {
+            records
+                .iter()
+                .any(|record| record.source == self.place(*number))
+        });
+        let original = self.hosts[1 - target].places[reported.unwrap_or(self.place)].clone();
+        let (Some(original), None) = (original, &self.hosts[target].places[self.place]) else {
+            return false;
+        };
+        self.stop(1 - target);
+        self.clock += 1;
+        self.hosts[target].places[self.place] = Some(Data {
+            made: self.clock,
+            is_copy: true,
+            ..original
+        });
+        self.decide(target, HomeReason::Move);
+        true
+    }
+
+    fn view(&self, host: usize, names_database: bool) -> View {
+        let mut services = names("web");
+        services.extend(names_database.then(|| self.name.to_owned()));
+        let containers = self.containers(host);
+        View {
+            project: self.project(host, &services, &containers),
+            cluster: self.cluster(host),
+            previous: self.hosts[host].placement.clone(),
+            services,
+            containers,
+        }
+    }
+
+    fn deploy(
+        &mut self,
+        host: usize,
+        names_database: bool,
+        forces: bool,
+        stage: Option<Stage>,
+    ) -> Result<(), Code> {
+        let view = self.view(host, names_database);
+        let (mut plan, planned) = view.plan(stage);
         if let Some(check) = preflight::failed_checks(&plan, &planned)
             .first()
             .filter(|_| !forces)

@@ -23,6 +23,7 @@ use crate::{
         record::Record,
         snapshots::Snapshot,
     },
+    files::Event,
     project::{ComposeService, LocalContainer, Project},
 };
 
@@ -50,6 +51,8 @@ pub(super) struct World {
     pub(super) record: Record,
     pub(super) drained: BTreeSet<String>,
     pub(super) placeholders: BTreeSet<IpAddr>,
+    /// The last change of the mounted files of each service.
+    pub(super) files: BTreeMap<String, Event>,
     with_pid_file: BTreeSet<String>,
     /// By service: the exempt IDs, and the end.
     holds: BTreeMap<String, (Vec<String>, Instant)>,
@@ -429,7 +432,9 @@ impl Engine for Fake<'_> {
         self.world.borrow_mut().placeholders.remove(&address);
     }
 
-    fn change_files(&self, _: &[&str], _: crate::files::directory::Event) -> Result<(), Error> {
+    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error> {
+        let changes = services.iter().map(|name| ((*name).to_owned(), event));
+        self.world.borrow_mut().files.extend(changes);
         Ok(())
     }
 

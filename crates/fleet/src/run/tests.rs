@@ -1,0 +1,133 @@
+//! `sidecar up` against two fake hosts, with a fault at each request in turn.
+
+mod fake;
+
+use std::{
+    cell::RefCell,
+    fs,
+    sync::{Arc, Mutex},
+};
+
+use host::lock;
+use problem::Error;
+
+use self::fake::{Fault, HOSTS, World};
+use super::{
+    hosts::{Hosts, Reporter},
+    up,
+};
+use crate::{plan::UpOptions, project::Checkout};
+
+thread_local! {
+    /// The hosts that the printed problems name.
+    static NAMED: RefCell<String> = RefCell::default();
+}
+
+struct Scenario {
+    _directory: tempfile::TempDir,
+    checkout: Checkout,
+    version: u32,
+}
+
+impl Scenario {
+    fn new(hosts: &str, version: u32) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("sidecar.yaml");
+        fs::write(&file, format!("hosts: {{{hosts}}}")).unwrap();
+        fs::write(file.with_file_name("compose.yaml"), "name: shop").unwrap();
+        Self {
+            checkout: Checkout::open(&file).unwrap(),
+            _directory: directory,
+            version,
+        }
+    }
+
+    fn up(&self, world: &World, fault: Option<(Fault, usize)>) -> (World, Result<(), Error>) {
+        let world = Arc::new(Mutex::new(world.begin_run(self.version, fault)));
+        let reporter = Reporter {
+            line: |_, _| {},
+            problems: |all| {
+                NAMED.with_borrow_mut(|named| named.extend(all.iter().map(|one| &*one.part)));
+            },
+        };
+        let mut options = UpOptions::default();
+        options.deploy.move_data = true;
+        let run = || {
+            let mut hosts = Hosts::open(&self.checkout, &[], reporter, |_| fake::connect(&world))?;
+            let plan = up::prepare(&mut hosts, &self.checkout, &options)?;
+            let steps = up::join(&mut hosts, plan, "shop", &options)?;
+            up::run(&mut hosts, &steps, &options)
+        };
+        NAMED.take();
+        let outcome = run();
+        (lock(&world).clone(), outcome)
+    }
+
+    fn is_deployed(&self, world: &World) -> bool {
+        let mut hosts = self.checkout.settings.hosts.iter().zip(&world.hosts);
+        hosts.all(|((_, listed), host)| {
+            host.running
+                == listed
+                    .iter()
+                    .map(|name| (name.clone(), self.version))
+                    .collect()
+        })
+    }
+}
+
+/// The fake itself asserts at each request that the database runs once, and on its data.
+#[test]
+fn failure_or_disconnect_at_any_request_is_reported_and_repaired() {
+    let scenarios = [
+        Scenario::new("n1: [web, db], n2: [web]", 1),
+        Scenario::new("n1: [web, db], n2: [web]", 2),
+        Scenario::new("n1: [web], n2: [db]", 3),
+        Scenario::new("n1: [], n2: [web, db]", 3),
+    ];
+    let (mut world, mut failures) = (World::default(), 0);
+    for scenario in scenarios {
+        let (deployed, outcome) = scenario.up(&world, None);
+        assert_eq!(outcome, Ok(()));
+        assert!(scenario.is_deployed(&deployed), "{deployed:#?}");
+        for at in 0..deployed.requests.len() {
+            for fault in [Fault::Error, Fault::LostRequest, Fault::LostAnswer] {
+                let (broken, outcome) = scenario.up(&world, Some((fault, at)));
+                match outcome {
+                    Ok(()) => assert!(scenario.is_deployed(&broken), "{broken:#?}"),
+                    Err(error) => {
+                        let (output, (host, _)) =
+                            (NAMED.take() + &error.to_string(), &broken.requests[at]);
+                        assert!(output.contains(HOSTS[*host]), "{output}: {broken:#?}");
+                        failures += 1;
+                    }
+                }
+                assert!(broken.serves("web") || !world.serves("web"), "{broken:#?}");
+                let (repaired, outcome) = scenario.up(&broken, None);
+                assert_eq!(outcome, Ok(()), "{broken:#?}");
+                assert!(scenario.is_deployed(&repaired), "{broken:#?} {repaired:#?}");
+            }
+        }
+        world = deployed;
+    }
+    assert!(failures > 200, "{failures}");
+}
+
+#[test]
+fn database_that_fails_on_its_new_host_returns_to_the_old_one() {
+    let (world, _) = Scenario::new("n1: [web, db], n2: []", 1).up(&World::default(), None);
+    let moved = Scenario::new("n1: [web], n2: [db]", 1);
+    let mut requests = moved.up(&world, None).0.requests.into_iter();
+    let check = requests
+        .position(|(_, request)| request.contains("kind: Check"))
+        .unwrap();
+    let (after, outcome) = moved.up(&world, Some((Fault::Error, check)));
+    let error = outcome.unwrap_err().to_string();
+    assert!(
+        error.contains("rolled back, and n1 runs db again"),
+        "{error}"
+    );
+    assert_eq!(
+        after.hosts.map(|host| host.running),
+        world.hosts.map(|host| host.running)
+    );
+}

@@ -1,0 +1,337 @@
+//! Two hosts that answer the requests of a session. Their project has `web`, the job `migrate`, and the stateful `db`.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    sync::{Arc, Mutex},
+};
+
+use compose::{
+    options::{Stage, StageKind},
+    rules::{Action, Data},
+};
+use host::lock;
+use problem::Error;
+
+use crate::{
+    messages::{
+        Container, DataMount, Description, Extent, HostReport, Request, Revision, Service, Work,
+    },
+    transport::{Frame, Session, session::Connection},
+};
+
+pub(super) const HOSTS: [&str; 2] = ["n1", "n2"];
+const ROWS: &[u8] = b"orders";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Error,
+    /// The connection breaks before the host has acted, or after it.
+    LostRequest,
+    LostAnswer,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct World {
+    pub(super) hosts: [FakeHost; 2],
+    is_joined: bool,
+    home: Option<usize>,
+    /// The version for which the job has run.
+    migrated: u32,
+    /// The version that the current run deploys.
+    version: u32,
+    fault: Option<(Fault, usize)>,
+    pub(super) requests: Vec<(usize, String)>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct FakeHost {
+    /// The version of each running service.
+    pub(super) running: BTreeMap<String, u32>,
+    placed: Vec<String>,
+    volume: Vec<u8>,
+    is_unfinished_copy: bool,
+    session: SessionState,
+}
+
+#[derive(Debug, Clone, Default)]
+struct SessionState {
+    is_closed: bool,
+    is_locked: bool,
+    is_prepared: bool,
+    is_receiving: bool,
+    checked: Vec<String>,
+    /// The version of a database that is stopped for a move.
+    stopped: Option<u32>,
+}
+
+impl World {
+    pub(super) fn begin_run(&self, version: u32, fault: Option<(Fault, usize)>) -> Self {
+        let mut world = Self {
+            version,
+            fault,
+            requests: Vec::new(),
+            ..self.clone()
+        };
+        for host in &mut world.hosts {
+            host.session = SessionState::default();
+        }
+        world
+    }
+
+    pub(super) fn serves(&self, service: &str) -> bool {
+        self.hosts
+            .iter()
+            .any(|host| host.running.contains_key(service))
+    }
+
+    fn handle(&mut self, index: usize, request: Request) -> Vec<Frame> {
+        let fault = self.fault.filter(|(_, at)| *at == self.requests.len());
+        self.requests.push((index, format!("{request:?}")));
+        let answer = match fault {
+            Some((Fault::Error, _)) => vec![Frame::of_error(&Error::msg("injected"))],
+            Some((Fault::LostRequest, _)) => Vec::new(),
+            Some((Fault::LostAnswer, _)) | None => self.answer(index, request),
+        };
+        for (index, host) in self.hosts.iter().enumerate() {
+            let has_data = self.home == Some(index) && host.volume == ROWS;
+            assert!(has_data || !host.running.contains_key("db"), "{self:#?}");
+        }
+        if let Some((Fault::LostRequest | Fault::LostAnswer, _)) = fault {
+            self.close(index);
+            return Vec::new();
+        }
+        answer
+    }
+
+    fn answer(&mut self, index: usize, request: Request) -> Vec<Frame> {
+        if let Request::Join(_) | Request::Release(_) | Request::Stop(_) = request {
+            let mut sessions = self.hosts.iter().map(|host| &host.session);
+            assert!(sessions.all(|session| session.is_locked && session.is_prepared));
+        }
+        let host = &mut self.hosts[index];
+        match request {
+            Request::Describe => return vec![Frame::of(&self.describe(index))],
+            Request::Lock => {
+                host.session.is_locked = true;
+                return vec![Frame::of(&false)];
+            }
+            Request::Offer(_) => return vec![Frame::of(&[""; 0]), Frame::of(&())],
+            Request::Check(request) => {
+                host.session.checked = request.stage.services;
+                return vec![Frame::of(&self.report(index))];
+            }
+            Request::Prepare => {
+                host.session.is_prepared = true;
+                return vec![Frame::of(&self.work(index))];
+            }
+            Request::Invite | Request::CreateProbe(_) => return vec![Frame::of(&"text")],
+            Request::Join(_) => self.is_joined = true,
+            Request::Release(request) => self.run_stage(index, request.stage),
+            Request::FindProbe(..) => return vec![Frame::of(&false)],
+            Request::Measure(_) => {
+                let has_data = !host.volume.is_empty() && !host.is_unfinished_copy;
+                return vec![Frame::of(&Extent {
+                    has_data,
+                    ..Extent::default()
+                })];
+            }
+            Request::Stop(_) => host.session.stopped = host.running.remove("db"),
+            Request::Send(_) => {
+                return vec![
+                    Frame::Chunk(host.volume.clone()),
+                    Frame::Chunk(Vec::new()),
+                    host.checksum(),
+                ];
+            }
+            Request::Receive(_) => {
+                host.volume.clear();
+                host.is_unfinished_copy = true;
+                host.session.is_receiving = true;
+                return Vec::new();
+            }
+            Request::MoveHome(name) => self.home = HOSTS.iter().position(|host| *host == name),
+            Request::AbortMove(_) => {
+                host.running.remove("db");
+                host.is_unfinished_copy = true;
+                return vec![Frame::of(&true)];
+            }
+            Request::RevertMove(_) => {
+                self.home = Some(index);
+                host.restart_database();
+                return vec![Frame::of(&[""; 0])];
+            }
+            Request::RequireRoot | Request::RemoveProbe | Request::Finish(_) => {}
+            other => panic!("`up` does not send {other:?}"),
+        }
+        vec![Frame::of(&())]
+    }
+
+    fn describe(&self, index: usize) -> Description {
+        let host = &self.hosts[index];
+        let mut members = vec![HOSTS[index].to_owned()];
+        members.extend(self.is_joined.then(|| HOSTS[1 - index].to_owned()));
+        let container = |service: &String| Container {
+            project: "shop".into(),
+            service: service.clone(),
+            is_running: true,
+            ..Container::default()
+        };
+        Description {
+            revision: Revision::CURRENT,
+            name: HOSTS[index].into(),
+            has_key: self.is_joined,
+            members,
+            services: host.placed.clone(),
+            containers: host.running.keys().map(container).collect(),
+            ..Description::default()
+        }
+    }
+
+    fn report(&self, index: usize) -> HostReport {
+        let host = &self.hosts[index];
+        let service = |name: &str, owner: &str, depends_on: Option<&str>| Service {
+            name: name.into(),
+            is_job: name != owner,
+            is_local: host.session.checked.contains(&owner.into()),
+            depends_on: Vec::from_iter(depends_on.map(str::to_owned)),
+            ..Service::default()
+        };
+        let database = Service {
+            data: match self.home {
+                _ if host.volume.is_empty() || host.is_unfinished_copy => Data::Declared,
+                Some(home) if home == index => Data::Here,
+                _ => Data::HandedOver,
+            },
+            data_mounts: vec![DataMount {
+                service: "db".into(),
+                source: "rows".into(),
+                ..DataMount::default()
+            }],
+            ..service("db", "db", None)
+        };
+        HostReport {
+            services: vec![
+                service("web", "web", Some("migrate")),
+                service("migrate", "web", Some("db")),
+                database,
+            ],
+            ..HostReport::default()
+        }
+    }
+
+    fn work(&self, index: usize) -> Work {
+        let host = &self.hosts[index];
+        let action = |name: &String| match host.running.get(name) {
+            None => Some((name.clone(), Action::Start)),
+            Some(version) => (*version != self.version).then(|| (name.clone(), Action::Replace)),
+        };
+        Work {
+            actions: host.session.checked.iter().filter_map(action).collect(),
+            has_more: host.placed != host.session.checked,
+            ..Work::default()
+        }
+    }
+
+    fn run_stage(&mut self, index: usize, stage: Stage) {
+        for name in stage
+            .subjects
+            .iter()
+            .filter(|_| stage.kind != StageKind::Check)
+        {
+            match name.as_str() {
+                "migrate" => {
+                    assert!(self.serves("db"), "{self:#?}");
+                    self.migrated = self.version;
+                    continue;
+                }
+                "web" => assert_eq!(self.migrated, self.version),
+                _ if self.home.is_none() => {
+                    self.home = Some(index);
+                    self.hosts[index].volume = ROWS.into();
+                }
+                _ => self.hosts[index].is_unfinished_copy = false,
+            }
+            self.hosts[index].running.insert(name.clone(), self.version);
+        }
+        let host = &mut self.hosts[index];
+        host.running.retain(|name, _| stage.services.contains(name));
+        host.placed = stage.services;
+    }
+
+    fn close(&mut self, index: usize) {
+        self.hosts[index].session.is_closed = true;
+        if self.home == Some(index) {
+            self.hosts[index].restart_database();
+        }
+    }
+}
+
+impl FakeHost {
+    fn checksum(&self) -> Frame {
+        Frame::of(&String::from_utf8_lossy(&self.volume))
+    }
+
+    fn restart_database(&mut self) {
+        if let Some(version) = self.session.stopped.take() {
+            self.running.insert("db".into(), version);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct FakeConnection {
+    world: Arc<Mutex<World>>,
+    index: usize,
+    answers: Mutex<VecDeque<Frame>>,
+}
+
+pub(super) fn connect(world: &Arc<Mutex<World>>) -> Vec<Result<Session, Error>> {
+    let open = |index| {
+        let greeting = lock(world).handle(index, Request::Describe);
+        let connection = FakeConnection {
+            world: Arc::clone(world),
+            index,
+            answers: Mutex::new(greeting.into()),
+        };
+        Ok(Session {
+            destination: HOSTS[index].into(),
+            revision: Revision::default(),
+            connection: Box::new(connection),
+        })
+    };
+    (0..HOSTS.len()).map(open).collect()
+}
+
+impl Connection for FakeConnection {
+    fn write(&self, frame: &Frame) -> io::Result<()> {
+        let (mut world, mut answers) = (lock(&self.world), lock(&self.answers));
+        let host = &mut world.hosts[self.index];
+        match frame {
+            _ if host.session.is_closed => return Err(io::ErrorKind::BrokenPipe.into()),
+            Frame::Message(text) => {
+                answers.extend(world.handle(self.index, host::json::decode(text)?));
+            }
+            Frame::Chunk(bytes) if host.session.is_receiving => {
+                host.volume.extend(bytes);
+                answers.extend(bytes.is_empty().then(|| host.checksum()));
+            }
+            _ => world.close(self.index),
+        }
+        Ok(())
+    }
+
+    fn read(&mut self) -> io::Result<Frame> {
+        let answer = lock(&self.answers).pop_front();
+        let is_closed = lock(&self.world).hosts[self.index].session.is_closed;
+        assert!(
+            answer.is_some() || is_closed,
+            "the laptop would wait forever"
+        );
+        answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    fn close(&self) {
+        lock(&self.world).close(self.index);
+    }
+}
