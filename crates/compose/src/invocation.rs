@@ -43,7 +43,7 @@ impl Invocation {
         }
     }
 
-    /// Whether the call repeats the last choice.
+    /// Whether the call repeats the last placement.
     pub fn is_repetition(&self) -> bool {
         matches!(self.services, Requested::Previous)
     }

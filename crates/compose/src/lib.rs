@@ -1,9 +1,10 @@
-//! Compose projects that are spread over hosts: the override file with which Compose runs some services of a project on this
-//! host, and the stand-ins for the others.
+//! One host of a Compose project: the override file with which Compose runs some services here, and stand-ins for the others.
 //!
-//! `programs` asks Compose and `engine` asks Docker for the facts, whose types are in `project`. The decisions are pure: `plan`
-//! gives each service its role, `data` refuses what would lose data, and `override_file` has the result. `deploy` applies such a
-//! file without an outage, and `up` adds what `sidecar up` needs. Flags and output are in `client/commands/compose/`.
+//! `preparation` gathers the facts from Compose (`programs`) and Docker (`engine`); their types are in `project`. The decisions are
+//! pure: `plan` gives each service its role, `preflight` refuses what cannot work or would lose `data`, and `override_file` has the
+//! result. `deploy` applies that file without an outage.
+//!
+//! The crate `fleet` also uses `files`, `options` and `rules` on a laptop, so only these are built for macOS.
 
 pub mod files;
 pub mod options;

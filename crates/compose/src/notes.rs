@@ -104,7 +104,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     notes.chain(cautions(plan)).collect()
 }
 
-/// The notes that can begin to apply while the choice stays the same.
+/// The notes that can begin to apply while the placement stays the same.
 pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local

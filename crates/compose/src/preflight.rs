@@ -224,7 +224,7 @@ pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
     Err(problem.into())
 }
 
-/// Only a container shows whether the agent can enter the networks of a rootless engine. So the user may overrule this.
+/// Only a container shows whether the agent can enter the networks of a rootless engine. So the user may override this.
 pub(crate) fn rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, cluster) = (plan.project, plan.cluster);
     let is_reached = cluster.instances.iter().any(|instance| {

@@ -122,7 +122,7 @@ impl Source {
             } else {
                 compose.variables(&directory).await
             };
-            project.add_labels(sent, &variables);
+            project.add_labels(sent, |name| variables.get(name));
         }
         Ok(Self {
             docker: engine::docker(),

@@ -50,16 +50,16 @@ pub enum Request {
     Offer(Manifest),
     /// [`HostReport`].
     Check(StageRequest),
-    /// Builds and pulls for the checked order. [`Work`].
+    /// Builds and pulls for the checked request. [`Work`].
     Prepare,
     /// Fails if `Invite` and `Join` would lack their privileges.
     RequireRoot,
     /// Answers with a join line.
     Invite,
     Join(String),
-    /// Installs the files, and runs a part of a deploy.
+    /// Installs the files, and runs a stage of a deploy.
     Release(StageRequest),
-    /// Ends a run that has succeeded on all hosts. Unless the host has new files, the order is not run.
+    /// Ends a run that has succeeded on all hosts. Unless the host has new files, the stage is not run.
     Finish(StageRequest),
     /// [`Extent`].
     Measure(DataMount),
@@ -106,7 +106,7 @@ pub struct Description {
     pub directory: String,
     /// Whether only volumes are left of the project, as after a plain `down`. Then it may have run in another directory.
     pub was_taken_down: bool,
-    /// The services of its last choice, or else those that plain Compose runs.
+    /// The services of its last placement, or else those that plain Compose runs.
     pub services: Vec<String>,
     /// Of all projects, without stand-ins.
     pub containers: Vec<Container>,
@@ -185,11 +185,11 @@ pub struct Service {
 #[serde(default)]
 pub struct DataMount {
     pub service: String,
-    /// The path in the container, by which the places of two hosts belong together.
+    /// The path in the container, by which the mount sources of two hosts belong together.
     pub target: String,
     /// An absolute path, or the name of a volume.
     pub source: String,
-    /// For a new volume, as `NAME=VALUE`. Without them, Compose warns that it belongs to a stranger.
+    /// For a new volume, as `NAME=VALUE`. Without them, Compose warns that it belongs to another project.
     pub labels: Vec<String>,
 }
 
@@ -202,7 +202,7 @@ impl DataMount {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extent {
-    /// Whether the place has anything but files of the project and an unfinished copy.
+    /// Whether the mount source has anything but files of the project and an unfinished copy.
     pub has_data: bool,
     /// Whether it has files, all of which come with the project.
     pub is_of_project: bool,
@@ -219,13 +219,13 @@ pub struct Extent {
 #[serde(default)]
 pub struct Work {
     pub actions: Vec<(String, Action)>,
-    /// Whether its choice, its stand-ins or its orphans need a step too.
+    /// Whether its placement, its stand-ins or its orphans need a step too.
     pub has_more: bool,
     /// Whether the override file has to be rewritten even if no container changes.
     pub is_override_outdated: bool,
     /// The services that the project no longer has, if they are removed.
     pub orphans: Vec<String>,
-    /// The IDs of containers that restart with a dependency, or by `--recreate`. A part does not see these reasons.
+    /// The IDs of containers that restart with a dependency, or by `--recreate`. A stage does not see these reasons.
     pub restarted: Vec<String>,
     pub warnings: Vec<Problem>,
     /// The pulled images of the services that move to or from this host.

@@ -1,6 +1,6 @@
 //! The comparison of where the data of a service is with where it will be.
 //!
-//! Callers can pass in three directions: from another host to this one, between two places of this host, and away from it. In the
+//! Callers can pass in three directions: from another host to this one, between two mount sources of this host, and away from it. In the
 //! first two, [`gap`] judges the destination. In the third, the other host has done so, and its home records the verdict.
 
 use std::{path::Path, time::Duration};
@@ -25,15 +25,15 @@ use crate::{
 /// Engines give the time of a volume in whole seconds, and the clocks of two hosts differ a little.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// The reason why a place does not count as having the data of an original.
+/// The reason why a mount source does not count as having the data of an original.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gap {
     Empty,
     /// The original still takes writes.
     Running,
-    /// A container has run on the place, so its files may be other data.
+    /// A container has run on the mount source, so its files may be other data.
     Used,
-    /// The original has run after the place was filled.
+    /// The original has run after the mount source was filled.
     Older,
 }
 
@@ -46,7 +46,7 @@ pub(crate) enum Hazard<'a> {
         mount: Option<&'a Mount>,
         gap: Gap,
     },
-    /// It gets another place on this host.
+    /// It gets another mount source on this host.
     Relocation {
         from: MountRecord,
         to: Option<MountSource>,
@@ -54,14 +54,14 @@ pub(crate) enum Hazard<'a> {
     },
     /// It keeps its mounts, but a variable or link with this title no longer leads to the data at `path`.
     Redirection { title: String, path: &'a str },
-    /// It leaves this host, which has data in the place with this title.
+    /// It leaves this host, which has data in the mount source with this title.
     Departure(String),
-    /// It begins to write to the place of a container that keeps running.
+    /// It begins to write to the mount source of a container that keeps running.
     SecondWriter {
         container: &'a str,
         record: &'a MountRecord,
     },
-    /// This host is its home, but has neither its data nor its choice, as after a new installation.
+    /// This host is its home, but has neither its data nor its placement, as after a new installation.
     LostHome(&'a Mount),
 }
 
@@ -72,7 +72,7 @@ struct Original {
     last_run: Option<Timestamp>,
 }
 
-/// A place has the data if it was filled for that purpose after the last run of the original.
+/// A mount source has the data if it was filled for that purpose after the last run of the original.
 fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
     let is_older = copy
         .made
@@ -269,7 +269,7 @@ pub(super) fn relinked_mount<'a>(
         .filter(|_| is_missing && container.is_running && plan.previous.records.is_empty())
 }
 
-/// Returns the title of the place whose data the callers would no longer see.
+/// Returns the title of the mount source whose data the callers would no longer see.
 fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     // Compose loses track of such a volume, wherever the callers go.
@@ -296,7 +296,7 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
     {
         return Some(mount.title_with_path());
     }
-    // The file names another place by now, or has renamed the service.
+    // The file names another mount source by now, or has renamed the service.
     let is_left = |record: &MountRecord| {
         let is_called = if record.service == name {
             was_chosen
@@ -315,7 +315,7 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
     }
 }
 
-/// Services of one file may share a place on purpose. An orphan, or the same service of another project, does not know of this one.
+/// Services of one file may share a mount source on purpose. An orphan, or the same service of another project, does not know of this one.
 fn second_writer<'a>(
     plan: &Plan<'a>,
     name: &str,
@@ -352,7 +352,7 @@ fn second_writer<'a>(
     Some(Hazard::SecondWriter { container, record })
 }
 
-/// After `down -v`, the choice still has the service, and the user knows that it starts empty.
+/// After `down -v`, the placement still has the service, and the user knows that it starts empty.
 fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
     let has_callers = plan.names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected =

@@ -1,7 +1,7 @@
 //! The effect of a plan on the homes of data. Pure.
 //!
 //! The agents record a first start. The command moves a home only for a service that the user adds to this host. A repeated
-//! choice never does, not even with `--force`: the deploy script of a returning host must not take the callers back.
+//! placement never does, not even with `--force`: the deploy script of a returning host must not take the callers back.
 
 use catalog::HomeReason;
 

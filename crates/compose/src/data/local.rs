@@ -1,4 +1,4 @@
-//! Where services have their data on this host: by their containers, and by the last choice.
+//! Where services have their data on this host: by their containers, and by the last placement.
 
 use crate::{
     plan::Plan,
@@ -9,11 +9,11 @@ use crate::{
     },
 };
 
-/// Maximum number of former usages that a choice keeps. Each release directory adds some.
+/// Maximum number of former mount records that a placement keeps. Each release directory adds some.
 const FORMER_MAX: usize = 32;
 
 impl Project {
-    /// The place that the next container of a service has at the path of a usage; `None` if it starts without files there.
+    /// The mount source that the next container of a service has at the path of a mount record; `None` if it starts without files there.
     pub(crate) fn next_source(&self, name: &str, record: &MountRecord) -> Option<MountSource> {
         let service = self.services.get(name)?;
         let named = service
@@ -37,7 +37,7 @@ impl Project {
     }
 }
 
-/// The places in which a service has its data now, under this name or an earlier one.
+/// The mount sources in which a service has its data now, under this name or an earlier one.
 pub fn present_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
     let present = plan.records.iter().filter(|record| !record.is_former);
     let own = present.filter(|record| record.service == name || succeeds(plan, name, record));
@@ -78,7 +78,7 @@ fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     Some(new.record(name, spare, scan.at?))
 }
 
-/// Whether a container has run on a place. Its files are then no evidence of a copy.
+/// Whether a container has run on a mount source. Its files are then no evidence of a copy.
 pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     let is_there = |record: &MountRecord| record.source == *source;
     // As after `docker compose create`, with which some begin a copy.
@@ -101,7 +101,7 @@ pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
         || (plan.project.scan.of(Some(source)).shows_use && !is_prepared)
 }
 
-/// Whether a local service gets another place for data that it has.
+/// Whether a local service gets another mount source for data that it has.
 pub fn relocates(plan: &Plan<'_>, name: &str) -> bool {
     plan.local.contains(name)
         && present_records(plan, name).iter().any(|record| {
@@ -137,7 +137,7 @@ pub fn has_files(plan: &Plan<'_>, name: &str) -> bool {
     mounts.any(|mount| plan.project.contents(mount).is_filled())
 }
 
-/// Notes in the choice where the data is once the plan is applied.
+/// Records in the placement where the data is once the plan is applied.
 pub fn record_mounts(plan: &mut Plan<'_>) {
     let (project, mut records) = (plan.project, plan.records.clone());
     records.retain(|record| !record.source.is_anonymous());

@@ -1,6 +1,6 @@
-//! The objection to each [`Hazard`].
+//! The failed check for each [`Hazard`].
 //!
-//! Of two places with files, only the user knows the right one: plain Compose may have written to either. So a remedy offers both,
+//! Of two mount sources with files, only the user knows the right one: plain Compose may have written to either. So a remedy offers both,
 //! and replaces no files without a backup.
 
 use host::text::some_of;
@@ -49,7 +49,7 @@ pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Fail
     check
 }
 
-/// Completes a sentence about a place.
+/// Completes a sentence about a mount source.
 fn explained(gap: Gap) -> &'static str {
     match gap {
         Gap::Empty => "does not have the data",

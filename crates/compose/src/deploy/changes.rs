@@ -1,4 +1,4 @@
-//! The facts and wishes from which the steps follow, apart from the release itself.
+//! The facts and options from which the steps follow, apart from the release itself.
 
 use std::{
     collections::{BTreeSet, HashMap},

@@ -92,7 +92,7 @@ pub trait Agent {
     /// Keeps calls from the other local instances of a service for some seconds, while any instance can take them.
     async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error>;
     async fn end_hold(&self, service: &str) -> Result<(), Error>;
-    /// Makes one attempt to take or renew this host's turn to replace a service.
+    /// Makes one attempt to take or renew the cluster's lock for replacing a service.
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error>;
     async fn release_lock(&self, service: &str) -> Result<(), Error>;
 }

@@ -199,7 +199,7 @@ impl Engine for DockerEngine {
 
     async fn store(&self, record: &Record) -> Result<(), Error> {
         let store = Store::open(&self.docker, &self.project).await?;
-        // The command has warned that it could not store the choice.
+        // The command has warned that it could not store the placement.
         let Some(mut body) = store.body().cloned() else {
             return Ok(());
         };

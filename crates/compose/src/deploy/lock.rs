@@ -1,4 +1,4 @@
-//! The turns of the commands for one project on this host. A lock is a socket that carries no data, and so ends with its process.
+//! The lock by which commands for one project run one at a time on this host. A lock is a socket that carries no data, and so ends with its process.
 
 use std::{
     io,

@@ -1,11 +1,11 @@
 //! `sidecar deploy`, apart from its flags and its output.
 //!
-//! `images` builds and pulls. `changes` has the facts from which `steps` and `order` decide, and `survey` gathers them: by a
+//! `images` builds and pulls. `changes` has the facts from which `steps` and `batches` decide, and `inspect` gathers them: by a
 //! `forecast` of Compose, and from the `memory` and the `neighbours` of the containers. `rollout` carries out the steps through
 //! the traits of `effects`, and judges a new container by the `ports` of its predecessor.
 //!
-//! Each run derives its steps from the containers that exist. The way back is in the engine, as a `record` and `snapshots`, so
-//! the next run repairs a killed one. Each drain, hold and turn ends by itself.
+//! Each run derives its steps from the containers that exist. What a rollback needs is in the engine, as a `record` and `snapshots`, so
+//! the next run repairs a killed one. Each drain, hold and lock ends by itself.
 
 mod batches;
 pub mod changes;

@@ -1,4 +1,4 @@
-//! What the command has seen of earlier releases on this host. It is part of the stored choice. Pure.
+//! What the command has seen of earlier releases on this host. It is part of the stored placement. Pure.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -14,8 +14,8 @@ use super::{ports::PortUse, snapshots::Snapshot};
 pub struct Record {
     /// The ports of its last release that worked. They judge the next one, even if no container of it is left.
     pub(crate) ports: BTreeMap<String, PortUse>,
-    /// The services whose new containers have neither passed nor been taken back. Each has the IDs of its *predecessors*: the
-    /// containers that served before, which are its way back.
+    /// The services whose new containers have neither passed nor been rolled back. Each has the IDs of its *predecessors*: the
+    /// containers that served before, which a rollback restores.
     pub(crate) unfinished: BTreeMap<String, Vec<String>>,
     /// The last addresses of a service with the label `SidecarDirect`. The engine forgets those of a container that stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

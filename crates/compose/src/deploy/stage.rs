@@ -1,4 +1,4 @@
-//! The part of a release that `sidecar up` asks of one host at a time. Pure.
+//! The stage that `sidecar up` asks of one host at a time. Pure.
 
 use super::release::{Release, Step};
 use crate::options::{Stage, StageKind};
@@ -10,10 +10,10 @@ impl<'a> Release<'a> {
         here.find(|owner| *owner == name || self.plan.ingress_of(owner) == name)
     }
 
-    /// Leaves those steps of a service that belong to the part.
+    /// Leaves those steps of a service that belong to the stage.
     pub(super) fn restrict(&self, stage: &Stage, name: &'a str, steps: &mut Vec<Step<'a>>) {
         let Some(owner) = self.owner(name) else {
-            // Callers need their stand-ins from the first part on.
+            // Callers need their stand-ins from the first stage on.
             return;
         };
         let is_subject = |name: &str| stage.subjects.iter().any(|subject| subject == name);
@@ -31,7 +31,7 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Leaves the orphans that make room for a service of the part, or all in the last part.
+    /// Leaves the orphans that make room for a service of the stage, or all in the last stage.
     pub(super) fn restrict_orphans(
         &self,
         stage: &Stage,

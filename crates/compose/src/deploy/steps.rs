@@ -46,7 +46,7 @@ impl<'a> Release<'a> {
             self.services()
                 .filter(|name| self.is_job(name) && self.replicas(name) > 0),
         );
-        // `sidecar up` decides on the jobs of a part.
+        // `sidecar up` decides on the jobs of a stage.
         let are_due = has_changes
             || changes.stage.is_some()
             || jobs.iter().any(|job| self.is_due(job, changes));
@@ -198,7 +198,7 @@ impl<'a> Release<'a> {
             _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it has data",
             (Order::StopFirst, _) => "its update_config says so",
             (Order::Unstated, _) if service.is_stateful() => "it has data",
-            // Also with `SidecarData=false`, two servers must not write to one place.
+            // Also with `SidecarData=false`, two servers must not write to one mount source.
             (Order::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
                 "it has a writable mount"
             }
@@ -235,7 +235,7 @@ impl<'a> Release<'a> {
         Some(ingress)
     }
 
-    /// The same if it takes the ports from the service, gives them back, or gets others. Then both share their way back.
+    /// The same if it takes the ports from the service, gives them back, or gets others. Then both share their rollback.
     fn changed_ingress(&self, name: &str, changes: &Changes) -> Option<&'a str> {
         let ingress = self.ingress(name)?;
         let is_wanted = self.replicas(ingress) > 0;
@@ -290,7 +290,7 @@ impl<'a> Release<'a> {
         services.any(|service| service.container_name.as_ref() == Some(&orphan.name))
     }
 
-    /// The services that run here and on no other host, and that the new choice leaves out.
+    /// The services that run here and on no other host, and that the new placement leaves out.
     pub fn abandoned(&self) -> Vec<&'a str> {
         let (plan, names) = (self.plan, self.plan.names());
         let is_abandoned = |name: &&'a str| {

@@ -1,4 +1,4 @@
-//! What this host's engine has of a project: containers, networks, volumes, the stored choice and the image of stand-ins.
+//! What this host's engine has of a project: containers, networks, volumes, the stored placement and the image of stand-ins.
 
 pub mod image;
 pub(crate) mod placeholder;

@@ -37,7 +37,7 @@ impl Placeholder {
             image::PROGRAM,
             PLACEHOLDER_COMMAND,
         ]);
-        // The way back after Ctrl-C needs it too.
+        // The rollback after Ctrl-C needs it too.
         command.process_group(0);
         let started = async {
             let mut client = command.spawn()?;

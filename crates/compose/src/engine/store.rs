@@ -1,7 +1,7 @@
-//! The copy of a host's choice in the engine, which outlives the project's directory. `discovery::docker::choice` has the
+//! The copy of a host's placement in the engine, which outlives the project's directory. `discovery::docker::choice` has the
 //! format.
 //!
-//! Storing a choice changes no container.
+//! Storing a placement changes no container.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -21,7 +21,7 @@ use crate::{
     project::{LocalContainer, MountSource, Project},
 };
 
-/// The volumes with choices for one project.
+/// The volumes with placements for one project.
 #[derive(Debug)]
 pub struct Store {
     docker: DockerClient,
@@ -47,7 +47,7 @@ impl Store {
         self.latest.is_none()
     }
 
-    /// Returns the stored choice. One of a later version is an error, so that it is never replaced.
+    /// Returns the stored placement. One of a later version is an error, so that it is never replaced.
     pub fn placement(&self) -> Result<Option<Placement>, Error> {
         let Some(StoredChoice { head, body }) = &self.latest else {
             return Ok(None);
@@ -69,7 +69,7 @@ impl Store {
         self.latest.as_ref()?.body.as_ref()
     }
 
-    /// Stores the choice of a plan, and keeps what `sidecar deploy` has recorded.
+    /// Stores the placement of a plan, and keeps what `sidecar deploy` has recorded.
     pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Error> {
         let mut body = body(plan, first_file);
         if let Some(earlier) = self.body() {
@@ -81,7 +81,7 @@ impl Store {
         self.replace(&plan.project.name, body).await
     }
 
-    /// Stores the choice of a project without containers, and drops the record of its deploys.
+    /// Stores the placement of a project without containers, and drops the record of its deploys.
     pub async fn reset(&self, placement: &Placement) -> Result<(), Error> {
         let earlier = self.body().cloned().unwrap_or_default();
         let body = ChoiceBody {
@@ -183,10 +183,10 @@ pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
     services.collect()
 }
 
-/// Returns the choice of the last call. Pure.
+/// Returns the placement of the last call. Pure.
 ///
 /// The engine has the latest one, while a file may be that of an earlier release directory, or copied from another host.
-/// Version 0.4.0 writes only the file. If that is gone, its containers may still show the choice.
+/// Version 0.4.0 writes only the file. If that is gone, its containers may still show the placement.
 pub fn last_placement(
     in_file: Option<Placement>,
     stored: Option<Placement>,
@@ -205,7 +205,7 @@ pub fn last_placement(
     Some(placement)
 }
 
-/// Containers show a choice only if all of them were created with its file.
+/// Containers show a placement only if all of them were created with its file.
 fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Placement> {
     if containers.is_empty() || containers.iter().any(LocalContainer::is_unmanaged) {
         return None;

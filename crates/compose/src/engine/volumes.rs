@@ -1,4 +1,4 @@
-//! The look into the volumes and directories of a project on this host.
+//! The scan of the volumes and directories of a project on this host.
 
 use std::{collections::BTreeSet, time::SystemTime};
 
@@ -44,7 +44,7 @@ pub async fn find_data(
     for source in sources(project, chosen, previous, &records) {
         match &source {
             MountSource::Path(_) => scan_path(project, source, &records, &mut scan),
-            // A look takes a container, so it is not spent on a volume that stays where it is.
+            // A scan takes a container, so it is not spent on a volume that stays where it is.
             _ if stays(project, &source, containers) => {
                 scan.contents.push((source, Files::Data.into()));
             }
@@ -57,7 +57,7 @@ pub async fn find_data(
     Ok(warnings)
 }
 
-/// The places that the rule on data may ask about: first the present ones, then those of the file. Pure.
+/// The mount sources that the data rule may ask about: first the present ones, then those of the file. Pure.
 pub(crate) fn sources(
     project: &Project,
     chosen: &BTreeSet<String>,
@@ -109,7 +109,7 @@ fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSourc
         .collect()
 }
 
-/// Whether containers have run on a place, and all of them keep it.
+/// Whether containers have run on a mount source, and all of them keep it.
 fn stays(project: &Project, source: &MountSource, containers: &[LocalContainer]) -> bool {
     let mut records = plan::records(None, containers);
     records.retain(|record| record.source == *source);
@@ -119,7 +119,7 @@ fn stays(project: &Project, source: &MountSource, containers: &[LocalContainer])
             .all(|record| project.next_source(&record.service, record).as_ref() == Some(source))
 }
 
-/// The containers of other projects that may use a place which is new to a chosen service.
+/// The containers of other projects that may use a mount source which is new to a chosen service.
 async fn foreign_mounts(
     docker: &DockerClient,
     project: &Project,
@@ -159,7 +159,7 @@ async fn foreign_mounts(
     foreign_mounts
 }
 
-/// A next place that lacks a written file of this one counts as empty, whatever a checkout has put there. Its own entry comes
+/// A next mount source that lacks a written file of this one counts as empty, whatever a checkout has put there. Its own entry comes
 /// later, and so is never read.
 fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], scan: &mut Scan) {
     let MountSource::Path(path) = &source else {
@@ -190,7 +190,7 @@ fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], sc
     scan.contents.push((source, contents));
 }
 
-/// If it `seeks_spares`, it also looks into the project's volumes that the file no longer has.
+/// If it `seeks_spares`, it also scans the project's volumes that the file no longer has.
 async fn scan_volumes(
     docker: &DockerClient,
     project: &str,

@@ -1,6 +1,6 @@
 //! The project's directory on a host, and the record of what `sidecar up` has put there.
 //!
-//! A mounted file changes at the turn of its service, and changes back with a rollback. Both contents are stored until the service
+//! A mounted file changes at the deploy of its service, and changes back with a rollback. Both contents are stored until the service
 //! has passed, and each change is recorded before it is made. So any later deploy can finish or undo it.
 
 use std::{

@@ -1,4 +1,4 @@
-//! The rule on files: nothing goes into a directory of data, and no content is lost that only the host has. Pure.
+//! The rule on files: nothing goes into a data directory, and no content is lost that only the host has. Pure.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ pub(super) struct Case<'a> {
 pub(super) struct Writable<'a> {
     pub(super) path: &'a str,
     pub(super) is_used_here: bool,
-    /// A file in it that is no part of the project, and so makes it a directory of data.
+    /// A file in it that is not part of the project, and so makes it a data directory.
     pub(super) data: Option<&'a str>,
 }
 

@@ -35,7 +35,7 @@ pub struct Upload {
     linked: Vec<LinkedEntry>,
     /// What the host has at the paths of this release and of the last one. An unreadable file has no ID.
     found: Vec<(String, Option<Content>)>,
-    /// Each with whether it waits for the turn of its services.
+    /// Each with whether it waits for the deploy of its services.
     changes: Vec<(Change, bool)>,
     is_installed: bool,
 }
@@ -294,7 +294,7 @@ impl Upload {
         })
     }
 
-    /// A change needs a way back only if a running service mounts the file.
+    /// A change needs a rollback only if a running service mounts the file.
     fn change(
         &self,
         case: &Case<'_>,
@@ -324,7 +324,7 @@ impl Upload {
         }
     }
 
-    /// Compose has to find its settings, and a missing mount would look like a directory of data.
+    /// Compose has to find its settings, and a missing mount would look like a data directory.
     fn is_needed_at_once(&self, case: &Case<'_>, users: &[&Mount]) -> bool {
         case.new.is_some_and(|new| new.is_setting)
             || users
@@ -340,7 +340,7 @@ impl Upload {
             || self.directory.record.unfinished(path).is_some()
     }
 
-    /// A file that makes a mount a directory of data.
+    /// A file that makes a mount a data directory.
     fn data_in(&self, mount: &str) -> Option<String> {
         self.other_file(mount, may_be_data, |file| self.is_of_project(file))
     }

@@ -1,4 +1,4 @@
-//! The difference between a host's choice and the services that Compose starts, or has started. Pure.
+//! The difference between a host's placement and the services that Compose starts, or has started. Pure.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -52,7 +52,7 @@ pub fn unnamed_in_profiles(plan: &Plan<'_>) -> Option<Problem> {
     })
 }
 
-/// Whether Compose has started a container against the last choice, while another host runs its service with the data.
+/// Whether Compose has started a container against the last placement, while another host runs its service with the data.
 /// The stand-in takes its place again, and needs no `--force` for that.
 pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);

@@ -6,7 +6,7 @@
 //!
 //! A service with the label `SidecarDirect` is the [exception](direct) on its own host.
 //!
-//! The services of a guest are no part of the cluster. They call each other directly, and leave the cluster's jobs to it.
+//! The services of a guest are not part of the cluster. They call each other directly, and leave the cluster's jobs to it.
 
 mod containers;
 pub mod differences;
@@ -72,7 +72,7 @@ pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
-    /// The places of data on this host before the plan.
+    /// The mount sources of data on this host before the plan.
     pub(crate) records: Vec<MountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
@@ -369,7 +369,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Returns all known usages, the oldest first.
+/// Returns all known mount records, the oldest first.
 pub(crate) fn records(
     previous: Option<&Placement>,
     containers: &[LocalContainer],

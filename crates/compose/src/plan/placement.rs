@@ -12,7 +12,7 @@ use crate::{
     rules::CheckId,
 };
 
-/// Beginning of the line with the choice. A later format needs to read this one.
+/// Beginning of the line with the placement. A later format needs to read this one.
 const MARK: &str = "# sidecar-compose-1: ";
 
 /// Decisions of one call. The next call keeps as many as it can, since Compose recreates each container whose settings change.
@@ -62,10 +62,10 @@ pub struct Placement {
     /// Named services that the Compose file lacks now, as after a rollback. They are chosen again when they return.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<String>,
-    /// The places of data on this host, present and former ones.
+    /// The mount sources of data on this host, present and former ones.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "usages")]
     pub(crate) records: Vec<MountRecord>,
-    /// Objections that the user has overruled.
+    /// Failed checks that the user has overridden.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
     pub(crate) overridden: BTreeSet<CheckId>,
     /// The same as sentences, which are all that version 0.4.0 writes and reads.
@@ -106,7 +106,7 @@ impl Placement {
         host::json::decode(placement).ok()
     }
 
-    /// The choice after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
+    /// The placement after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
     pub fn after_teardown(mut self, remaining: &[Volume]) -> Self {
         self.records.retain(|record| !matches!(&record.source, MountSource::Volume(name) if remaining.iter().all(|volume| volume.name != *name)));
         self.services.retain(|name| {
@@ -129,7 +129,7 @@ impl Placement {
         !self.project.is_empty() && self.profiles.is_none()
     }
 
-    /// Notes an objection on which the user has insisted.
+    /// Records that the user has overridden a check.
     pub fn override_check(&mut self, check: CheckId) {
         self.overridden_sentences.extend(check.released_sentence());
         self.overridden.insert(check);

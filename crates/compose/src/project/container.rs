@@ -56,7 +56,7 @@ pub struct LocalContainer {
     pub(crate) host_ports: Vec<String>,
     pub image_id: String,
     pub has_writable_mount: bool,
-    /// The places in which it may store data.
+    /// The mount sources in which it may store data.
     pub records: Vec<MountRecord>,
     /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
     pub(crate) path_variables: Vec<(String, String)>,

@@ -48,7 +48,7 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
     Ok(true)
 }
 
-/// Looks into a path of the host, which containers have had `since` then. Also returns a file that one of them has written,
+/// Scans a path of the host, which containers have had `since` then. Also returns a file that one of them has written,
 /// relative to the path: it is newer than that, or of another user than the directory around the path.
 pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Option<PathBuf>) {
     let mut contents = Contents::default();

@@ -51,7 +51,7 @@ pub struct Project {
     /// The text from which it was parsed.
     #[serde(skip)]
     pub document: String,
-    /// What this host has in the places of its services.
+    /// What this host has in the mount sources of its services.
     #[serde(skip)]
     pub(crate) scan: Scan,
 }
@@ -351,7 +351,7 @@ impl Project {
             .is_some_and(Volume::has_driver)
     }
 
-    /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other place.
+    /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other mount source.
     pub fn labels_of_volume(&self, source: &MountSource) -> Vec<String> {
         let mut own = self.volumes.iter().filter(|(_, volume)| !volume.external);
         let found = own.find(|(_, volume)| {
@@ -373,7 +373,7 @@ impl Project {
             .is_some_and(|service| !service.runs_forever() && self.ports(name).is_empty())
     }
 
-    /// Whether any service mounts a place.
+    /// Whether any service mounts a mount source.
     pub(crate) fn mounts(&self, source: &MountSource) -> bool {
         let mut mounts = self.services.values().flat_map(|service| &service.volumes);
         mounts.any(|mount| mount.real_source.as_ref() == Some(source))

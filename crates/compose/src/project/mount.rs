@@ -69,7 +69,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Finds its place and its role. `volumes` are those of the project.
+    /// Finds its mount source and its role. `volumes` are those of the project.
     pub(crate) fn classify(&mut self, volumes: &Volumes) {
         let path = PathBuf::from(unescaped(&self.source));
         (self.real_source, self.role) = match &*self.kind {
@@ -108,7 +108,7 @@ impl Mount {
         Path::new(&self.target) == Path::new(path)
     }
 
-    /// Whether it reaches a place through a symbolic link.
+    /// Whether it reaches a mount source through a symbolic link.
     pub(crate) fn is_link_to(&self, source: &MountSource) -> bool {
         self.real_source.as_ref() == Some(source)
             && matches!(source, MountSource::Path(path) if path != Path::new(&self.source))

@@ -1,15 +1,14 @@
-//! The labels that follow from what `sidecar up` has sent. Every later command in that directory gives the same ones. Pure.
+//! The labels and mounts that follow from what `sidecar up` has sent. Every later command in that directory gets the same ones.
 
 use std::path::PathBuf;
 
 use crate::{
     files::{Directory, Mount, below},
-    programs::Variables,
     project::{FILES_LABEL, Project, sections::unescaped},
 };
 
 impl Project {
-    pub fn add_labels(&mut self, directory: &Directory, variables: &Variables) {
+    pub fn add_labels(&mut self, directory: &Directory, variable: impl Fn(&str) -> Option<String>) {
         let manifest = &directory.record.manifest;
         for label in &manifest.labels {
             if let Some(service) = self.services.get_mut(&label.service) {
@@ -24,7 +23,7 @@ impl Project {
             let copied =
                 self.grants(service)
                     .filter_map(|grant| match grant["environment"].as_str() {
-                        Some(variable) => variables.get(variable),
+                        Some(name) => variable(name),
                         None => grant["content"].as_str().map(str::to_owned),
                     });
             manifest.mounted(name, &mounts) + &copied.collect::<String>()

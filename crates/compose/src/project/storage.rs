@@ -1,4 +1,4 @@
-//! The places in which the services of this host keep data, and what is known of them. Pure.
+//! The mount sources in which the services of this host keep data, and what is known of them. Pure.
 
 use std::{fmt, path::PathBuf};
 
@@ -17,7 +17,7 @@ pub enum MountSource {
     Path(PathBuf),
 }
 
-/// The use of a place by a service. A container shows it, and the choice remembers it for the time after a `down`.
+/// The use of a mount source by a service. A container shows it, and the placement remembers it for the time after a `down`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountRecord {
     pub service: String,
@@ -26,12 +26,12 @@ pub struct MountRecord {
     #[serde(rename = "place")]
     pub source: MountSource,
     pub since: Timestamp,
-    /// Whether the service has gone on with another place or host.
+    /// Whether the service has gone on with another mount source or host.
     #[serde(default)]
     pub is_former: bool,
 }
 
-/// What a look into a place has shown.
+/// Result of scanning a volume or bind mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Contents {
     pub(crate) files: Files,
@@ -43,7 +43,7 @@ pub struct Contents {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Files {
-    /// The place does not exist.
+    /// The mount source does not exist.
     #[default]
     Missing,
     None,
@@ -52,19 +52,19 @@ pub enum Files {
     Data,
 }
 
-/// The places that matter for a call.
+/// The mount sources that matter for a call.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// The time of the look.
+    /// The time of the scan.
     pub(crate) at: Option<Timestamp>,
     pub(crate) contents: Vec<(MountSource, Contents)>,
     /// The directories that a service stops mounting, and that hold only logs.
     pub(crate) log_directories: Vec<MountSource>,
-    /// The places of running containers of other projects, each with the container's name.
+    /// The mount sources of running containers of other projects, each with the container's name.
     pub(crate) foreign_mounts: Vec<(String, MountRecord)>,
 }
 
-/// Adds a usage, or makes a former one the present one again.
+/// Adds a mount record, or makes a former one the present one again.
 pub(crate) fn renew(records: &mut Vec<MountRecord>, record: &MountRecord) {
     match records.iter_mut().find(|known| known.is_same(record)) {
         Some(known) => known.is_former = false,

@@ -1,6 +1,6 @@
 //! The written form of [links](crate::plan::links) and of their targets.
 
-/// Compose fills this in, so that a project under another name is a stranger even with this file.
+/// Compose fills this in, so that a project under another name stays separate even with this file.
 pub(crate) const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
 
 /// Returns the name and the target of a container's link; `None` for a link of the user.

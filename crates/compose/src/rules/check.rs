@@ -48,7 +48,7 @@ pub enum Code {
     AbandonedData,
     /// The shared thing, the local services and the other ones. Each of the two lists is one subject, with blanks.
     Separation,
-    /// The service, the place with its data, and its new place.
+    /// The service, the mount source with its data, and its new mount source.
     Relocation,
     /// The service, and the other container.
     SecondWriter,

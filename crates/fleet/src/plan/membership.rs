@@ -59,7 +59,7 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
     }
 }
 
-/// The faults of hosts that have the name of an earlier one.
+/// The errors of hosts that have the name of an earlier one.
 pub fn name_conflicts(hosts: &[Host]) -> Vec<Problem> {
     let error = |(index, host): (usize, &Host)| {
         let name = &host.description.name;

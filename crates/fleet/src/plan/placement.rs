@@ -16,7 +16,7 @@ use crate::{
     project::{Settings, settings::unknown},
 };
 
-/// Gives each host its choice. A service stays where it is in a run with names, and while all its new hosts are skipped.
+/// Gives each host its placement. A service stays where it is in a run with names, and while all its new hosts are skipped.
 pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
@@ -86,7 +86,7 @@ pub fn lost_directory(hosts: &[Host]) -> Option<FailedCheck> {
     })
 }
 
-/// The faults in the names of services.
+/// The errors in the names of services.
 pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> Vec<Problem> {
     let all = services(hosts);
     let known: Vec<_> = all.iter().map(|service| service.name.as_str()).collect();

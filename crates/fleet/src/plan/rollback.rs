@@ -37,7 +37,7 @@ impl<'a> FailedRun<'a> {
             .collect()
     }
 
-    /// The order that gives a host its services and stand-ins after some moves were `reverted`; `None` if it has them.
+    /// The stage that gives a host its services and stand-ins after some moves were `reverted`; `None` if it has them.
     pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
         let mut steps = self.completed.iter().chain([self.failed]).rev();
         let last = steps.find_map(|step| stage_for(host, step));

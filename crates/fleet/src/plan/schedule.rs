@@ -240,7 +240,7 @@ impl<'a> Scheduler<'a> {
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == Action::Check));
 
-        // Only a replacement has a way back, so a further host gets a release that has passed.
+        // Only a replacement has a rollback, so a further host gets a release that has passed.
         for action in [Action::Run, Action::Replace, Action::Start] {
             for host in 0..self.hosts.len() {
                 let batch: Vec<_> = tasks
@@ -283,7 +283,7 @@ impl<'a> Scheduler<'a> {
             .extend((!stages.is_empty()).then_some(RunStep::Release(stages)));
     }
 
-    /// A service stays in the choice of its old host until the end. One with data is only in that of the host which has it.
+    /// A service stays in the placement of its old host until the end. One with data is only in that of the host which has it.
     fn stage(&self, index: usize, kind: StageKind, subjects: Vec<String>) -> Stage {
         let host = &self.hosts[index];
         let moving: Vec<_> = self

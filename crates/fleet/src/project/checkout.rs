@@ -44,7 +44,7 @@ impl Checkout {
                 && !settings.exclude.iter().any(|excluded| excluded == path)
         };
         let references = match References::find(&root, &settings, &is_sent) {
-            // The faults of the settings are the better explanation.
+            // The errors of the settings are the better explanation.
             Err(_) if !settings.errors.is_empty() => References::default(),
             found => found?,
         };

@@ -178,7 +178,7 @@ impl Settings {
         paths
     }
 
-    /// The faults for the names that the Compose file lacks.
+    /// The errors for the names that the Compose file lacks.
     pub fn unknown_services(&self, known: &[&str]) -> Vec<Problem> {
         let mut errors = Vec::new();
         for (host, services) in &self.hosts {
@@ -223,7 +223,7 @@ impl Settings {
         Problem::failed("file", format!("{}{line}: {text}", self.title))
     }
 
-    /// The parser keeps no positions, so this finds each key of a place after the one before.
+    /// The parser keeps no positions, so this finds each key of a path after the one before.
     fn line_of(&self, key_path: &[&str]) -> Option<usize> {
         let is_in_word = |char: char| char.is_alphanumeric() || "-_.@/".contains(char);
         let mut found = None;

@@ -28,7 +28,7 @@ impl Reporter {
     }
 }
 
-/// A host that fails a question to all is dropped, so that the others can still report their faults.
+/// A host that fails a question to all is dropped, so that the others can still report their errors.
 #[derive(Debug)]
 pub struct Hosts {
     pub facts: Vec<Host>,

@@ -27,7 +27,7 @@ pub(super) struct Checked {
     pub(super) moves: Vec<Move>,
 }
 
-/// Prints all faults at once. If it succeeds, no host was dropped.
+/// Prints all errors at once. If it succeeds, no host was dropped.
 pub(super) fn all(
     hosts: &mut Hosts,
     checkout: &Checkout,

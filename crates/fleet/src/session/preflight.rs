@@ -21,7 +21,7 @@ use crate::{
     transport::Frame,
 };
 
-/// Answers with a survey. If the session goes on, it provides the images, and answers with the work.
+/// Answers with a report. If the session goes on, it provides the images, and answers with the work.
 pub async fn run(
     scratch: &Path,
     invocation: &Invocation,
@@ -83,7 +83,7 @@ pub async fn run(
     images::provide(&engine, &release, options, progress, console).await?;
     let mut changes = inspect::changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
-    // Each part would apply the flag anew, so the work names these containers too.
+    // Each stage would apply the flag anew, so the work names these containers too.
     for container in plan
         .containers
         .iter()

@@ -1,4 +1,4 @@
-//! A plan and its steps, in the terms of `fleet::messages`. Pure.
+//! A plan and its steps, as the host reports them to the laptop. Pure.
 
 use compose::{
     data::{hazards, local::present_records},

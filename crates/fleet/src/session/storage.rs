@@ -36,7 +36,7 @@ const TAR_FLAGS: [&str; 5] = [
     "--xattrs-include=*",
     "--xattrs-exclude=security.selinux",
 ];
-/// The name of the place in an archive, since each host may have another.
+/// The name of the mount source in an archive, since each host may have another.
 const NAME: &str = "data";
 
 /// The path need not exist.

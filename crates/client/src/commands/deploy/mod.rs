@@ -1,7 +1,7 @@
-//! `sidecar deploy`: brings this host's part of a Compose project to a new release, without a failed call.
+//! `sidecar deploy`: brings this host's services to a new version, without a failed call.
 //!
-//! `phases` has the preparation, which changes no container. `compose::deploy` decides the steps and carries them out.
-//! `progress` and `report` have the output. `sidecar up` runs the same phases, one `part` at a time.
+//! `phases` calls `compose::preparation` and `compose::deploy` in turn, and prints through `progress` and `report`. `sidecar up` runs
+//! the same phases, one `stage` at a time.
 
 mod phases;
 pub(crate) mod progress;

@@ -1,4 +1,4 @@
-//! The phases of a deploy: lock, plan, images, survey and rollout.
+//! The phases of a deploy: lock, plan, images, inspection and rollout.
 
 use std::{
     cell::{Cell, RefCell},
@@ -62,7 +62,7 @@ pub(super) async fn deploy(
         project: &meant,
     };
     let engine = source.engine(draft.path());
-    // For a part, `sidecar up` has done this on all hosts, and has printed the warnings.
+    // For a stage, `sidecar up` has done this on all hosts, and has printed the warnings.
     if stage.is_none() {
         check_services(&release, options)?;
         images::provide(&engine, &release, options, progress, CONSOLE).await?;

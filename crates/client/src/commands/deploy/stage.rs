@@ -1,4 +1,4 @@
-//! `deploy` as a session of `sidecar up` runs it. The order and the answers are frames, and the output goes to standard error.
+//! `deploy` as a session of `sidecar up` runs it. The request and the answers are frames, and the output goes to standard error.
 
 use std::{io, path::PathBuf};
 

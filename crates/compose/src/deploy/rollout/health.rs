@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a dependency on another host, which may be pulling its images.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The faults that a container may have before it is healthy.
+/// The symptoms that a container may have before it is healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Patience {
     /// It replaces one that has worked, so it must not end.
@@ -253,7 +253,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         task: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let mut task = Box::pin(task);
-        // The looks alternate with the task, since a cancelled one would cost its connection to the engine.
+        // The polls alternate with the task, since a cancelled one would cost its connection to the engine.
         let finished = async || match timeout(POLL_INTERVAL, &mut task).await {
             Ok(outcome) => outcome.map(Some),
             Err(_) => self.require_running(containers).await.map(|()| None),
@@ -369,7 +369,7 @@ fn absence_of(service: &str) -> String {
     format!("no host that this one reaches has a healthy {service}")
 }
 
-/// Says how a container has ended since an earlier look; `None` if it has not.
+/// Says how a container has ended since an earlier poll; `None` if it has not.
 fn end_of(earlier: &LocalContainer, container: &LocalContainer) -> Option<String> {
     if !container.is_up() {
         return Some(format!("it has ended with code {}", container.exit_code));

@@ -13,7 +13,7 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Pause between two looks at the log of the lock container.
+/// Pause between two polls of the log of the lock container.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {

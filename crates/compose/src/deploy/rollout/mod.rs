@@ -1,7 +1,7 @@
 //! The execution of the steps.
 //!
 //! Each step is a `task`, or one for each service that it replaces. `replacement` and `job` have their sequences. Old containers
-//! go and return only through `way_back`. `health` and `trial` judge new ones, `addresses` gives them those of the old ones, and `routing` has the
+//! go and return only through `rollback`. `health` and `trial` judge new ones, `addresses` gives them those of the old ones, and `routing` has the
 //! requests to the agent.
 
 mod addresses;
@@ -66,7 +66,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         outcome
     }
 
-    /// Each replacement succeeds or is taken back by itself. The first failure is returned, and the others are shown.
+    /// Each replacement succeeds or is rolled back by itself. The first failure is returned, and the others are shown.
     async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Error> {
         let replace = async |(number, replacement)| {
             let task = Task::new(self, number);

@@ -1,7 +1,7 @@
 //! One operation retires containers, and one restores them.
 //!
 //! A predecessor stays in the engine until its successor has passed: as a container, or as a snapshot if it has to make room. So
-//! the way back does not depend on the point of the failure, or on the run that has retired it.
+//! the rollback does not depend on the point of the failure, or on the run that has retired it.
 
 use std::collections::BTreeMap;
 
@@ -316,7 +316,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(started)
     }
 
-    /// A program that its stop has killed leaves its pid file, and may start only in a new container. That is the second choice,
+    /// A program that its stop has killed leaves its pid file, and may start only in a new container. That is the fallback,
     /// since it lacks the secrets that Compose has copied into the old one.
     async fn restart_from_image(
         &self,

@@ -1,4 +1,4 @@
-//! The requests to the agent: drains, holds, confirmations of all hosts, and turns.
+//! The requests to the agent: drains, holds, confirmations of all hosts, and locks.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(1);
 const CALLS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Time for which a drain outlasts its purpose. Each ends by itself, since this command may be killed.
 const DRAIN_MARGIN: Duration = Duration::from_secs(30);
-/// Interval at which holds and turns are renewed.
+/// Interval at which holds and locks are renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
@@ -318,7 +318,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 }
 
-/// Runs a task, and renews a hold or a turn meanwhile. A renewal is never cut short, so none arrives after the end.
+/// Runs a task, and renews a hold or a lock meanwhile. A renewal is never cut short, so none arrives after the end.
 async fn renewing<T>(
     renew: impl AsyncFn() -> Result<(), Error>,
     task: impl Future<Output = T>,
@@ -331,7 +331,7 @@ async fn renewing<T>(
     };
     let renewals = async {
         while timeout(RENEW_INTERVAL, ended.notified()).await.is_err() {
-            // The task reports an agent that does not answer, and the agent a turn that it has lost.
+            // The task reports an agent that does not answer, and the agent a lock that it has lost.
             let _ = renew().await;
         }
     };

@@ -18,7 +18,7 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Pause between two looks at a container.
+/// Pause between two polls of a container.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Task<'a, E, A> {
@@ -83,7 +83,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         }
     }
 
-    /// Repeats a look until it finds something or fails, or the user interrupts the command.
+    /// Polls until it finds something or fails, or the user interrupts the command.
     pub(super) async fn wait_until<T>(
         &self,
         interval: Duration,
