@@ -104,7 +104,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/guides/your-project.md",
         "sudo sidecar compose --off",
-        "compose/up/way_back.rs::remedies_keep_the_current_data_beside_an_old_volume",
+        "compose/up/plain_compose.rs::remedies_keep_the_current_data_beside_an_old_volume",
     ),
     (
         "docs/guides/releases.md",

@@ -5,9 +5,9 @@ mod down;
 mod lifecycle;
 mod moves;
 mod order;
+mod plain_compose;
 mod shop;
 mod versions;
-mod way_back;
 
 use blackbox::Laptop;
 
