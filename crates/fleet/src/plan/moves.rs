@@ -183,6 +183,30 @@ impl Preflight<'_> {
             ));
             return Ok(());
         };
+        let is_rival = |other: &Transfer| {
+            other.target.source == target.mount.source && other.source.source != mount.source
+        };
+        if let Some(position) = planned.transfers.iter().position(is_rival)
+            && original.has_data
+        {
+            let rival = planned.transfers.remove(position).source;
+            if self
+                .storage
+                .measure(Location {
+                    host,
+                    mount: &rival,
+                })?
+                .has_data
+            {
+                let cause = format!(
+                    "{old} has two copies of its {}: {} and {}",
+                    mount.target, rival.source, mount.source
+                );
+                self.problems.push(refusal(cause).fix(format!(
+                    "first deploy {name} on {old} with the current copy, and then move it"
+                )));
+            }
+        }
         if planned
             .transfers
             .iter()

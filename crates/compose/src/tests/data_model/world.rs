@@ -247,10 +247,16 @@ impl World {
         has_passed
     }
 
-    /// Copies the first data mount that the old host reports. A move never replaces files.
+    /// Copies the data mount that the old host reports. A move neither replaces files, nor chooses between two sources.
     fn move_data(&mut self, old: &Plan<'_>, target: usize) -> bool {
         let mut records = present_records(old, self.name);
         records.retain(|record| record.path == "/data");
+        if records
+            .iter()
+            .any(|other| other.source != records[0].source)
+        {
+            return false;
+        }
         let reported = (0..2).find(|number| {
             records
                 .iter()

@@ -297,3 +297,18 @@ fn lone_new_server_reports_that_it_has_no_data_to_move() {
     );
     assert_eq!(severity(new, true, old), Some(Failed));
 }
+
+#[test]
+fn move_does_not_guess_between_two_volumes_at_one_path() {
+    let mut hosts = moving(&[("db", &["rows"])]);
+    let mounts = &mut hosts[0].report.services[0].data_mounts;
+    mounts.push(DataMount {
+        source: "earlier".into(),
+        ..mounts[0].clone()
+    });
+    let (_, text) = plan(&hosts, separate_disks(0));
+    assert!(
+        text.contains("two copies of its rows: earlier and rows"),
+        "{text}"
+    );
+}
