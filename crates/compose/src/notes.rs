@@ -20,7 +20,7 @@ use crate::{
         unmanaged,
     },
     plan::{Drawback, Plan, differences},
-    project::mount::Persistence,
+    project::{mount::Persistence, sections::unescaped},
 };
 
 enum Note {
@@ -434,4 +434,33 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
         "{} publishes the ports of {name}, which sees all visitors come from a private address of its host. {address}.",
         plan.ingress_of(name)
     ))
+}
+
+/// Warns of values that the container of a service has now, and that its successor would lack. Plain Compose may have taken them
+/// from a shell, so there every change counts. This also covers a service that moves to another host.
+pub fn lost_values(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let (service, container) = (&plan.project.services[name], plan.service_container(name)?);
+    let mut lost = Vec::new();
+    for (variable, value) in &service.environment {
+        let value = unescaped(value.as_str().unwrap_or_default());
+        let is_changed = container
+            .variables
+            .get(variable)
+            .is_some_and(|old| *old != host::fnv1a(value.bytes()));
+        if is_changed && (value.is_empty() || container.is_unmanaged()) {
+            let kind = if value.is_empty() { "no" } else { "another" };
+            lost.push(format!("{kind} {variable}"));
+        }
+    }
+    if let Some((old, new)) = container.image.as_ref().zip(service.image.as_ref())
+        && container.is_unmanaged()
+        && old != new
+    {
+        lost.push(format!("the image {new} in place of {old}"));
+    }
+    let what = format!(
+        "compared with its present container, {name} gets {}",
+        lost.join(", ")
+    );
+    (!lost.is_empty()).then(|| Problem::warning("variables", what).fix("if a value came from a shell, set it there, and list the variable under `environment` in sidecar.yaml"))
 }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    env,
     path::{Path, PathBuf},
 };
 
@@ -107,8 +108,13 @@ impl Source {
             }
         };
         let name = flagged_name.or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
-        let (compose, variables) =
-            Compose::find(name, &or_of_up(&invocation.env_files, &of_up.env_files)).await?;
+        let mut environment = of_up.environment.clone();
+        // The shell of a user on the host takes precedence, unlike the login of `sidecar up`.
+        if invocation.stage().is_none() {
+            environment.0.retain(|name, _| env::var_os(name).is_none());
+        }
+        let env_files = or_of_up(&invocation.env_files, &of_up.env_files);
+        let (compose, variables) = Compose::find(name, &env_files, &environment).await?;
         let files = Files::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
         let mut project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
@@ -139,7 +145,7 @@ impl Source {
         DockerEngine {
             project: self.project.name.clone(),
             docker: self.docker.clone(),
-            args: self.compose.with(&self.files.with(file)),
+            compose: self.compose.with(&self.files.with(file)),
             sent_to: self.sent.as_ref().map(|sent| sent.root.clone()),
             hashes_dependencies: self.compose.hashes_dependencies,
         }

@@ -3,6 +3,8 @@
 //! Laptops and hosts upgrade at different times. So every field has a default, which has to mean what earlier versions did, and a new
 //! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use compose::{
     files::{Conflict, Manifest, Mount},
     rules::{Action, Data, FailedCheck},
@@ -136,6 +138,10 @@ pub struct HostReport {
     /// The Compose files and the `.env` that Compose has found.
     pub found_files: Vec<String>,
     pub own_files: Vec<HostFile>,
+    /// The forwarded variables that the host has stored before this run, each with a hash of its value.
+    pub stored_variables: BTreeMap<String, u64>,
+    /// The variables of which Compose says that they are not set.
+    pub unset_variables: BTreeSet<String>,
     /// The other members that run a service of the project.
     pub other_hosts: Vec<String>,
     #[serde(rename = "problems")]

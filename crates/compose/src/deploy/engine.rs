@@ -23,7 +23,7 @@ use crate::{
     engine::{Store, placeholder::Placeholder},
     errors::{Context as _, program_error},
     files::{Directory, Event},
-    programs::process::run_to_end,
+    programs::process::{CommandLine, run_to_end},
     project::{ComposeService, LocalContainer},
 };
 
@@ -35,20 +35,18 @@ const LOG_LINES: usize = 15;
 pub struct DockerEngine {
     pub(crate) project: String,
     pub(crate) docker: DockerClient,
-    pub(crate) args: Vec<String>,
+    pub(crate) compose: CommandLine,
     /// The directory to which `sidecar up` has sent the project.
     pub sent_to: Option<PathBuf>,
     pub(crate) hashes_dependencies: bool,
 }
 
 impl DockerEngine {
-    pub(super) fn compose_for_user(&self, arguments: &[&str]) -> Vec<String> {
-        let mut args = self.args.clone();
-        args.extend(arguments.iter().map(ToString::to_string));
-        args
+    pub(super) fn compose_for_user(&self, arguments: &[&str]) -> CommandLine {
+        self.compose.clone().with(arguments)
     }
 
-    pub(super) fn compose(&self, arguments: &[&str]) -> Vec<String> {
+    pub(super) fn compose(&self, arguments: &[&str]) -> CommandLine {
         self.compose_for_user(&[&["--ansi=never", "--progress=plain"], arguments].concat())
     }
 
@@ -58,22 +56,21 @@ impl DockerEngine {
         services: &[&str],
         existing: Existing,
     ) -> Result<(), Error> {
-        let mut args = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
+        let mut line = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
         match existing {
             Existing::ReplaceOutdated => {}
-            Existing::ReplaceAll => args.push("--force-recreate".to_owned()),
-            Existing::Keep => args.push("--no-recreate".to_owned()),
+            Existing::ReplaceAll => line.args.push("--force-recreate".to_owned()),
+            Existing::Keep => line.args.push("--no-recreate".to_owned()),
             Existing::ScaleTo(count) => {
-                args.push("--no-recreate".to_owned());
-                args.extend(
+                line.args.push("--no-recreate".to_owned());
+                line.args.extend(
                     services
                         .iter()
                         .map(|name| format!("--scale={name}={count}")),
                 );
             }
         }
-        args.extend(services.iter().map(ToString::to_string));
-        let outcome = run_to_end(&args).await;
+        let outcome = run_to_end(&line.with(services)).await;
         outcome.map_err(|cause| {
             program_error(&format!("cannot start {}", services.join(", ")), &cause)
         })

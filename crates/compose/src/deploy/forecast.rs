@@ -27,7 +27,7 @@ pub(super) async fn changes(
     if services.is_empty() {
         return Ok(Changes::default());
     }
-    let mut args = engine.compose(&[
+    let mut line = engine.compose(&[
         "--dry-run",
         "up",
         "--no-start",
@@ -38,14 +38,13 @@ pub(super) async fn changes(
         let count = release.containers(name).count();
         if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
             // Compose cannot try a replacement without the image. A removal marks the containers as outdated too.
-            args.push(format!("--scale={name}=0"));
+            line.args.push(format!("--scale={name}=0"));
         } else if count > release.replicas(name) && release.service(name).container_name.is_none() {
             // Compose would remove surplus containers, and not say whether they are outdated.
-            args.push(format!("--scale={name}={count}"));
+            line.args.push(format!("--scale={name}={count}"));
         }
     }
-    args.extend(services.iter().map(ToString::to_string));
-    let report = run_for_messages(&args).await;
+    let report = run_for_messages(&line.with(services)).await;
     let report = report.map_err(|cause| {
         program_error(
             "Compose rejects the release, so nothing was changed",

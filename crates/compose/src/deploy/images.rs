@@ -3,7 +3,6 @@
 use std::{env, io, process::Stdio};
 
 use problem::Error;
-use tokio::process::Command;
 
 use super::{
     effects::{Ending, ONLY_TASK, Progress},
@@ -91,16 +90,15 @@ async fn run_compose(
     action: &[&str],
     services: &[&str],
 ) -> Result<(), Error> {
-    let args = engine.compose_for_user(&[action, services].concat());
-    let mut command = Command::new(&args[0]);
+    let mut command = engine.compose_for_user(action).with(services).command();
     command
-        .args(&args[1..])
         .stdin(Stdio::null())
-        .stdout(io::stderr());
+        .stdout(io::stderr())
+        .stderr(io::stderr());
     if env::var_os(NO_ATTESTATIONS).is_none() {
         command.env(NO_ATTESTATIONS, "1");
     }
-    let cause = match command.kill_on_drop(true).status().await {
+    let cause = match command.status().await {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => format!("Compose has ended with {status}"),
         Err(error) => format!("cannot run Compose: {error}"),

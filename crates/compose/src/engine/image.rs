@@ -10,7 +10,7 @@ use problem::Error;
 
 use crate::{
     errors::{cause_of, program_error},
-    programs::process::{TIMEOUT, run},
+    programs::process::{CommandLine, TIMEOUT, run},
 };
 
 /// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for
@@ -39,7 +39,7 @@ pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
         .await
         .map_err(|error| fail(cause_of(&error)))?;
     // Only root could find the engine's file systems. An unrelated one may hang, so this is a process, and may fail.
-    let _ = run(&["sync"], &[]).await;
+    let _ = run(&CommandLine::new(&["sync"]), &[]).await;
     within(TIMEOUT, finish(docker, &draft))
         .await
         .map_err(|error| fail(cause_of(&error)))

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     content::{Content, LINK},
+    environment::Environment,
     mount::Mount,
     tree::{below, is_placeholder, parents},
 };
@@ -25,6 +26,8 @@ pub struct Manifest {
     pub links: Vec<Link>,
     /// Paths that are neither sent nor deleted.
     pub excluded: Vec<String>,
+    #[serde(skip_serializing_if = "Environment::is_empty")]
+    pub environment: Environment,
 }
 
 crate::tuple_struct! {

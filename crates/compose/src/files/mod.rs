@@ -5,6 +5,7 @@
 
 pub mod content;
 pub mod directory;
+mod environment;
 pub mod git;
 pub mod manifest;
 mod mount;
@@ -21,6 +22,7 @@ mod upload;
 
 pub use self::{
     directory::{Directory, Event, UnfinishedCopy},
+    environment::Environment,
     manifest::{Entry, Label, Link, Manifest},
     mount::Mount,
     parent::Parent,

@@ -57,6 +57,7 @@ impl Upload {
         manifest
             .entries
             .retain(|entry| !Path::new(&entry.path).starts_with(OWN_DIRECTORY));
+        manifest.environment.fill_from(&old.environment);
         let mut paths = directory.record.paths();
         paths.extend(manifest.paths());
         if old.project.is_empty() {

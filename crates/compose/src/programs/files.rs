@@ -33,6 +33,7 @@ pub struct Files {
     pub variables: Option<PathBuf>,
     /// As given with `--env-file`.
     env_files: Vec<PathBuf>,
+    has_forwarded_variables: bool,
 }
 
 /// Way in which the user tells Compose the files.
@@ -69,6 +70,7 @@ impl Files {
             ));
         };
         let env_files = variables.env_files.clone();
+        let has_forwarded_variables = !variables.forwarded.is_empty();
         let variables = env_files
             .last()
             .cloned()
@@ -76,6 +78,7 @@ impl Files {
         Ok(Self {
             directory: directory.to_owned(),
             variables: variables.exists().then_some(variables),
+            has_forwarded_variables,
             env_files,
             of_user,
             selection,
@@ -218,12 +221,17 @@ impl Files {
 }
 
 impl OverrideFile {
-    /// Labels in the text may have the values of variables. So it gets the owner and mode of their file.
+    /// Labels in the text may have the values of variables. So it gets the owner and mode of their file, and is private if
+    /// they come from a shell.
     pub fn draft(&self, text: &str, files: &Files) -> Result<Draft, Error> {
         let name = format!(".{OTHER_NAME}-{}.yaml", std::process::id());
         let write = || -> io::Result<Draft> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.of_user[0]))?;
-            let mode = model.mode() & DEFAULT_MODE;
+            let mode = if files.has_forwarded_variables {
+                0o600
+            } else {
+                model.mode() & DEFAULT_MODE
+            };
             let mut draft = Draft::create(self.path.with_file_name(name), mode)?;
             // Only root can do this, and only root needs it.
             let _ = draft.copy_owner(&model);

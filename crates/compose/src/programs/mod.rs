@@ -13,12 +13,12 @@ use discovery::docker::project::STAND_IN;
 use host::programs::shell_words;
 use problem::{Error, Problem};
 
-use self::process::run;
+use self::process::{CommandLine, run, within_timeout};
 pub use self::{
     files::{Files, OverrideFile, Selection},
     variables::Variables,
 };
-use crate::{errors::program_error, project::Project};
+use crate::{errors::program_error, files::Environment, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
@@ -28,7 +28,7 @@ const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
 /// Compose, with the user's flags.
 #[derive(Debug)]
 pub struct Compose {
-    args: Vec<String>,
+    line: CommandLine,
     env_files: Vec<PathBuf>,
     /// The `--profile` flags of the commands that the user is advised to run.
     pub profiles: BTreeSet<String>,
@@ -42,14 +42,16 @@ impl Compose {
     pub async fn find(
         project: Option<&str>,
         env_files: &[PathBuf],
+        environment: &Environment,
     ) -> Result<(Self, Variables), Error> {
         let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
             let mut compose = Self::new(program, project, env_files);
-            let args = [program, &["version", "--short"]].concat();
+            compose.line.environment.clone_from(environment);
+            let line = CommandLine::new(program).with(["version", "--short"]);
             // Each start of Compose takes a fifth of a second.
             let (version, variables) =
-                tokio::join!(run(&args, &[]), compose.variables(Path::new(".")));
+                tokio::join!(run(&line, &[]), compose.variables(Path::new(".")));
             let Ok(version) = version else {
                 continue;
             };
@@ -77,14 +79,12 @@ impl Compose {
     }
 
     fn new(program: &[&str], project: Option<&str>, env_files: &[PathBuf]) -> Self {
-        let mut args = Vec::from_iter(program.iter().map(ToString::to_string));
-        if let Some(name) = project {
-            args.extend(["-p".to_owned(), name.to_owned()]);
-        }
-        args.extend(flags("--env-file", env_files));
+        let line = CommandLine::new(program)
+            .with(project.into_iter().flat_map(|name| ["-p", name]))
+            .with(flags("--env-file", env_files));
         let env_files = env_files.to_vec();
         Self {
-            args,
+            line,
             env_files,
             profiles: BTreeSet::new(),
             hashes_dependencies: false,
@@ -105,16 +105,18 @@ impl Compose {
     /// Asks for the variables that Compose has for a project in this directory. It is given an empty project, since
     /// `COMPOSE_FILE` may name an override file that does not exist yet.
     pub async fn variables(&self, directory: &Path) -> Variables {
-        let mut args = self.with(&["-".into()]);
-        args.push(format!(
+        let directory = format!(
             "--project-directory={}",
             Path::new(".").join(directory).display()
-        ));
-        args.extend(["config", "--environment"].map(str::to_owned));
+        );
+        let line = self
+            .with(&["-".into()])
+            .with([&directory, "config", "--environment"]);
         let empty = br#"{"name": "empty", "services": {}}"#;
         Variables {
             env_files: self.env_files.clone(),
-            of_compose: run(&args, empty).await.ok(),
+            forwarded: self.line.environment.clone(),
+            of_compose: run(&line, empty).await.ok(),
         }
     }
 
@@ -133,9 +135,8 @@ impl Compose {
         {
             return project.services.keys().cloned().collect();
         }
-        let mut args = self.with(&files.of_user);
-        args.extend(["config", "--services"].map(str::to_owned));
-        if let Ok(listed) = run(&args, &[]).await {
+        let line = self.with(&files.of_user).with(["config", "--services"]);
+        if let Ok(listed) = run(&line, &[]).await {
             active.extend(listed.lines().map(str::to_owned));
         } else {
             // A service requires one of an inactive profile, which only the override file makes valid.
@@ -180,9 +181,13 @@ impl Compose {
 
     /// Returns the hash of each service's settings. Compose gets its own output, since version 2.40 would leave out `env_file`.
     pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Error> {
-        let mut args = self.with(&["-".into()]);
-        args.extend(["--profile=*", "config", "--no-consistency", "--hash=*"].map(str::to_owned));
-        let listed = run(&args, validated.document.as_bytes()).await;
+        let line = self.with(&["-".into()]).with([
+            "--profile=*",
+            "config",
+            "--no-consistency",
+            "--hash=*",
+        ]);
+        let listed = run(&line, validated.document.as_bytes()).await;
         let listed = listed.map_err(|cause| {
             program_error("cannot tell which containers `up` recreates", &cause)
         })?;
@@ -193,31 +198,30 @@ impl Compose {
     }
 
     async fn config(&self, files: &[PathBuf]) -> Result<Project, String> {
-        let mut args = self.with(files);
-        args.extend(["--profile=*", "config", "--format=json"].map(str::to_owned));
-        let document = match run(&args, &[]).await {
-            Ok(document) => document,
+        let line = self
+            .with(files)
+            .with(["--profile=*", "config", "--format=json"]);
+        let output = match within_timeout(line.command(), &[]).await {
+            Ok(output) => output,
             Err(cause) => {
                 // Profiles may exclude each other. Then the project has to be valid only with the active ones.
-                let mut active = self.with(files);
-                active.extend(["config", "--quiet"].map(str::to_owned));
+                let active = self.with(files).with(["config", "--quiet"]);
                 run(&active, &[]).await.map_err(|_| cause)?;
-                args.push("--no-consistency".to_owned());
-                run(&args, &[]).await?
+                within_timeout(line.with(["--no-consistency"]).command(), &[]).await?
             }
         };
-        Project::parse(&document)
+        let mut project = Project::parse(&String::from_utf8_lossy(&output.stdout))?;
+        project.unset_variables = variables::unset_in(&String::from_utf8_lossy(&output.stderr));
+        Ok(project)
     }
 
     /// Returns the beginning of a command for the user.
     pub fn command_line(&self, files: &[PathBuf]) -> String {
-        let mut args = self.with(files);
-        args.extend(
-            self.profiles
-                .iter()
-                .map(|profile| format!("--profile={profile}")),
-        );
-        shell_words::join(&args)
+        let profiles = self
+            .profiles
+            .iter()
+            .map(|profile| format!("--profile={profile}"));
+        shell_words::join(&self.with(files).with(profiles).args)
     }
 
     /// The same for a command of this program, which takes the same flags.
@@ -228,12 +232,8 @@ impl Compose {
     }
 
     /// The program and its flags.
-    pub fn with(&self, files: &[PathBuf]) -> Vec<String> {
-        self.args
-            .iter()
-            .cloned()
-            .chain(flags("-f", files))
-            .collect()
+    pub fn with(&self, files: &[PathBuf]) -> CommandLine {
+        self.line.clone().with(flags("-f", files))
     }
 }
 

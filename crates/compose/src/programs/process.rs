@@ -1,7 +1,6 @@
 //! Child processes, and the reasons for their failures.
 
 use std::{
-    ffi::OsStr,
     io,
     process::{Output, Stdio},
     time::Duration,
@@ -10,31 +9,59 @@ use std::{
 use host::programs::program_output::{complaint, output_within, piped};
 use tokio::process::Command;
 
+use crate::files::Environment;
+
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// A program with its arguments. Variables stay out of those, where every user could read them.
+#[derive(Debug, Clone, Default)]
+pub struct CommandLine {
+    pub args: Vec<String>,
+    pub(crate) environment: Environment,
+}
+
+impl CommandLine {
+    pub(crate) fn new(args: &[&str]) -> Self {
+        Self::default().with(args)
+    }
+
+    /// Adds arguments.
+    pub(crate) fn with(mut self, args: impl IntoIterator<Item: ToString>) -> Self {
+        self.args
+            .extend(args.into_iter().map(|arg| arg.to_string()));
+        self
+    }
+
+    pub(crate) fn command(&self) -> Command {
+        let mut command = piped(&self.args);
+        command.envs(self.environment.values());
+        command
+    }
+}
+
 /// Runs a program with this input. Returns its output, or the reason for its failure.
-pub(crate) async fn run(args: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
-    let output = within_timeout(piped(args), input).await?;
+pub(crate) async fn run(line: &CommandLine, input: &[u8]) -> Result<String, String> {
+    let output = within_timeout(line.command(), input).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Runs a program, and returns its output followed by its messages.
-pub(crate) async fn run_for_messages(args: &[impl AsRef<OsStr>]) -> Result<String, String> {
-    let output = within_timeout(piped(args), &[]).await?;
+pub(crate) async fn run_for_messages(line: &CommandLine) -> Result<String, String> {
+    let output = within_timeout(line.command(), &[]).await?;
     let both = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&both).into_owned())
 }
 
 /// Runs a program that changes containers. It has no time limit, since those of the containers are the user's.
-pub(crate) async fn run_to_end(args: &[impl AsRef<OsStr>]) -> Result<(), String> {
-    let mut command = piped(args);
+pub(crate) async fn run_to_end(line: &CommandLine) -> Result<(), String> {
+    let mut command = line.command();
     // Ctrl-C in a terminal does not reach another process group.
     command.process_group(0);
     let outcome = command.stdin(Stdio::null()).output().await;
     judge(&command, outcome).map(drop)
 }
 
-async fn within_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {
+pub(super) async fn within_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {
     match output_within(&mut command, input, TIMEOUT).await {
         Ok(outcome) => judge(&command, outcome),
         Err(_) => Err(format!(

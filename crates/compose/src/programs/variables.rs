@@ -1,10 +1,10 @@
 //! The variables that steer Compose, such as `COMPOSE_FILE`.
 
-use std::{env, path::PathBuf};
+use std::{collections::BTreeSet, env, path::PathBuf};
 
 use host::files::user_file;
 
-use crate::files::names::value_in;
+use crate::files::{Environment, names::value_in};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -13,6 +13,7 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 pub struct Variables {
     /// As given with `--env-file`.
     pub(crate) env_files: Vec<PathBuf>,
+    pub(crate) forwarded: Environment,
     /// The output of `config --environment`; `None` from a Compose that lacks this flag.
     pub(crate) of_compose: Option<String>,
 }
@@ -20,6 +21,9 @@ pub struct Variables {
 impl Variables {
     /// Returns `None` for an empty one, too.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
+        if let Some(Some(value)) = self.forwarded.0.get(name) {
+            return Some(value.clone()).filter(|value| !value.is_empty());
+        }
         let value = match &self.of_compose {
             Some(listed) => listed_value(listed, name),
             None => env::var(name).ok().or_else(|| self.in_files(name)),
@@ -47,4 +51,19 @@ fn listed_value(listed: &str, name: &str) -> Option<String> {
         .chain(lines.take_while(|line| !line.contains('=')))
         .collect();
     Some(all.join("\n"))
+}
+
+/// Finds the names in Compose's warnings `The "NAME" variable is not set`.
+pub(super) fn unset_in(messages: &str) -> BTreeSet<String> {
+    let names = messages.lines().filter_map(|line| {
+        let (start, _) = line.split_once(" variable is not set")?;
+        Some(
+            start
+                .rsplit(' ')
+                .next()?
+                .trim_matches(['"', '\\'])
+                .to_owned(),
+        )
+    });
+    names.collect()
 }

@@ -60,6 +60,8 @@ pub struct LocalContainer {
     pub records: Vec<MountRecord>,
     /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
     pub(crate) path_variables: Vec<(String, String)>,
+    /// A hash of the value of each variable that is not empty.
+    pub(crate) variables: BTreeMap<String, u64>,
     /// Its start if it runs, or else its end; `None` if it has never run.
     pub(crate) last_run: Option<Timestamp>,
     /// ID of a volume for data without a name, such as one that only its image declares.
@@ -129,6 +131,7 @@ impl LocalContainer {
                 .filter_map(|mount| record(label(SERVICE), mount, created))
                 .collect(),
             path_variables: path_variables(&config.env),
+            variables: variable_digests(&config.env),
             last_run: time(&state.started_at).max(time(&state.finished_at)),
             anonymous_volume: mounts
                 .iter()
@@ -243,6 +246,14 @@ fn path_variables(environment: &[String]) -> Vec<(String, String)> {
     let paths = variables.filter(|(name, value)| name.contains("DATA") && value.starts_with('/'));
     paths
         .map(|(name, path)| (name.to_owned(), path.to_owned()))
+        .collect()
+}
+
+fn variable_digests(environment: &[String]) -> BTreeMap<String, u64> {
+    let variables = environment.iter().filter_map(|entry| entry.split_once('='));
+    variables
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(name, value)| (name.to_owned(), host::fnv1a(value.bytes())))
         .collect()
 }
 

@@ -48,6 +48,9 @@ pub struct Project {
     pub volumes: Volumes,
     secrets: Value,
     configs: Value,
+    /// The variables that Compose has replaced with an empty string, since they are not set.
+    #[serde(skip)]
+    pub unset_variables: BTreeSet<String>,
     /// The text from which it was parsed.
     #[serde(skip)]
     pub document: String,

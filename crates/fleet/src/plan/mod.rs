@@ -11,6 +11,7 @@ pub mod rollback;
 pub mod schedule;
 #[cfg(test)]
 mod tests;
+pub(crate) mod variables;
 
 pub use self::{
     facts::{Host, UpOptions},

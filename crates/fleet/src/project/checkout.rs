@@ -7,7 +7,7 @@ use std::{
 };
 
 use compose::files::{
-    Entry, Link, Manifest, OWN_DIRECTORY, at, below,
+    Entry, Environment, Link, Manifest, OWN_DIRECTORY, at, below,
     content::{Content, EXECUTABLE, LINK},
     git,
     names::OVERRIDE_HEAD,
@@ -78,6 +78,7 @@ impl Checkout {
             files: self.settings.files.clone(),
             env_files: self.settings.env_files.clone(),
             labels: self.settings.labels.clone(),
+            environment: Environment::of_shell(&self.settings.environment)?,
             excluded: self.settings.exclude.clone(),
             ..Manifest::default()
         };
@@ -188,7 +189,7 @@ impl Checkout {
                     some_of(variables)
                 ),
             );
-            problems.push(problem.fix("put variables into .env, or into a file under `env_files`"));
+            problems.push(problem.fix("to forward variables, list them under `environment` in sidecar.yaml; otherwise put them into .env"));
         }
         Ok(problems)
     }

@@ -10,7 +10,7 @@ use host::files::user_file;
 use super::{
     settings::{Settings, project_name},
     variables,
-    variables::interpolate,
+    variables::{Scope, is_name},
     yaml,
     yaml::{FILE_BYTES_MAX, Value, inside, items, pairs},
 };
@@ -32,6 +32,10 @@ pub struct References {
     pub services: Vec<String>,
     /// Variables that the files use, and that only this process has with their present value.
     pub shell_variables: BTreeSet<String>,
+    /// The variables that the Compose files use.
+    pub(crate) used_variables: BTreeSet<String>,
+    /// The forwarded variables for which an env file has a value too.
+    pub(crate) defined_variables: BTreeSet<String>,
     pub(super) compose_files: BTreeSet<String>,
     pub(super) env_files: BTreeSet<String>,
     /// The files of secrets and configs.
@@ -50,8 +54,7 @@ pub enum NameSource {
 
 struct Reader<'a> {
     root: &'a Path,
-    /// The text of the env files.
-    variables: String,
+    scope: Scope,
     jobs: Vec<String>,
     found: References,
 }
@@ -65,7 +68,7 @@ impl References {
     ) -> io::Result<Self> {
         let mut reader = Reader {
             root,
-            variables: String::new(),
+            scope: Scope::default(),
             jobs: Vec::new(),
             found: Self::default(),
         };
@@ -92,7 +95,7 @@ impl References {
             .find(|(_, name)| name.is_some())
             .unwrap_or_default();
         let name = match &stated {
-            Some(name) => interpolate(name, &reader.variables).unwrap_or_default(),
+            Some(name) => reader.scope.interpolate(name).unwrap_or_default(),
             None => root
                 .join(&base)
                 .file_name()
@@ -109,6 +112,23 @@ impl References {
         for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", NAME_VARIABLE] {
             reader.note_variable(name);
         }
+        for path in reader.found.env_files.clone() {
+            let text = reader.text(&path);
+            for line in text
+                .lines()
+                .map(str::trim)
+                .filter(|line| !line.starts_with('#'))
+            {
+                // A bare name takes its value from the shell.
+                let names = variables::names(line).chain(is_name(line).then_some(line));
+                names.for_each(|name| reader.compare_with_shell(name));
+            }
+        }
+        let defined = settings
+            .environment
+            .iter()
+            .filter(|name| reader.variable(name).is_some());
+        reader.found.defined_variables = defined.cloned().collect();
         reader
             .found
             .services
@@ -124,6 +144,8 @@ impl References {
 
 impl Reader<'_> {
     fn read_variables(&mut self, settings: &Settings) {
+        let in_shell = |name: &String| Some((name.clone(), env::var(name).ok()?));
+        self.scope.forwarded = settings.environment.iter().filter_map(in_shell).collect();
         let mut paths = settings.env_files.clone();
         if paths.is_empty() {
             let base = settings
@@ -135,14 +157,14 @@ impl Reader<'_> {
         }
         for path in paths.into_iter().filter(|path| !path.starts_with('/')) {
             if !settings.exclude.contains(&path) {
-                self.variables += &format!("{}\n", self.text(&path));
+                self.scope.env_files += &format!("{}\n", self.text(&path));
             }
             self.found.env_files.insert(path);
         }
     }
 
     fn variable(&self, name: &str) -> Option<String> {
-        value_in(&self.variables, name).filter(|value| !value.is_empty())
+        value_in(&self.scope.env_files, name).filter(|value| !value.is_empty())
     }
 
     fn files(&self, settings: &Settings, is_sent: &dyn Fn(&str) -> bool) -> Vec<String> {
@@ -211,6 +233,13 @@ impl Reader<'_> {
         for (key, value) in pairs(value) {
             if key == "env_file" {
                 self.found.env_files.extend(self.paths(value, base));
+            } else if key == "environment" || key == "args" {
+                let listed = items(value).iter().filter_map(yaml::word);
+                let unset =
+                    pairs(value).filter_map(|(name, value)| value.is_null().then_some(name));
+                for name in listed.chain(unset).filter(|name| is_name(name)) {
+                    self.note_variable(&name);
+                }
             } else if key == "extends" {
                 let own = self.found.services.len();
                 for extended in self.paths(&value["file"], base) {
@@ -225,9 +254,15 @@ impl Reader<'_> {
     }
 
     fn note_variable(&mut self, name: &str) {
+        self.found.used_variables.insert(name.to_owned());
+        self.compare_with_shell(name);
+    }
+
+    fn compare_with_shell(&mut self, name: &str) {
         let own = env::var(name).ok();
         if own.is_some()
-            && own != value_in(&self.variables, name)
+            && own != self.scope.get(name)
+            && own != value_in(&self.scope.env_files, name)
             && !LOGIN_VARIABLES.contains(&name)
         {
             self.found.shell_variables.insert(name.to_owned());
@@ -240,7 +275,7 @@ impl Reader<'_> {
             .iter()
             .flat_map(|item| items(item.get("path").unwrap_or(item)));
         texts
-            .filter_map(|text| inside(base, &interpolate(text.as_str()?, &self.variables)?))
+            .filter_map(|text| inside(base, &self.scope.interpolate(text.as_str()?)?))
             .collect()
     }
 }

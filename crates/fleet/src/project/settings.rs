@@ -4,14 +4,18 @@ use compose::files::Label;
 use host::text::suggest::similar;
 use problem::Problem;
 
-use super::yaml::{self, Value, inside, items, pairs, word};
+use super::{
+    variables::{is_name, split_name},
+    yaml::{self, Value, inside, items, pairs, word},
+};
 
-const KEYS: [&str; 7] = [
+const KEYS: [&str; 8] = [
     "hosts",
     "services",
     "name",
     "files",
     "env_files",
+    "environment",
     "profiles",
     "exclude",
 ];
@@ -21,6 +25,20 @@ const LABELS: [(&str, &str, [&str; 2]); 4] = [
     ("ingress", "SidecarIngress", ["false", "true"]),
     ("direct", "SidecarDirect", ["false", "true"]),
     ("data", "SidecarData", ["false", "true"]),
+];
+/// Variables that would redirect Compose on a host, or select another project there.
+const RESERVED_VARIABLES: [&str; 11] = [
+    "COMPOSE_ENV_FILES",
+    "COMPOSE_FILE",
+    "COMPOSE_PROJECT_NAME",
+    "DOCKER_CERT_PATH",
+    "DOCKER_CONFIG",
+    "DOCKER_CONTEXT",
+    "DOCKER_HOST",
+    "DOCKER_TLS_VERIFY",
+    "HOME",
+    "PATH",
+    "PWD",
 ];
 /// Each host takes a process, three pipes and two threads.
 const HOSTS_MAX: usize = 64;
@@ -33,6 +51,8 @@ pub struct Settings {
     pub name: Option<String>,
     pub files: Vec<String>,
     pub env_files: Vec<String>,
+    /// The variables that are forwarded from the shell.
+    pub environment: Vec<String>,
     pub profiles: Vec<String>,
     pub exclude: Vec<String>,
     /// The settings above are those that could be read in spite of these.
@@ -65,6 +85,7 @@ impl Settings {
                 "files" => self.files = self.paths(&key, value),
                 "env_files" => self.env_files = self.paths(&key, value),
                 "exclude" => self.exclude = self.paths(&key, value),
+                "environment" => self.read_environment(value),
                 "profiles" => self.profiles = self.names(&[&key], value),
                 // As in a Compose file, these hold anchors.
                 _ if key.starts_with("x-") => {}
@@ -134,6 +155,24 @@ impl Settings {
             return self.reject(&["name"], &format!("the name is {name:?}, expected small letters and digits, with - or _ between them"));
         }
         self.name = Some(name);
+    }
+
+    fn read_environment(&mut self, value: &Value) {
+        for item in self.names(&["environment"], value) {
+            // Whatever follows a name may be a secret.
+            let (name, _) = split_name(&item);
+            let error = if !is_name(&item) {
+                format!(
+                    "an entry of environment has more than the name {name:?}; list only names, and set the values in your shell"
+                )
+            } else if RESERVED_VARIABLES.contains(&name) {
+                format!("{name} cannot be forwarded, since it would redirect Docker on the hosts")
+            } else {
+                self.environment.push(item);
+                continue;
+            };
+            self.reject(&["environment", name], &error);
+        }
     }
 
     fn mapping<'a>(

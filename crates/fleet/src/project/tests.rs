@@ -1,6 +1,6 @@
 use std::{fs, path::Path, process::Command};
 
-use super::{checkout::Checkout, settings::Settings, variables::interpolate};
+use super::{checkout::Checkout, settings::Settings, variables::Scope};
 
 const HOSTS: &str = "hosts:\n  web-01: [web, db]\n";
 
@@ -142,13 +142,21 @@ services: {web: {<<: *app, ports: !reset []}}";
 
 #[test]
 fn variables_are_replaced_as_by_compose() {
-    let result = |text| interpolate(text, "A=1\nEMPTY=\nexport A='2' # last");
+    let scope = Scope {
+        forwarded: [("TAG".into(), "$v1".into())].into(),
+        env_files: "A=1\nEMPTY=\nexport A='2' # last\nTAG=old\nFILE=$A.env\nLOOP=$LOOP".into(),
+    };
+    let result = |text| scope.interpolate(text);
+    assert_eq!(
+        result("${B:-${A}.env} ${A:+x}${B:+y} $FILE $TAG").unwrap(),
+        "2.env x 2.env $v1"
+    );
     assert_eq!(
         result("$A/${A}$$A${B:-3}${EMPTY:-4}${EMPTY-5}").unwrap(),
         "2/2$A34"
     );
     assert_eq!(
-        ["$B", "${A", "${B:-$A}", "${A:+x}"].map(result),
+        ["$B", "${A", "${B:-$C}", "$LOOP"].map(result),
         [None, None, None, None]
     );
 }

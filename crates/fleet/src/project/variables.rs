@@ -1,37 +1,86 @@
-//! The variables of env files, as far as they decide the name of a project and the paths of its files. Pure.
+//! Compose's variables, as far as they decide the name of a project and the paths of its files. Pure.
+
+use std::collections::BTreeMap;
 
 use compose::files::names::value_in;
 
-/// Replaces `$NAME`, `${NAME}` and `${NAME:-default}`. Returns `None` if only a host can know the result.
-pub(super) fn interpolate(text: &str, variables: &str) -> Option<String> {
-    let Some((before, rest)) = text.split_once('$') else {
-        return Some(text.to_owned());
-    };
-    let (value, rest) = if let Some(rest) = rest.strip_prefix('$') {
-        ("$".to_owned(), rest)
-    } else {
-        let (expression, rest) = match rest.strip_prefix('{') {
-            Some(braced) => braced.split_once('}')?,
-            None => split_name(rest),
-        };
-        (
-            evaluate(expression, variables).filter(|value| !value.contains('$'))?,
-            rest,
-        )
-    };
-    Some(format!("{before}{value}{}", interpolate(rest, variables)?))
+/// Maximum depth of variables that refer to other variables.
+const DEPTH_MAX: usize = 8;
+
+/// The values that Compose will have on the hosts.
+#[derive(Default)]
+pub(super) struct Scope {
+    /// The values of this shell that `environment` in sidecar.yaml forwards.
+    pub(super) forwarded: BTreeMap<String, String>,
+    /// The text of the env files.
+    pub(super) env_files: String,
 }
 
-fn evaluate(expression: &str, variables: &str) -> Option<String> {
-    let (name, modifier) = split_name(expression);
-    let value =
-        value_in(variables, name).filter(|value| !(value.is_empty() && modifier.starts_with(':')));
-    match modifier.trim_start_matches(':').split_at_checked(1) {
-        _ if name == "PWD" => Some(".".to_owned()),
-        Some(("-", default)) => value.or_else(|| Some(default.to_owned())),
-        Some(("?", _)) | None => value,
-        Some(_) => None,
+impl Scope {
+    pub(super) fn get(&self, name: &str) -> Option<String> {
+        self.value(name, 0).flatten()
     }
+
+    /// Replaces `$NAME`, `${NAME}` and the forms with `-`, `+` and `?`. Returns `None` if only a host can know the result.
+    pub(super) fn interpolate(&self, text: &str) -> Option<String> {
+        self.expand(text, 0)
+    }
+
+    fn expand(&self, mut text: &str, depth: usize) -> Option<String> {
+        let mut expanded = String::new();
+        while let Some((before, rest)) = text.split_once('$') {
+            let expression;
+            (expression, text) = match rest.split_at_checked(1)? {
+                ("$", rest) => ("$", rest),
+                ("{", braced) => split_at_closing_brace(braced)?,
+                _ => split_name(rest),
+            };
+            expanded += before;
+            expanded += &self.evaluate(expression, depth + 1)?;
+        }
+        Some(expanded + text)
+    }
+
+    fn evaluate(&self, expression: &str, depth: usize) -> Option<String> {
+        let (name, modifier) = split_name(expression);
+        let value = self
+            .value(name, depth)?
+            .filter(|value| !(value.is_empty() && modifier.starts_with(':')));
+        match modifier.trim_start_matches(':').split_at_checked(1) {
+            _ if expression == "$" => Some("$".to_owned()),
+            _ if name == "PWD" => Some(".".to_owned()),
+            _ if name == "HOME" => Some("~".to_owned()),
+            Some(("-", default)) => value.or_else(|| self.expand(default, depth)),
+            Some(("+", other)) => {
+                value.map_or_else(|| Some(String::new()), |_| self.expand(other, depth))
+            }
+            Some(("?", _)) | None => value,
+            Some(_) => None,
+        }
+    }
+
+    /// The outer `None` stands for an unknown value, and the inner one for an unset variable.
+    fn value(&self, name: &str, depth: usize) -> Option<Option<String>> {
+        match (self.forwarded.get(name), value_in(&self.env_files, name)) {
+            _ if depth > DEPTH_MAX => None,
+            (Some(value), _) => Some(Some(value.clone())),
+            (None, Some(value)) => self.expand(&value, depth).map(Some),
+            (None, None) => Some(None),
+        }
+    }
+}
+
+fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
+    let mut open = 1;
+    text.split_once(|char| {
+        open += i32::from(char == '{') - i32::from(char == '}');
+        open == 0
+    })
+}
+
+/// Whether a text is the name of a variable.
+pub(super) fn is_name(text: &str) -> bool {
+    !text.is_empty() && split_name(text).1.is_empty()
 }
 
 /// The names of the variables in a text.
@@ -41,7 +90,7 @@ pub(super) fn names(text: &str) -> impl Iterator<Item = &str> {
         .filter(|name| !name.is_empty())
 }
 
-fn split_name(text: &str) -> (&str, &str) {
+pub(super) fn split_name(text: &str) -> (&str, &str) {
     text.split_at(
         text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_')
             .unwrap_or(text.len()),

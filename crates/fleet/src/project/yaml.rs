@@ -7,8 +7,15 @@ pub(super) use yaml_serde::Value;
 
 pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;
 
+/// One pass resolves only one level of merge keys that refer to other merge keys.
+const MERGE_DEPTH_MAX: usize = 8;
+
 pub(super) fn parse(text: &str) -> Result<Value, String> {
-    yaml_serde::from_str(text).map_err(|error| user_file::without_value(&error.to_string()))
+    let parsed = yaml_serde::from_str(text).and_then(|mut document: Value| {
+        (0..MERGE_DEPTH_MAX).try_for_each(|_| document.apply_merge())?;
+        Ok(document)
+    });
+    parsed.map_err(|error| user_file::without_value(&error.to_string()))
 }
 
 /// A text, or a number that is meant as a name.

@@ -14,7 +14,7 @@ use crate::{
     compat,
     messages::{HostFile, Request, Revision},
     name,
-    plan::{Host, Joining, Move, UpOptions, membership, moves, placement},
+    plan::{Host, Joining, Move, UpOptions, membership, moves, placement, variables},
     project::{Checkout, NameSource},
     transport::{
         Session,
@@ -51,6 +51,13 @@ pub(super) fn all(
             .extend(placement::renamed_project(&hosts.facts, project, settings));
     }
 
+    if !settings.environment.is_empty() {
+        let outdated = hosts
+            .facts
+            .iter()
+            .filter_map(|host| host.require_v0_7("`environment` in sidecar.yaml"));
+        hosts.problems.extend(outdated);
+    }
     let manifest = checkout.manifest()?;
     hosts.problems.extend(checkout.omissions(&manifest)?);
     send_to_all(hosts, checkout, &manifest);
@@ -59,6 +66,11 @@ pub(super) fn all(
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
     problems.extend(placement::check_names(facts, settings, options));
     problems.extend(placement::compare_files(facts));
+    problems.extend(variables::check(
+        facts,
+        &manifest.environment,
+        &checkout.references,
+    ));
     let unlisted = placement::unlisted(facts, project);
     if facts.len() + options.skip.len() >= settings.hosts.len() {
         problems.extend(unlisted.clone());

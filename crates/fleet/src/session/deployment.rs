@@ -121,6 +121,7 @@ impl Deployment {
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
         let sent = &self.upload.directory.record.manifest;
+        report.stored_variables = sent.environment.digests();
         let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload

@@ -44,6 +44,7 @@ pub async fn run(
     let files = source.files.names();
     let found = source.files.of_user.iter().chain(&source.files.variables);
     let found_files = found.map(|path| path.display().to_string()).collect();
+    let unset_variables = source.project.unset_variables.clone();
     let mounts = preview::substitute(scratch, &directory, &mut source)?;
     let facts = Facts::gather(source, invocation, agent, console).await?;
     facts.require_locks()?;
@@ -55,11 +56,17 @@ pub async fn run(
     let other_files = plan.previous.change_of_files(&files).map(|warning| {
         warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
     });
+    let named = invocation.stage().map_or(&[][..], |stage| &stage.subjects);
+    let is_named = |name: &str| named.is_empty() || named.iter().any(|other| other == name);
+    let deployed = plan
+        .names()
+        .filter(|name| is_named(name) && plan.is_active(name));
     let warnings = review
         .warnings
         .into_iter()
         .chain(other_name)
-        .chain(other_files);
+        .chain(other_files)
+        .chain(deployed.filter_map(|name| notes::lost_values(&plan, name)));
     failed_checks.extend(warnings.map(|warning| warning.demoted().into()));
     accept_copies(&mut plan);
     renew_stand_ins(&mut plan, options.renew_stand_ins);
@@ -67,6 +74,7 @@ pub async fn run(
     answer(&Frame::of(&HostReport {
         mounts,
         failed_checks,
+        unset_variables,
         found_files,
         ..report
     }))?;
@@ -96,13 +104,7 @@ pub async fn run(
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
     work.warnings = notes::deploy_warnings(&release, &changes);
-    if let Some(named) = invocation
-        .stage()
-        .filter(|stage| !stage.subjects.is_empty())
-    {
-        plan.recreated
-            .retain(|name, _| named.subjects.iter().any(|subject| subject == name));
-    }
+    plan.recreated.retain(|name, _| is_named(name));
     work.warnings.extend(notes::for_up(&plan));
     answer(&Frame::of(&work))?;
     Ok(Exit::Ok)

@@ -5,7 +5,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use compose::{console::Console, programs::Compose};
+use compose::{console::Console, files::Environment, programs::Compose};
 use host::programs::program_output::run_blocking;
 use problem::Error;
 
@@ -38,8 +38,8 @@ pub(super) async fn logs(
         return Ok(());
     }
     std::env::set_current_dir("/")?;
-    let (compose, _) = Compose::find(Some(project), &[]).await?;
-    let args = compose.with(&[]);
+    let (compose, _) = Compose::find(Some(project), &[], &Environment::default()).await?;
+    let args = compose.with(&[]).args;
     let mut command = Command::new(&args[0]);
     command
         .args(&args[1..])

@@ -1,0 +1,57 @@
+//! The variables that `sidecar up` forwards from the user's shell. A host stores them in its private record.
+
+use std::{
+    collections::BTreeMap,
+    env::{self, VarError},
+    fmt, io,
+};
+
+use serde::{Deserialize, Serialize};
+
+/// The listed variables. Values may be secrets; `None` stands for an unset variable.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Environment(pub BTreeMap<String, Option<String>>);
+
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
+impl Environment {
+    pub fn of_shell(names: &[String]) -> io::Result<Self> {
+        let read = |name: &String| match env::var(name) {
+            Err(VarError::NotUnicode(_)) => Err(io::Error::other(format!(
+                "the value of {name} is not UTF-8"
+            ))),
+            value => Ok((name.clone(), value.ok())),
+        };
+        names.iter().map(read).collect::<io::Result<_>>().map(Self)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The variables that have a value.
+    pub fn values(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.0
+            .iter()
+            .filter_map(|(name, value)| Some((name, value.as_ref()?)))
+    }
+
+    /// A hash of each value, by which hosts can be compared without sending secrets back.
+    pub fn digests(&self) -> BTreeMap<String, u64> {
+        let digests = self
+            .values()
+            .map(|(name, value)| (name.clone(), host::fnv1a(value.bytes())));
+        digests.collect()
+    }
+
+    /// Gives the unset variables their stored values.
+    pub(super) fn fill_from(&mut self, stored: &Self) {
+        for (name, value) in self.0.iter_mut().filter(|(_, value)| value.is_none()) {
+            *value = stored.0.get(name).cloned().flatten();
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The checks of variables: each has one value on all hosts, or the run names it.
+
+use compose::files::Environment;
+use host::text::at_most;
+use problem::Problem;
+
+use super::facts::Host;
+use crate::project::References;
+
+const PART: &str = "variables";
+
+pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, value) in &shell.0 {
+        let has_stored = |host: &&Host| host.report.stored_variables.contains_key(name);
+        problems.extend(match (value.as_deref(), hosts.iter().find(has_stored)) {
+            (None, Some(holder)) => disagreement(name, holder, hosts),
+            (None, None) if !references.defined_variables.contains(name) => {
+                let what =
+                    format!("{name} is not set in this shell, and no host has stored a value");
+                Some(
+                    Problem::warning(PART, what)
+                        .fix("set it, or remove it from `environment` in sidecar.yaml"),
+                )
+            }
+            // A pipeline turns a missing secret into an empty value.
+            (Some(""), _) if hosts.iter().any(|host| changed(host, shell).contains(name)) => {
+                let what = format!("{name} is empty in this shell, and is deployed empty");
+                Some(
+                    Problem::warning(PART, what)
+                        .fix("unset it to keep a value that the hosts have stored"),
+                )
+            }
+            _ => None,
+        });
+    }
+    for host in hosts {
+        problems.extend(host.own(&unset(host, shell, references)));
+    }
+    problems
+}
+
+/// The forwarded variables whose values are new to a host.
+pub(crate) fn changed(host: &Host, shell: &Environment) -> Vec<String> {
+    let mut digests = shell.digests();
+    digests.retain(|name, digest| host.report.stored_variables.get(name) != Some(digest));
+    digests.into_keys().collect()
+}
+
+/// A new host lacks the stored values, and a failed deploy may have reached only some hosts.
+fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
+    let stored = |host: &Host| host.report.stored_variables.get(name).copied();
+    let is_used = |host: &&Host| !host.placement.is_empty() || stored(host).is_some();
+    let other = hosts
+        .iter()
+        .filter(is_used)
+        .find(|host| stored(host) != stored(holder))?;
+    let relation = if stored(other).is_some() {
+        "has another value than"
+    } else {
+        "lacks the value stored on"
+    };
+    let what = format!(
+        "{name} is not set in this shell, and {} {relation} {}",
+        other.destination, holder.destination
+    );
+    Some(Problem::failed(PART, what).fix(format!("set {name} for this run")))
+}
+
+/// Passes on Compose's warning. In an env file, it may be about the part of a password after a `$`, which must not be printed.
+fn unset(host: &Host, shell: &Environment, references: &References) -> Vec<Problem> {
+    let is_variable = |name: &&String| {
+        references.used_variables.contains(*name)
+            || name
+                .chars()
+                .all(|char| char.is_ascii_uppercase() || char == '_')
+    };
+    let unlisted = host
+        .report
+        .unset_variables
+        .iter()
+        .filter(|name| !shell.0.contains_key(*name));
+    let (names, fragments): (Vec<_>, Vec<_>) = unlisted.partition(is_variable);
+    let mut warnings = Vec::new();
+    if !names.is_empty() {
+        let subject = match names[..] {
+            [name] => format!("the {name} variable is"),
+            _ => format!("the variables {} are", at_most(&names, names.len())),
+        };
+        let warning = Problem::warning(
+            PART,
+            format!("{subject} not set, so Compose uses an empty string"),
+        );
+        warnings.push(warning.fix(
+            "put values into .env, or list shell variables under `environment` in sidecar.yaml",
+        ));
+    }
+    if !fragments.is_empty() {
+        let warning = Problem::warning(PART, "an env file refers to a variable that is not set");
+        warnings.push(warning.fix("if a value contains a literal $, put it in single quotes"));
+    }
+    warnings
+}
