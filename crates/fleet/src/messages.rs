@@ -37,6 +37,8 @@ pub struct Opening {
     pub is_agent_optional: bool,
     /// Arguments of `docker`, which then runs in place of the session.
     pub docker: Vec<String>,
+    /// Whether the host prints the greeting before the output of that `docker`.
+    pub marks_output: bool,
     /// The directory of the user who has logged in. The host sets it before `sudo`.
     pub home: String,
 }

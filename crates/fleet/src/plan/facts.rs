@@ -41,6 +41,8 @@ pub struct Host {
     pub listed: Vec<String>,
     /// Its services at the end of this run.
     pub placement: Vec<String>,
+    /// Whether its login shell prints to standard output.
+    pub has_banner: bool,
     pub description: Description,
     pub report: HostReport,
     pub work: Work,

@@ -92,12 +92,13 @@ impl Hosts {
         for (session, (destination, listed)) in sessions.into_iter().zip(listed) {
             match session {
                 Ok(session) => {
-                    hosts.sessions.push(session);
                     hosts.facts.push(Host {
                         destination,
                         listed,
+                        has_banner: session.has_banner,
                         ..Host::default()
                     });
+                    hosts.sessions.push(session);
                 }
                 Err(error) => hosts.problems.push(*error.problem),
             }

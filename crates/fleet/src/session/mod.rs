@@ -69,12 +69,14 @@ pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<
         console,
     };
     let opened = privileges::describe_with_access(&mut machine).await;
+    if machine.opening.docker.is_empty() || machine.opening.marks_output {
+        writeln!(io::stdout(), "\n{GREETING}{PROTOCOL}")?;
+    }
     if !machine.opening.docker.is_empty() {
         opened?;
         let error = Command::new("docker").args(&machine.opening.docker).exec();
         return Err(Error::msg(format!("cannot run docker: {error}")));
     }
-    writeln!(io::stdout(), "\n{GREETING}{PROTOCOL}")?;
     reply(&opened.as_ref().map_or_else(Frame::of_error, Frame::of));
     let Ok(description) = opened else {
         return Ok(Exit::No);

@@ -22,6 +22,8 @@ pub struct Session {
     pub destination: String,
     /// Known from the first answer on.
     pub(crate) revision: Revision,
+    /// Whether the login shell has printed to standard output, as a greeting in `.bashrc` does.
+    pub(crate) has_banner: bool,
     pub(crate) connection: Box<dyn Connection>,
 }
 

@@ -1,7 +1,9 @@
 //! The connection to a host, through the system's `ssh`.
 
 use std::{
+    fs::File,
     io::{self, BufRead, BufReader, IsTerminal as _, Read as _},
+    os::fd::AsFd as _,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{Arc, Mutex},
     thread::{self, JoinHandle},
@@ -49,6 +51,51 @@ pub fn command(destination: &str, flags: &[&str], opening: &Opening) -> Command 
     ssh.args(TIMEOUTS).args(flags);
     ssh.args(["--", destination, "sidecar", "session", &opening.encode()]);
     ssh
+}
+
+/// Runs a session that [marks its output](Opening::marks_output), and drops what the login shell prints before that. Returns the
+/// exit code of the remote command.
+pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
+    let mut ssh = ssh.stdout(Stdio::piped()).spawn()?;
+    let mut output = BufReader::new(ssh.stdout.take().expect("it is piped"));
+    // Unbuffered, so that a prompt without a newline appears.
+    let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let copied = read_greeting(&mut output).map(|_| io::copy(&mut output, &mut stdout));
+    drop(output);
+    let code = ssh.wait()?.code().unwrap_or(255);
+    match copied {
+        Some(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+        None if code == 0 => Err(io::Error::other(
+            "the host did not mark the start of the output",
+        )),
+        _ => Ok(code),
+    }
+}
+
+struct Greeting {
+    protocol: String,
+    has_banner: bool,
+}
+
+fn read_greeting(output: &mut dyn BufRead) -> Option<Greeting> {
+    let mut has_banner = false;
+    for number in 0..LOGIN_LINES_MAX {
+        let mut line = Vec::new();
+        output
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)
+            .ok()
+            .filter(|length| *length > 0)?;
+        if let Some(protocol) = String::from_utf8_lossy(&line).strip_prefix(GREETING) {
+            return Some(Greeting {
+                protocol: protocol.trim_end().to_owned(),
+                has_banner,
+            });
+        }
+        // The session itself begins with a newline.
+        has_banner |= number > 0 || line != b"\n";
+    }
+    None
 }
 
 /// Logs in to several hosts at once. Those that have a question for the user, such as a password, follow one by one.
@@ -117,10 +164,9 @@ impl Ssh {
     }
 
     fn greeted(mut self) -> Result<Session, Error> {
-        let mut lines = std::iter::from_fn(|| next_line(&mut self.output)).take(LOGIN_LINES_MAX);
-        match lines.find_map(|line| Some(line.strip_prefix(GREETING)?.to_owned())) {
+        match read_greeting(&mut self.output) {
             None => Err(self.failed_login().into()),
-            Some(protocol) if protocol != PROTOCOL => {
+            Some(Greeting { protocol, .. }) if protocol != PROTOCOL => {
                 let problem =
                     Problem::failed(&self.destination, "its sidecar does not fit this one")
                         .because(format!(
@@ -130,11 +176,12 @@ impl Ssh {
                     .fix("install the same version here and there")
                     .into())
             }
-            Some(_) => {
+            Some(Greeting { has_banner, .. }) => {
                 *lock(&self.login_lines) = None;
                 Ok(Session {
                     destination: self.destination.clone(),
                     revision: Revision::default(),
+                    has_banner,
                     connection: Box::new(self),
                 })
             }

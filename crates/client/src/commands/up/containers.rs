@@ -61,6 +61,18 @@ pub struct ExecOptions {
     /// Run the command as this user.
     #[arg(short, long)]
     user: Option<String>,
+    /// Set a variable; without a value, to that of this shell.
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Run the command in this directory.
+    #[arg(short, long, value_name = "DIRECTORY")]
+    workdir: Option<String>,
+    /// Keep the input open, which is the default.
+    #[arg(short, long)]
+    interactive: bool,
+    /// Use a terminal whenever the input is one.
+    #[arg(short, long, overrides_with = "no_tty")]
+    tty: bool,
     /// Use no terminal; the default unless input and output are one.
     #[arg(short = 'T', long)]
     no_tty: bool,
@@ -136,7 +148,7 @@ fn print_log(host: &str, line: &str) {
     }
 }
 
-/// Becomes `ssh`, so that input, output and exit code are those of the command.
+/// Input, output and exit code are those of the command. Unless a login banner has to be removed, this process becomes `ssh`.
 pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let (service, command) = options.args.split_at(1);
@@ -173,24 +185,49 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         ))
     })?;
 
-    let has_terminal = !options.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
+    let has_terminal =
+        !options.no_tty && io::stdin().is_terminal() && (options.tty || io::stdout().is_terminal());
     let mut docker = vec![
         "exec".to_owned(),
         "--interactive".to_owned(),
         format!("--tty={has_terminal}"),
     ];
     docker.extend(options.user.iter().map(|user| format!("--user={user}")));
+    docker.extend(
+        options
+            .workdir
+            .iter()
+            .map(|path| format!("--workdir={path}")),
+    );
+    docker.extend(options.env.iter().filter_map(|variable| env_flag(variable)));
     docker.push(container.name.clone());
     docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
+    let drops_banner = host.has_banner && !has_terminal;
+    let outdated = host.require_v0_7("keeping the login banner out of this output");
     let opening = Opening {
         docker,
+        marks_output: drops_banner && outdated.is_none(),
         ..hosts::opening(&checkout)
     };
-    let error = ssh::command(
+    if let Some(outdated) = outdated.filter(|_| drops_banner) {
+        report::print_problems(&[outdated.demoted()]);
+    }
+    let mut ssh = ssh::command(
         &host.destination,
         &[if has_terminal { "-t" } else { "-T" }],
         &opening,
-    )
-    .exec();
+    );
+    if opening.marks_output {
+        std::process::exit(ssh::run_without_banner(ssh)?);
+    }
+    let error = ssh.exec();
     Err(Error::msg(format!("cannot run ssh: {error}")))
+}
+
+/// On the host, Docker would take a missing value from the wrong shell.
+fn env_flag(variable: &str) -> Option<String> {
+    Some(match variable.contains('=') {
+        true => format!("--env={variable}"),
+        false => format!("--env={variable}={}", std::env::var(variable).ok()?),
+    })
 }

@@ -297,6 +297,7 @@ pub(super) fn connect(world: &Arc<Mutex<World>>) -> Vec<Result<Session, Error>> 
         Ok(Session {
             destination: HOSTS[index].into(),
             revision: Revision::default(),
+            has_banner: false,
             connection: Box::new(connection),
         })
     };
