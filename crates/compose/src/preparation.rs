@@ -80,7 +80,6 @@ pub struct Facts {
     /// The engine's path of the directory for stand-ins.
     directory: String,
     containers: Vec<LocalContainer>,
-    store: Store,
     previous: Option<Placement>,
     services: BTreeSet<String>,
     http: BTreeSet<String>,
@@ -199,7 +198,7 @@ impl Facts {
         let http = invocation.http(project, last)?;
         // The meaning of `--force` depends on whether the home still works.
         let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
-        let (containers, store) = engine?;
+        let (containers, _) = engine?;
         // A filter in front of the socket may refuse this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
         let has_instance = |name: &str| {
@@ -229,7 +228,6 @@ impl Facts {
             cluster,
             directory,
             containers,
-            store,
             previous,
             services,
             http,
@@ -361,8 +359,10 @@ impl Facts {
             sent.adopt_copies(&plan.placement.services)?;
         }
         self.source.target.replace_with(draft)?;
-        self.console
-            .warn_if_failed(self.store.save(plan, &self.source.files.of_user[0]).await);
+        // A build may have added to the store since the facts were gathered.
+        let store = Store::open(&self.source.docker, &plan.project.name).await;
+        let save = async { store?.save(plan, &self.source.files.of_user[0]).await };
+        self.console.warn_if_failed(save.await);
         Ok(moved)
     }
 }

@@ -9,7 +9,7 @@ use docker::ContainerState;
 use documents::selection::SHORT_ID_CHARS;
 use problem::{Error, Problem};
 
-use super::{changes::Changes, engine::DockerEngine, release::Release};
+use super::{changes::Changes, engine::DockerEngine, images::image_id, release::Release};
 use crate::{
     errors::program_error, override_file::recreation::has_settings,
     programs::process::run_for_messages, project::LocalContainer,
@@ -80,13 +80,6 @@ async fn is_unchanged(
         && !calls_directly
         && !has_temporary_name(container)
         && image_id(engine, release, name).await.as_ref() == Some(&container.image_id)
-}
-
-/// The image that a new container of a service would have; `None` if the engine lacks it.
-async fn image_id(engine: &DockerEngine, release: &Release<'_>, name: &str) -> Option<String> {
-    let named = release.service(name).image.clone();
-    let image = named.unwrap_or_else(|| format!("{}-{name}", engine.project));
-    Some(engine.docker.image(&image).await.ok()?.id)
 }
 
 pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Error> {

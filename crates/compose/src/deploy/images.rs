@@ -1,16 +1,22 @@
 //! The images of a release. They are complete before any container is touched.
 
-use std::{env, io, process::Stdio};
+use std::{collections::BTreeMap, env, io, process::Stdio};
 
 use problem::Error;
 
 use super::{
-    effects::{Ending, ONLY_TASK, Progress},
+    effects::{Ending, Engine as _, ONLY_TASK, Progress},
     engine::DockerEngine,
+    record::Record,
     release::Release,
     snapshots,
 };
-use crate::{console::Console, engine::image, errors::program_error, options::DeployOptions};
+use crate::{
+    console::Console,
+    engine::{image, store::Store},
+    errors::program_error,
+    options::DeployOptions,
+};
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
@@ -36,7 +42,13 @@ pub async fn provide(
         }
         Ok::<_, Error>(())
     };
-    provide(&["build"], &built(release, options)).await?;
+    let built = built(release, options);
+    let before = image_ids(engine, release, &built).await;
+    let outcome = provide(&["build"], &built).await;
+    // A failed build may have finished some of its images.
+    let after = image_ids(engine, release, &built).await;
+    console.warn_if_failed(remove_superseded(engine, before, after).await);
+    outcome?;
     // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
     let mut pull = vec!["pull"];
     pull.extend(options.pull.then_some("--policy=always"));
@@ -107,4 +119,63 @@ async fn run_compose(
         &format!("cannot {} the images, so nothing was changed", action[0]),
         &cause,
     ))
+}
+
+/// The ID of the image that a new container of a service would have; `None` if the engine lacks it.
+pub(super) async fn image_id(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    name: &str,
+) -> Option<String> {
+    let image = engine.docker.image(&release.project.image_name(name)).await;
+    Some(image.ok()?.id)
+}
+
+async fn image_ids<'a>(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    services: &[&'a str],
+) -> BTreeMap<&'a str, String> {
+    let mut ids = BTreeMap::new();
+    for name in services {
+        ids.extend(image_id(engine, release, name).await.map(|id| (*name, id)));
+    }
+    ids
+}
+
+/// Records the images that a build has superseded, and removes those that earlier builds have. An image that a container still
+/// uses is tried again after the next build.
+async fn remove_superseded(
+    engine: &DockerEngine,
+    before: BTreeMap<&str, String>,
+    after: BTreeMap<&str, String>,
+) -> Result<(), Error> {
+    if before == after {
+        return Ok(());
+    }
+    let (docker, project) = (&engine.docker, &engine.project);
+    let store = Store::open(docker, project).await?;
+    let mut record = Record::read(store.body(), &snapshots::list(docker, project).await?);
+    for (service, id) in before {
+        if after.get(service) != Some(&id) {
+            record
+                .superseded_images
+                .extend(record.previous_images.insert(service.to_owned(), id));
+        }
+    }
+    for id in std::mem::take(&mut record.superseded_images) {
+        let is_previous = record
+            .previous_images
+            .values()
+            .any(|previous| *previous == id);
+        let is_garbage = !is_previous
+            && docker
+                .image(&id)
+                .await
+                .is_ok_and(|image| !image.is_tagged());
+        if is_garbage && docker.remove_unused_image(&id).await.is_err() {
+            record.superseded_images.insert(id);
+        }
+    }
+    engine.store(&record).await
 }

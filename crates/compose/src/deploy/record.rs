@@ -1,6 +1,9 @@
 //! What the command has seen of earlier releases on this host. It is part of the stored placement. Pure.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use discovery::docker::choice::ChoiceBody;
 use serde::{Deserialize, Serialize};
@@ -23,6 +26,12 @@ pub struct Record {
     /// The old addresses of a service until its replacement via temporary containers is complete or rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// The ID of the image that the last build of a service has superseded.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) previous_images: BTreeMap<String, String>,
+    /// The IDs of older images that were still in use at the last build.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) superseded_images: BTreeSet<String>,
 }
 
 impl Record {

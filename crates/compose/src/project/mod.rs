@@ -286,20 +286,24 @@ impl Project {
         })
     }
 
+    /// The image of a service, also if Compose chooses the name.
+    pub(crate) fn image_name(&self, name: &str) -> String {
+        self.services[name]
+            .image
+            .clone()
+            .unwrap_or_else(|| format!("{}-{name}", self.name))
+    }
+
     /// Whether the `build` of a service makes this image.
     pub(crate) fn builds_image(&self, builder: &str, image: &str) -> bool {
-        let (service, default) = (&self.services[builder], format!("{}-{builder}", self.name));
-        let built = service.image.as_deref().unwrap_or(&default);
-        service.build.is_some()
-            && built.trim_end_matches(":latest") == image.trim_end_matches(":latest")
+        self.services[builder].build.is_some()
+            && self.image_name(builder).trim_end_matches(":latest")
+                == image.trim_end_matches(":latest")
     }
 
     /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ, as those of a canary do.
     pub(crate) fn run_same_application(&self, one: &str, other: &str) -> bool {
-        let image = |name: &str| match &self.services[name].image {
-            Some(image) => repository(image).to_owned(),
-            None => format!("{}-{name}", self.name),
-        };
+        let image = |name: &str| repository(&self.image_name(name)).to_owned();
         let dockerfile = |name: &str| {
             let build = self.services[name].build.as_ref()?;
             Some((&build.context, &build.dockerfile))

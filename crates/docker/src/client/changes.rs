@@ -118,6 +118,11 @@ impl DockerClient {
         self.delete(&image_path(name, "?force=1")).await
     }
 
+    /// Removes an image if it exists. Fails if a container or another image uses it.
+    pub async fn remove_unused_image(&self, id: &str) -> Result<(), EngineError> {
+        self.delete(&image_path(id, "")).await
+    }
+
     /// Creates an empty volume, unless it exists.
     pub async fn create_volume(
         &self,

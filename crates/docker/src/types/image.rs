@@ -22,6 +22,15 @@ impl Image {
         self.config.as_ref()?.label(name)
     }
 
+    /// The variables of an inspected image, as `NAME=value`.
+    pub fn environment(&self) -> &[String] {
+        self.config.as_ref().map_or(&[], |config| &config.env)
+    }
+
+    pub fn is_tagged(&self) -> bool {
+        self.repo_tags.iter().any(|tags| !tags.is_empty())
+    }
+
     pub(crate) fn into_names(self) -> Vec<String> {
         self.repo_tags.unwrap_or_default()
     }
