@@ -21,6 +21,8 @@ pub mod engine;
 #[cfg(target_os = "linux")]
 pub mod errors;
 #[cfg(target_os = "linux")]
+pub mod image_check;
+#[cfg(target_os = "linux")]
 pub mod invocation;
 #[cfg(target_os = "linux")]
 pub mod notes;

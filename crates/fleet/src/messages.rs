@@ -238,6 +238,8 @@ pub struct Work {
     pub warnings: Vec<Problem>,
     /// The pulled images of the services that move to or from this host.
     pub images: Vec<ServiceImage>,
+    /// For each service that moves, its variables such as `PGDATA`.
+    pub data_variables: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 /// The image that a service has on its old host, or will get on its new one.

@@ -7,12 +7,12 @@ use routes::DATA_PART;
 use super::{
     hazards::relinked_mount,
     homes::has_handed_over,
-    local::{empty_mount, has_files, lost_mount, may_have_data, present_records},
+    local::{empty_mount, has_files, is_borrowed, lost_mount, may_have_data, present_records},
     remote::remote_data,
 };
 use crate::{
     plan::Plan,
-    project::{Files, MountRecord, contents::is_named_for_logs},
+    project::{Files, Mount, MountRecord, contents::is_named_for_logs},
     rules::FailedCheck,
 };
 
@@ -25,11 +25,14 @@ pub fn doubts(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let doubt = if !plan.local.contains(name.as_str()) {
             unexplained_files(plan, name)
         } else if plan.previous.services.contains(name) {
-            second_replica(plan, name).or_else(|| logs_left_behind(plan, name))
+            second_replica(plan, name)
+                .or_else(|| logs_left_behind(plan, name))
+                .or_else(|| changed_mount(plan, name))
         } else {
             unseen_data(plan, name)
                 .or_else(|| unproven_copy(plan, name))
                 .or_else(|| logs_left_behind(plan, name))
+                .or_else(|| changed_mount(plan, name))
         };
         Some(FailedCheck::data_at_risk(name, doubt?))
     });
@@ -127,8 +130,11 @@ fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         return None;
     }
     let mut mounts = plan.project.services[name].data_mounts();
-    let mount = mounts
-        .find(|mount| plan.project.contents(mount).files == Files::Unwritten && !mount.is_source)?;
+    let mount = mounts.find(|mount| {
+        plan.project.contents(mount).files == Files::Unwritten
+            && !mount.is_source
+            && !is_borrowed(plan, name, mount)
+    })?;
     let problem = Problem::warning(
         DATA_PART,
         format!(
@@ -139,4 +145,40 @@ fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     Some(problem.fix(format!(
         "if they are its data and no settings, name {name} here"
     )))
+}
+
+/// Only the user knows whether a program follows its volume to another path, or writes to an empty one when it stops.
+fn changed_mount(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    let is_running = plan
+        .service_container(name)
+        .is_some_and(|own| own.is_running);
+    let records = present_records(plan, name);
+    let is_new = |mount: &&Mount| !records.iter().any(|record| mount.is_at(&record.path));
+    records.iter().find_map(|record| {
+        let MountRecord { source, path, .. } = record;
+        if let Some(mount) = service.mount_of(source).filter(is_new)
+            && !service.stores_at(path)
+        {
+            let what = format!(
+                "{name} now gets {source} at {} in place of {path}",
+                mount.target
+            );
+            return Some(
+                Problem::warning(DATA_PART, what)
+                    .fix("make sure that the program looks for its data at the new path"),
+            );
+        }
+        let is_left_empty = project.scan.of(Some(source)).files == Files::None
+            && project.next_source(name, record).as_ref() != Some(source);
+        let what = format!(
+            "{name} gets another volume at {path}, and whatever it saves on exit stays in {source}"
+        );
+        (is_running && is_left_empty && source.is_anonymous() && !service.saves_on_exit(name)).then(
+            || {
+                Problem::warning(DATA_PART, what)
+                    .fix("if it keeps data in memory, stop it and copy the files first")
+            },
+        )
+    })
 }

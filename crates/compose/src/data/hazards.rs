@@ -3,20 +3,23 @@
 //! Callers can pass in three directions: from another host to this one, between two mount sources of this host, and away from it. In the
 //! first two, [`gap`] judges the destination. In the third, the other host has done so, and its home records the verdict.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use catalog::Timestamp;
 use docker::is_for_logs_or_sockets;
 
 use super::{
     homes::{has_handed_over, was_home},
-    local::{lost_mount, may_have_data, present_records, was_used},
+    local::{is_borrowed, lost_mount, may_have_data, present_records, was_used},
     remote::{RemoteData, remote_data},
 };
 use crate::{
     plan::Plan,
     project::{
-        Contents, Files, LocalContainer, Mount, MountRecord, MountSource,
+        ComposeService, Contents, Files, LocalContainer, Mount, MountRecord, MountSource,
         contents::is_named_for_logs, mount::Role,
     },
     rules::Data,
@@ -205,17 +208,19 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
 fn relocation<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Hazard<'a>> {
     let (scan, to) = (&plan.project.scan, plan.project.next_source(name, &from));
     let copy = scan.of(to.as_ref());
+    let container = plan.container(&from.service);
+    let is_running = container.is_some_and(|container| container.is_running);
     let is_at_stake = match scan.of(Some(&from.source)).files {
         _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
         _ if scan.log_directories.contains(&from.source) => false,
-        Files::Missing | Files::None => false,
+        Files::Missing => false,
+        Files::None => is_running && plan.project.services[name].saves_on_exit(name),
         // Each release may bring its own settings, or do without them.
         Files::Unwritten => to.is_some() && !copy.is_filled(),
         Files::Data => true,
     };
-    let container = plan.container(&from.service);
     let original = Original {
-        is_running: container.is_some_and(|container| container.is_running),
+        is_running,
         last_run: container.and_then(|container| container.last_run),
     };
     let gap = gap(
@@ -243,8 +248,9 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
                 .environment
                 .get(variable)
                 .and_then(|value| value.as_str());
-            let is_changed = next.is_some_and(|next| Path::new(next) != Path::new(path));
-            if is_changed && files == Files::Data && Path::new(path).starts_with(&record.path) {
+            let is_changed =
+                next.is_some_and(|next| redirected(service, record, path, next).is_some());
+            if is_changed && files == Files::Data {
                 return Some(Hazard::Redirection {
                     title: variable.clone(),
                     path,
@@ -253,6 +259,31 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
         }
     }
     None
+}
+
+/// Where a variable such as `PGDATA` points, once it no longer leads to the data.
+pub(crate) enum NewTarget {
+    /// Another directory of the same mount, by its path in the present container.
+    Sibling(PathBuf),
+    OutsideOfMount,
+}
+
+/// Compares the `old` value of a variable with the `new` one. The mount may have got another path too.
+pub(crate) fn redirected(
+    service: &ComposeService,
+    record: &MountRecord,
+    old: &str,
+    new: &str,
+) -> Option<NewTarget> {
+    let subdirectory = Path::new(old).strip_prefix(&record.path).ok()?;
+    let moved = service
+        .mount_of(&record.source)
+        .filter(|_| !service.stores_at(&record.path));
+    match Path::new(new).strip_prefix(moved.map_or(&record.path, |mount| &mount.target)) {
+        Ok(next) if next == subdirectory => None,
+        Ok(next) => Some(NewTarget::Sibling(Path::new(&record.path).join(next))),
+        Err(_) => Some(NewTarget::OutsideOfMount),
+    }
 }
 
 /// The mount whose source is behind a symbolic link, such as `current`, that has changed from an unknown target.
@@ -287,7 +318,9 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
         let contents = project.contents(mount);
         container.is_some()
             || (was_chosen && contents.is_filled())
-            || (had_plain_compose && contents.files == Files::Data)
+            || (had_plain_compose
+                && contents.files == Files::Data
+                && !is_borrowed(plan, name, mount))
     };
     if let Some(mount) = service
         .data_mounts()
@@ -330,9 +363,7 @@ fn second_writer<'a>(
             .map(|record| (&*container.name, record))
     });
     let is_new = |source: &MountSource| {
-        project.services[name]
-            .data_mounts()
-            .any(|mount| mount.real_source.as_ref() == Some(source))
+        project.services[name].mount_of(source).is_some()
             && !writers
                 .clone()
                 .any(|(_, own)| own.service == name && own.source == *source)

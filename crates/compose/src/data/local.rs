@@ -5,6 +5,7 @@ use crate::{
     project::{
         Files, MountRecord, MountSource, Project,
         mount::{Mount, Role},
+        servers::Removed,
         storage::renew,
     },
 };
@@ -25,6 +26,7 @@ impl Project {
             Some(mount) => mount.real_source.clone(),
             // With `volumes_from`, the owner of the volume is judged.
             None if is_inherited || !service.volumes_from.is_empty() => Some(record.source.clone()),
+            None if service.mount_of(&record.source).is_some() => Some(record.source.clone()),
             None => {
                 let above = service.volumes.iter().filter_map(|mount| {
                     Some((mount.target.len(), mount.source_below(&record.path)?))
@@ -44,22 +46,27 @@ pub fn present_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
     own.cloned().chain(spare_volume(plan, name)).collect()
 }
 
-/// Whether a new service looks like a removed one under another name: it stores at the same path.
+/// Whether a new service looks like a removed one under another name.
 fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
     let service = &plan.project.services[name];
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
         && !plan.runs_elsewhere(name);
-    // The file does not show the volumes of an image.
-    let has_same_image = || {
-        let image = plan
-            .container(&record.service)
-            .and_then(|orphan| orphan.image.as_deref());
-        record.source.is_anonymous() && image.is_some() && service.image.as_deref() == image
+    let orphan = plan.container(&record.service);
+    let removed = Removed {
+        path: &record.path,
+        image: orphan.and_then(|orphan| orphan.image.as_deref()),
+        is_recent: orphan.is_some() || plan.previous.services.contains(&record.service),
     };
+    // The file does not show the volumes of an image.
+    let has_same_image = record.source.is_anonymous()
+        && removed.image.is_some()
+        && service.image.as_deref() == removed.image;
+    let has_same_mount =
+        service.stores_at(&record.path) && service.mount_of(&record.source).is_some();
     is_new
         && !plan.project.services.contains_key(&record.service)
-        && (service.stores_at(&record.path) || has_same_image())
+        && (has_same_mount || has_same_image || service.may_succeed(&removed))
 }
 
 /// After a plain `down`, nothing says whose a volume was. One that the file has dropped may be that of a service whose
@@ -175,4 +182,11 @@ pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
     plan.project.services[name].data_label() != Some(false)
         && !plan.project.is_job(name)
         && !plan.tools.contains(name)
+}
+
+/// Whether the files in the mount of an inactive service are those of an active one.
+pub(super) fn is_borrowed(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
+    let active = plan.names().filter(|other| plan.is_active(other));
+    let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
+    !plan.is_active(name) && mounts.any(|theirs| plan.project.are_split(mount, theirs))
 }

@@ -4,7 +4,7 @@ use discovery::docker::{choice::DataService, inventory::Inventory};
 use documents::{Home, Instance};
 
 use super::Plan;
-use crate::project::{MountSource, mount::Persistence};
+use crate::project::{MountSource, mount::Persistence, servers::Removed};
 
 impl<'a> Plan<'a> {
     /// The recorded home of a service, unless the service has no data any more.
@@ -94,8 +94,20 @@ impl<'a> Plan<'a> {
             if other.service == name {
                 service.is_stateful() || !other.volume_paths.is_empty()
             } else {
+                let instance = self.elsewhere(&other.service).next();
+                let image = instance
+                    .map(|instance| &*instance.image)
+                    .filter(|image| !image.is_empty());
+                let is_recent =
+                    other.last_run.is_some() || inventory.chosen.contains(&other.service);
                 !project.services.contains_key(&other.service)
-                    && paths.any(|path| service.stores_at(path))
+                    && paths.any(|path| {
+                        service.may_succeed(&Removed {
+                            path,
+                            image,
+                            is_recent,
+                        })
+                    })
             }
         };
         let meant = inventory.services.iter().filter(is_meant);

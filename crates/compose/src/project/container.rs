@@ -59,7 +59,7 @@ pub struct LocalContainer {
     /// The mount sources in which it may store data.
     pub records: Vec<MountRecord>,
     /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
-    pub(crate) path_variables: Vec<(String, String)>,
+    pub path_variables: Vec<(String, String)>,
     /// A hash of the value of each variable that is not empty.
     pub(crate) variables: BTreeMap<String, u64>,
     /// Its start if it runs, or else its end; `None` if it has never run.
@@ -241,7 +241,7 @@ fn record(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<Mou
     })
 }
 
-fn path_variables(environment: &[String]) -> Vec<(String, String)> {
+pub(crate) fn path_variables(environment: &[String]) -> Vec<(String, String)> {
     let variables = environment.iter().filter_map(|entry| entry.split_once('='));
     let paths = variables.filter(|(name, value)| name.contains("DATA") && value.starts_with('/'));
     paths

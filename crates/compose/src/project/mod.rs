@@ -5,6 +5,7 @@ pub(crate) mod contents;
 pub(crate) mod mount;
 pub mod sections;
 mod sent_files;
+pub(crate) mod servers;
 pub(crate) mod storage;
 pub(crate) mod targets;
 
@@ -511,6 +512,12 @@ impl ComposeService {
     /// Whether one of them is at this path of its container.
     pub(crate) fn stores_at(&self, path: &str) -> bool {
         self.data_mounts().any(|mount| mount.is_at(path))
+    }
+
+    /// The data mount with this source, at whichever path.
+    pub(crate) fn mount_of(&self, source: &MountSource) -> Option<&Mount> {
+        self.data_mounts()
+            .find(|mount| mount.real_source.as_ref() == Some(source))
     }
 
     /// The first mount with data that lies below the source code of another service.

@@ -98,6 +98,18 @@ pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying) -> Decisi
     }
 }
 
+/// The refusal of an image whose variable, such as `PGDATA`, does not lead to the existing data.
+pub fn redirected_by_image(service: &str, variable: &str, old: &str, new: &str) -> FailedCheck {
+    let cause = match old == new {
+        true => format!("its image sets {variable}={new}, but its data is no longer mounted there"),
+        false => format!("its data is in {old}, but its new image sets {variable}={new}"),
+    };
+    let problem = Problem::failed(PART, format!("{service} would start without its data"))
+        .because(cause)
+        .fix(format!("keep the earlier image and mount, or set {variable} to the data's path in the Compose file; to start empty and restore a backup, use --force without --move-data"));
+    FailedCheck::data_at_risk(service, problem)
+}
+
 /// How the user marks the data of a service as disposable: in `sidecar.yaml`, or by a label.
 pub fn disposable_hint(service: &str, is_up: bool) -> String {
     match is_up {

@@ -1,5 +1,7 @@
 //! The rule on data for services with several mounts. `data_model` has the sequences of steps.
 
+use std::slice;
+
 use catalog::Timestamp;
 use discovery::docker::{choice::DataService, inventory::Inventory};
 
@@ -119,7 +121,8 @@ fn release_keeps_each_place_with_data_at_its_path() {
     let checkout = ("/srv/2", Files::Unwritten);
     for (old, mounts, expected) in [
         (("one", Files::Data), "one:/data/", false),
-        (("one", Files::Data), "one:/other", true),
+        (("one", Files::Data), "one:/other", false),
+        (("one", Files::Data), "one:/other two:/data", true),
         (("one", Files::Data), "two:/data", true),
         (("one", Files::None), "two:/data", false),
         (("", Files::Data), "", false),
@@ -215,5 +218,56 @@ fn variable_with_the_path_of_the_data_has_to_stay() {
             .environment
             .insert("PGDATA".into(), path.into());
         assert_eq!(is_refused(&project, &cluster(&[]), &container), expected);
+    }
+}
+
+#[test]
+fn empty_volume_of_a_running_redis_is_not_left_behind() {
+    let (cluster, containers) = (cluster(&[]), [running("")]);
+    let mut project = shop("two:/data", &[("", Files::None)]);
+    assert!(!is_refused(&project, &cluster, &containers));
+    let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
+    assert!(doubts(&plan)[0].problem.what.contains("saves on exit"));
+    project.services.get_mut("db").unwrap().image = Some("valkey/valkey:8".into());
+    assert!(is_refused(&project, &cluster, &containers));
+}
+
+#[test]
+fn another_program_at_a_generic_path_is_not_a_renamed_service() {
+    let mut project = shop("two:/data", &[("one", Files::Data)]);
+    project.services.get_mut("db").unwrap().image = Some("redis:8".into());
+    let mut orphan = running("one");
+    orphan.service = "removed".into();
+    orphan.records[0].service = "removed".into();
+    for (image, is_rename) in [("minio/minio", false), ("docker.io/redis:7", true)] {
+        orphan.image = Some(image.into());
+        assert_eq!(
+            is_refused(&project, &cluster(&[]), slice::from_ref(&orphan)),
+            is_rename
+        );
+    }
+    // An earlier deploy has removed the container.
+    let previous = Placement {
+        project: "shop".into(),
+        records: orphan.records,
+        ..Placement::default()
+    };
+    let cluster = cluster(&[]);
+    let plan = Plan::new(&project, names("db"), Some(&previous), &cluster, &[]);
+    assert!(preflight::failed_checks(&plan, &[]).is_empty());
+}
+
+#[test]
+fn inactive_profile_does_not_own_the_directory_of_an_active_service() {
+    for (directory, expected) in [("/srv/uploads", false), ("/srv/own", true)] {
+        let mount = |source| json!([{ "type": "bind", "source": source, "target": "/data" }]);
+        let extra = json!({ "profiles": ["extra"], "expose": ["80"], "volumes": mount(directory) });
+        let mut project =
+            project(json!({ "db": { "volumes": mount("/srv/uploads") }, "extra": extra }));
+        project
+            .scan
+            .contents
+            .push((place(directory), Files::Data.into()));
+        assert_eq!(is_refused(&project, &cluster(&[]), &[]), expected);
     }
 }

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::Data;
+use compose::rules::{Data, FailedCheck, data::redirected_by_image};
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_word};
 
@@ -364,6 +364,21 @@ pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
         })
     };
     planned.services.iter().filter_map(warning).collect()
+}
+
+/// Refuses a move if the image on the new host looks for the data at another path.
+pub fn redirections(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
+    let check = |Transfer { source, .. }: &Transfer| {
+        let [old, new] = [planned.from, planned.to]
+            .map(|host| hosts[host].work.data_variables.get(&source.service));
+        old?.iter().find_map(|(variable, old)| {
+            let new = new?.get(variable)?;
+            let is_redirected =
+                Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
+            is_redirected.then(|| redirected_by_image(&source.service, variable, old, new))
+        })
+    };
+    planned.transfers.iter().filter_map(check).collect()
 }
 
 fn summary(extent: &Extent) -> String {

@@ -10,7 +10,12 @@ use super::{
 };
 use crate::{
     messages::Request,
-    plan::{Joining, RunStep, UpOptions, moves::image_warnings, rollback::FailedRun, schedule},
+    plan::{
+        Joining, RunStep, UpOptions,
+        moves::{image_warnings, redirections},
+        rollback::FailedRun,
+        schedule,
+    },
     project::Checkout,
 };
 
@@ -34,8 +39,11 @@ pub fn prepare(
     }
     hosts.conclude("no container was changed")?;
     for planned in moves.iter().filter(|_| options.deploy.move_data) {
-        (hosts.reporter.problems)(&image_warnings(planned, &hosts.facts));
+        hosts.problems.extend(image_warnings(planned, &hosts.facts));
+        let refusals = redirections(planned, &hosts.facts).into_iter();
+        hosts.problems.extend(refusals.map(|check| check.problem));
     }
+    hosts.conclude("no container was changed")?;
     let steps = schedule::steps(&hosts.facts, &moves, options);
     Ok(RunPlan { joining, steps })
 }

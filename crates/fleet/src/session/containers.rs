@@ -1,6 +1,8 @@
 //! The containers of services that move to another host, or are taken down.
 
-use compose::{engine, errors::Context as _, plan::Plan, project::LocalContainer};
+use std::collections::BTreeMap;
+
+use compose::{engine, errors::Context as _, image_check, plan::Plan, project::LocalContainer};
 use docker::DockerClient;
 use futures_util::future::join_all;
 use problem::{Error, Problem};
@@ -108,4 +110,24 @@ pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec
         });
     }
     images
+}
+
+/// The variables such as `PGDATA` of the services that leave this host, and those that the images of the new ones set.
+pub(super) async fn data_variables(
+    docker: &DockerClient,
+    plan: &Plan<'_>,
+) -> BTreeMap<String, BTreeMap<String, String>> {
+    let mut all = BTreeMap::new();
+    for name in plan.names() {
+        let variables = match (
+            plan.local.contains(name.as_str()),
+            plan.service_container(name),
+        ) {
+            (true, None) => image_check::data_variables(docker, plan.project, name).await,
+            (false, Some(container)) => container.path_variables.clone(),
+            _ => continue,
+        };
+        all.insert(name.clone(), variables.into_iter().collect());
+    }
+    all
 }

@@ -7,6 +7,7 @@ use compose::{
     data::{doubts::doubts, homes::accept_copies},
     deploy::{Release, effects::Progress, images, inspect},
     engine::image,
+    image_check,
     invocation::Invocation,
     notes,
     override_file::renewal::renew_stand_ins,
@@ -89,6 +90,7 @@ pub async fn run(
         image::provide(&facts.source.docker).await?;
     }
     images::provide(&engine, &release, options, progress, console).await?;
+    image_check::enforce(&facts.source.docker, &plan, is_named, options, console).await?;
     let mut changes = inspect::changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
     // Each stage would apply the flag anew, so the work names these containers too.
@@ -103,6 +105,7 @@ pub async fn run(
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
+    work.data_variables = containers::data_variables(&facts.source.docker, &plan).await;
     work.warnings = notes::deploy_warnings(&release, &changes);
     plan.recreated.retain(|name, _| is_named(name));
     work.warnings.extend(notes::for_up(&plan));

@@ -10,7 +10,7 @@ use clap::Args;
 use compose::{
     engine::{Store, image},
     files::Event,
-    notes,
+    image_check, notes,
     options::DeployOptions,
     override_file::{recreation::foresee_dependents, unmanaged},
     preparation,
@@ -52,6 +52,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         ..
     } = &facts.source;
     let mut plan = facts.plan(invocation)?;
+    image_check::enforce(docker, &plan, |_| true, &invocation.options, CONSOLE).await?;
     let provide_image = async { image::provide(docker).await };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let moved = facts.commit(&plan, draft, connection).await?;

@@ -14,6 +14,7 @@ use compose::{
     engine,
     engine::image,
     files::git,
+    image_check,
     invocation::Invocation,
     notes,
     options::DeployOptions,
@@ -66,6 +67,7 @@ pub(super) async fn deploy(
     if stage.is_none() {
         check_services(&release, options)?;
         images::provide(&engine, &release, options, progress, CONSOLE).await?;
+        image_check::enforce(&source.docker, &plan, |_| true, options, CONSOLE).await?;
     }
     let mut changes = inspect::changes(&engine, &release, options).await?;
     changes

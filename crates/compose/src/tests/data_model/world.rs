@@ -601,7 +601,11 @@ impl World {
             }
         }
         Inventory {
-            chosen: Vec::new(),
+            chosen: host
+                .placement
+                .iter()
+                .flat_map(|placement| placement.services.clone())
+                .collect(),
             host: name.into(),
             services,
             volumes,

@@ -1,0 +1,61 @@
+//! What the data rule knows about the programs in containers. Pure.
+
+use crate::project::ComposeService;
+
+/// Paths at which unrelated images store their data. Any other path, such as `/var/lib/mysql`, identifies the program.
+const GENERIC_PATHS: [&str; 6] = [
+    "/app/data",
+    "/config",
+    "/data",
+    "/srv",
+    "/storage",
+    "/var/data",
+];
+/// Servers with Redis's snapshots. They may write their first file only when they stop.
+const REDIS_FAMILY: [&str; 4] = ["dragonfly", "keydb", "redis", "valkey"];
+
+/// A service that the project no longer has.
+pub(crate) struct Removed<'a> {
+    /// Where it stored its data.
+    pub(crate) path: &'a str,
+    pub(crate) image: Option<&'a str>,
+    /// Whether it is still placed or has a container, as during a rename.
+    pub(crate) is_recent: bool,
+}
+
+impl ComposeService {
+    /// Whether this service looks like a removed one under another name.
+    pub(crate) fn may_succeed(&self, removed: &Removed<'_>) -> bool {
+        let images = removed.image.zip(self.image.as_deref());
+        let has_other_program = images.is_some_and(|(old, new)| program(old) != program(new));
+        self.stores_at(removed.path)
+            && (!GENERIC_PATHS.contains(&removed.path) || (removed.is_recent && !has_other_program))
+    }
+
+    /// Whether the server may have data in memory while its volume is still empty.
+    pub(crate) fn saves_on_exit(&self, name: &str) -> bool {
+        let args = Vec::from_iter(
+            self.command
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|arg| arg.as_str()),
+        );
+        let mut hints = [Some(name), self.image.as_deref(), args.first().copied()]
+            .into_iter()
+            .flatten();
+        hints.any(|hint| program(hint) == "redis")
+            && !args.windows(2).any(|pair| pair == ["--save", ""])
+    }
+}
+
+/// The last part of an image's name, without the tag.
+fn program(image: &str) -> &str {
+    let last = image.rsplit('/').next().unwrap_or(image);
+    let name = last.split([':', '@']).next().unwrap_or(last);
+    if REDIS_FAMILY.iter().any(|server| name.contains(server)) {
+        "redis"
+    } else {
+        name
+    }
+}
