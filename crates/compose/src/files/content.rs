@@ -30,6 +30,13 @@ pub struct Content {
 impl Content {
     /// Returns `None` if there is no file or link.
     pub fn of(path: &Path) -> io::Result<Option<Self>> {
+        Self::read(path, open)
+    }
+
+    pub(super) fn read(
+        path: &Path,
+        open: fn(&Path) -> io::Result<Box<dyn Read>>,
+    ) -> io::Result<Option<Self>> {
         let metadata = match path.symlink_metadata() {
             Ok(metadata) if metadata.is_file() || metadata.is_symlink() => metadata,
             Err(error) if !is_absence(&error) => return Err(at(path)(error)),
@@ -37,7 +44,7 @@ impl Content {
         };
         let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
         hash.update(format!("blob {}\0", metadata.len()).as_bytes());
-        add_to_hash(&mut hash, path)?;
+        add_to_hash(&mut hash, open(path)?).map_err(at(path))?;
         Ok(Some(Self {
             id: HEXLOWER.encode(hash.finish().as_ref()),
             mode: if metadata.is_symlink() {
@@ -61,10 +68,10 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     })
 }
 
-pub fn add_to_hash(hash: &mut Context, path: &Path) -> io::Result<()> {
-    let (mut source, mut buffer) = (open(path)?, vec![0; 64 << 10]);
+pub fn add_to_hash(hash: &mut Context, mut source: impl Read) -> io::Result<()> {
+    let mut buffer = vec![0; 64 << 10];
     loop {
-        match source.read(&mut buffer).map_err(at(path))? {
+        match source.read(&mut buffer)? {
             0 => return Ok(()),
             length => hash.update(&buffer[..length]),
         }

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     content::{self, Content},
     manifest::Manifest,
+    root,
     root::Root,
     tree::{OWN_DIRECTORY, at},
 };
@@ -64,6 +65,9 @@ pub(super) struct Change {
     pub(super) after: Option<Content>,
     /// The services that mount the file, and have not passed with it.
     pub(super) services: Vec<String>,
+    /// The directory that stays even if deleting the file empties it, since a container mounts it. `None` keeps all directories.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) kept_directory: Option<String>,
 }
 
 impl Record {
@@ -217,7 +221,10 @@ impl Directory {
         let root = Root::new(self.root.clone(), self.record.paths());
         // A deleted file may be in the way of a directory.
         let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
-        for (change, wanted) in deleted.chain(due.iter().filter(|(_, wanted)| wanted.is_some())) {
+        for (change, wanted) in deleted
+            .clone()
+            .chain(due.iter().filter(|(_, wanted)| wanted.is_some()))
+        {
             let found = root.content(&change.path)?;
             // The service or a user may have written to it since the check.
             if found.as_ref() == *wanted || found.is_some_and(|found| !change.knows(&found.id)) {
@@ -226,10 +233,16 @@ impl Directory {
             match wanted {
                 Some(wanted) => root.put(
                     &change.path,
-                    &mut content::open(&source(&change.path, wanted))?,
+                    &mut root::open(&source(&change.path, wanted))?,
                     wanted.mode,
                 )?,
                 None => root.remove(&change.path)?,
+            }
+        }
+        // Prisma, for one, takes an empty directory for a broken migration.
+        for (change, _) in deleted {
+            if let Some(kept) = &change.kept_directory {
+                root.prune(&change.path, kept);
             }
         }
         Ok(())
@@ -238,7 +251,7 @@ impl Directory {
     pub(super) fn store(&self, content: &Content, source: &Path) -> io::Result<()> {
         let path = format!("{CONTENTS}/{}", content.id);
         self.own_directory()?
-            .put(&path, &mut content::open(source)?, 0o600)
+            .put(&path, &mut root::open(source)?, 0o600)
     }
 
     fn contents(&self) -> PathBuf {

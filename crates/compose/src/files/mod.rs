@@ -11,6 +11,7 @@ pub mod manifest;
 mod mount;
 pub mod names;
 mod parent;
+pub mod privileged;
 mod root;
 mod rule;
 pub mod scratch;
@@ -26,6 +27,7 @@ pub use self::{
     manifest::{Entry, Label, Link, Manifest},
     mount::Mount,
     parent::Parent,
+    root::perform,
     rule::Conflict,
     scratch::Scratch,
     tree::{OWN_DIRECTORY, at, below},

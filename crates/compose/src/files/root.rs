@@ -9,7 +9,7 @@ use std::{
     fs,
     fs::Permissions,
     io,
-    io::Read,
+    io::{Read, Write as _},
     os::unix::fs::{PermissionsExt as _, symlink},
     path::{Component, Path, PathBuf},
 };
@@ -17,12 +17,17 @@ use std::{
 use host::files::draft::Draft;
 
 use super::{
+    content,
     content::{Content, LINK, copy_owner, is_absence, make_directory},
+    privileged::{Operation, can_sudo, has_foreign_owner, is_denied},
     tree::{at, parents, walk},
 };
 
 /// The name of a file while it is written.
 pub(super) const DRAFT: &str = ".sidecar-up-draft";
+
+/// Maximum size of a file that root reads for the login user.
+const SECRET_BYTES_MAX: u64 = 16 << 20;
 
 /// A directory that confines file operations.
 #[derive(Debug)]
@@ -53,7 +58,7 @@ impl Root {
 
     pub(super) fn content(&self, path: &str) -> io::Result<Option<Content>> {
         self.resolve(path)?
-            .map_or(Ok(None), |file| Content::of(&file))
+            .map_or(Ok(None), |file| content_of(&file))
     }
 
     pub(super) fn put(&self, path: &str, source: &mut dyn Read, mode: u32) -> io::Result<()> {
@@ -62,12 +67,83 @@ impl Root {
                 "cannot write {path}: one of its parent directories is a symbolic link of the project"
             ))
         })?;
-        put(&file, source, mode)
+        change(&Operation::Put { path: file, mode }, source)
     }
 
     pub(super) fn remove(&self, path: &str) -> io::Result<()> {
-        self.resolve(path)?.map_or(Ok(()), |file| remove(&file))
+        self.resolve(path)?.map_or(Ok(()), |file| {
+            change(&Operation::Remove(file), &mut io::empty())
+        })
     }
+
+    /// Removes the empty directories above a deleted file, as far as they are below `kept`.
+    pub(super) fn prune(&self, path: &str, kept: &str) {
+        for parent in Vec::from_iter(parents(path)).into_iter().rev() {
+            if parent.len() > kept.len()
+                && let Ok(Some(directory)) = self.resolve(parent)
+                && directory
+                    .read_dir()
+                    .is_ok_and(|mut entries| entries.next().is_none())
+            {
+                // It may be a link or a mount point.
+                let _ = change(
+                    &Operation::RemoveEmptyDirectory(directory),
+                    &mut io::empty(),
+                );
+            }
+        }
+    }
+}
+
+/// Carries out an operation with the privileges of this process.
+pub fn perform(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
+    match operation {
+        Operation::Read(path) => {
+            io::copy(&mut content::open(path)?, &mut io::stdout())?;
+            io::stdout().flush()
+        }
+        Operation::Put { path, mode } => put(path, input, *mode),
+        Operation::Remove(path) => remove(path),
+        Operation::RemoveEmptyDirectory(path) => fs::remove_dir(path),
+    }
+}
+
+fn change(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
+    let needs_root = match operation {
+        Operation::Put { path, .. } => is_locked(path) || has_foreign_owner(path),
+        Operation::Remove(path) | Operation::RemoveEmptyDirectory(path) => is_locked(path),
+        Operation::Read(_) => false,
+    };
+    match needs_root && can_sudo() {
+        true => operation.run_as_root(input).map(drop),
+        false => perform(operation, input),
+    }
+}
+
+/// Whether this user may not create or delete a file at a path.
+pub(super) fn is_locked(path: &Path) -> bool {
+    path.parent().is_some_and(is_denied)
+}
+
+/// Opens a file of the project, which may be a secret that only the user of a container can read.
+pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
+    match content::open(path) {
+        Err(error)
+            if error.kind() == io::ErrorKind::PermissionDenied
+                && path
+                    .metadata()
+                    .is_ok_and(|file| file.len() <= SECRET_BYTES_MAX)
+                && can_sudo() =>
+        {
+            let bytes = Operation::Read(path.to_owned()).run_as_root(&mut io::empty())?;
+            Ok(Box::new(io::Cursor::new(bytes)))
+        }
+        outcome => outcome,
+    }
+}
+
+pub(super) fn content_of(path: &Path) -> io::Result<Option<Content>> {
+    Content::read(path, open)
 }
 
 /// Replaces a file at once, so that a container which mounts it keeps the old one. The file keeps its owner. A new one gets that

@@ -416,3 +416,19 @@ fn file_and_directory_change_places_unless_the_host_has_more_in_it() {
         "a/own is in the way of a"
     );
 }
+
+#[test]
+fn emptied_directories_go_unless_a_container_mounts_them() {
+    let site = Site::new();
+    site.send(&files(&[("conf/1_init/up.sql", "1"), ("docs/old/a", "1")]))
+        .unwrap();
+    site.send(&files(&[("code", "1")])).unwrap();
+    site.follow(Event::Start);
+    let exists = |path| site.root().join(path).exists();
+    assert_eq!(
+        ["conf", "conf/1_init", "docs"].map(exists),
+        [true, false, false]
+    );
+    site.follow(Event::Rollback);
+    assert!(exists("conf/1_init/up.sql"));
+}

@@ -17,10 +17,12 @@ use super::{
     git,
     manifest::{Entry, LinkedEntry, Manifest},
     mount::Mount,
-    root::{DRAFT, Root},
+    privileged::{can_sudo, has_foreign_owner},
+    root,
+    root::{DRAFT, Root, content_of},
     rule::{Case, Conflict, Verdict, Writable},
     scratch::{FILES, Scratch},
-    tree::{OWN_DIRECTORY, below, files, may_be_data, parents},
+    tree::{OWN_DIRECTORY, below, files, is_placeholder, may_be_data, parents},
 };
 
 #[derive(Debug)]
@@ -203,8 +205,7 @@ impl Upload {
                 } else {
                     source.canonicalize()?
                 };
-                self.received
-                    .put(path, &mut content::open(&source)?, mode)?;
+                self.received.put(path, &mut root::open(&source)?, mode)?;
             }
         }
         Ok(())
@@ -265,6 +266,7 @@ impl Upload {
             if found.is_none() && after.is_some() {
                 conflicts.extend(self.obstacle(path));
             }
+            conflicts.extend(self.missing_privilege(&case).map(Conflict::from));
             let users: Vec<_> = users().collect();
             let change = self.change(&case, after, &users, chosen, running);
             let waits = !change.services.is_empty() && !self.is_needed_at_once(&case, &users);
@@ -279,6 +281,30 @@ impl Upload {
         );
         conflicts.dedup_by(|one, other| one.problem == other.problem);
         conflicts
+    }
+
+    /// Names a change that needs root, if the login user cannot use sudo.
+    fn missing_privilege(&self, case: &Case<'_>) -> Option<Problem> {
+        let (path, file) = (case.path, self.directory.root.join(case.path));
+        let is_private = case.found.is_some_and(|found| found.mode & 0o004 == 0);
+        let problem = if root::is_locked(&file) {
+            Problem::failed(
+                "files",
+                format!(
+                    "the login user may not write to {}",
+                    file.parent()?.display()
+                ),
+            )
+        } else if is_private && case.new.is_some() && has_foreign_owner(&file) {
+            Problem::warning(
+                "files",
+                format!("{path} will lose its owner, so a container may be unable to read it"),
+            )
+        } else {
+            return None;
+        };
+        (!can_sudo())
+            .then(|| problem.fix("log in as root, or allow `sudo sidecar` without a password"))
     }
 
     /// Refuses to deploy with another file than the sender has behind a link that leaves the project.
@@ -316,8 +342,16 @@ impl Upload {
         if before == after || !services.iter().any(|name| running.contains(&&**name)) {
             services.clear();
         }
+        let innermost = users
+            .iter()
+            .map(|mount| &mount.path)
+            .max_by_key(|path| path.len());
+        // A placeholder shows that its directory is needed even when empty.
+        let kept_directory =
+            (!is_placeholder(Path::new(case.path))).then(|| innermost.cloned().unwrap_or_default());
         Change {
             path: case.path.to_owned(),
+            kept_directory,
             before,
             found,
             after,
@@ -381,7 +415,7 @@ impl Upload {
     /// Whether a path has nothing but files of the project, as they were or will be sent.
     pub fn has_only_project(&self, path: &str) -> bool {
         let is_unwritten = |file: &str| {
-            let Ok(Some(found)) = Content::of(&self.directory.root.join(file)) else {
+            let Ok(Some(found)) = content_of(&self.directory.root.join(file)) else {
                 return false;
             };
             self.directory.record.was_sent(file, &found)
@@ -506,7 +540,7 @@ fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
 
 /// A link that was made on the host and leads to the very content of the release, as to a shared `.env`, counts as that file.
 fn find(file: &Path, new: Option<&Entry>, record: &Record) -> Option<Content> {
-    let found = Content::of(file).unwrap_or_else(|_| Some(Content::default()))?;
+    let found = content_of(file).unwrap_or_else(|_| Some(Content::default()))?;
     let linked = new
         .filter(|new| found.mode == content::LINK && !record.was_sent(&new.path, &found))
         .and_then(|new| behind_links(file).filter(|linked| linked.id == new.content.id));
@@ -514,5 +548,5 @@ fn find(file: &Path, new: Option<&Entry>, record: &Record) -> Option<Content> {
 }
 
 fn behind_links(path: &Path) -> Option<Content> {
-    Content::of(&path.canonicalize().ok()?).ok()?
+    content_of(&path.canonicalize().ok()?).ok()?
 }

@@ -27,7 +27,7 @@ use std::{
     thread,
 };
 
-use compose::{console::Console, deploy::lock};
+use compose::{console::Console, deploy::lock, files::privileged::as_root};
 use problem::{Error, Exit};
 use serde::Serialize;
 
@@ -37,7 +37,6 @@ use self::{
     deployment::Deployment,
     down::Down,
     machine::{Machine, Member},
-    privileges::as_root,
     storage::Probe,
 };
 use crate::{
@@ -62,6 +61,11 @@ struct State {
 
 /// Answers requests until the connection ends. `opening` is the argument of the command.
 pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<Exit, Error> {
+    // Another session leaves a single file to root.
+    if let Ok(operation) = host::json::decode(opening) {
+        compose::files::perform(&operation, &mut io::stdin())?;
+        return Ok(Exit::Ok);
+    }
     let mut machine = Machine {
         opening: Opening::decode(opening)?,
         docker: compose::engine::docker(),

@@ -1,15 +1,13 @@
 //! `sudo`, where a session needs it. Otherwise it stays with the user, whose logins to registries root does not have.
 
-use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Command};
+use std::{env, os::unix::process::CommandExt as _, path::Path};
 
-use compose::files::OWN_DIRECTORY;
-use host::programs::program_output::run_blocking;
-use problem::{Error, Problem};
-use rustix::{
-    fs::{Access, access},
-    io::Errno,
-    process::geteuid,
+use compose::files::{
+    OWN_DIRECTORY,
+    privileged::{as_root, is_denied, try_sudo},
 };
+use problem::{Error, Problem};
+use rustix::process::geteuid;
 
 use super::{
     description::describe,
@@ -51,31 +49,12 @@ pub(super) async fn describe_with_access(
         .into())
 }
 
-/// Whether this user may not write to a path, or not create it.
-fn is_denied(path: &Path) -> bool {
-    let mut outcomes = path.ancestors().map(|path| access(path, Access::WRITE_OK));
-    outcomes.find(|outcome| *outcome != Err(Errno::NOENT)) == Some(Err(Errno::ACCESS))
-}
-
 pub(super) fn require_sudo(purpose: &str) -> Result<(), Error> {
-    run_blocking(as_root()?.arg("--version"), "")
-        .map(drop)
-        .map_err(|error| {
-            let problem =
-                Problem::failed("up", format!("the user needs root {purpose}")).because(error);
-            problem
-                .fix("log in as root, or allow `sudo sidecar` without a password")
-                .into()
-        })
-}
-
-/// This program, without arguments.
-pub(super) fn as_root() -> io::Result<Command> {
-    let program = env::current_exe()?;
-    if geteuid().is_root() {
-        return Ok(Command::new(program));
-    }
-    let mut sudo = Command::new("sudo");
-    sudo.arg("-n").arg(program);
-    Ok(sudo)
+    try_sudo().map_err(|error| {
+        let problem =
+            Problem::failed("up", format!("the user needs root {purpose}")).because(error);
+        problem
+            .fix("log in as root, or allow `sudo sidecar` without a password")
+            .into()
+    })
 }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use compose::files::{
-    at,
+    at, content,
     content::{add_to_hash, make_directory},
     tree::{files, walk},
 };
@@ -221,7 +221,7 @@ fn checksum(root: &Path) -> io::Result<String> {
         }
         if metadata.is_file() || metadata.is_symlink() {
             hash.update(&metadata.len().to_be_bytes());
-            add_to_hash(&mut hash, path)?;
+            add_to_hash(&mut hash, content::open(path)?).map_err(at(path))?;
         }
     }
     Ok(HEXLOWER.encode(hash.finish().as_ref()))

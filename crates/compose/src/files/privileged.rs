@@ -1,0 +1,93 @@
+//! Single file operations that the login user leaves to root, as in a directory that Docker has created.
+//!
+//! Running the whole session as root would lose the user's registry logins and home directory.
+
+use std::{
+    env,
+    io::{self, Read},
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::LazyLock,
+};
+
+use host::{
+    json,
+    programs::program_output::{complaint, run_blocking},
+};
+use rustix::{
+    fs::{Access, access},
+    io::Errno,
+    process::{Gid, getegid, geteuid, getgroups},
+};
+use serde::{Deserialize, Serialize};
+
+/// An argument of `sidecar session`, as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Operation {
+    Read(PathBuf),
+    /// The content is the input.
+    Put {
+        path: PathBuf,
+        mode: u32,
+    },
+    Remove(PathBuf),
+    RemoveEmptyDirectory(PathBuf),
+}
+
+impl Operation {
+    /// Returns the output.
+    pub(super) fn run_as_root(&self, input: &mut dyn Read) -> io::Result<Vec<u8>> {
+        let mut sudo = as_root()?;
+        sudo.args(["session", &json::encode_text(self)]);
+        let mut sudo = sudo
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        let sent = io::copy(input, sudo.stdin.as_mut().expect("it is piped"));
+        let output = sudo.wait_with_output()?;
+        match complaint("sudo", &output) {
+            Some(text) => Err(io::Error::other(text)),
+            None => sent.map(|_| output.stdout),
+        }
+    }
+}
+
+/// Whether this user is not root, but may run this program as root.
+pub(super) fn can_sudo() -> bool {
+    static CAN_SUDO: LazyLock<bool> = LazyLock::new(|| !geteuid().is_root() && try_sudo().is_ok());
+    *CAN_SUDO
+}
+
+pub fn try_sudo() -> io::Result<()> {
+    run_blocking(as_root()?.arg("--version"), "").map(drop)
+}
+
+/// Whether this user cannot give a new file the owner and group of an existing one.
+pub(super) fn has_foreign_owner(path: &Path) -> bool {
+    let is_member =
+        |group: Gid| group == getegid() || getgroups().is_ok_and(|own| own.contains(&group));
+    !geteuid().is_root()
+        && path.metadata().is_ok_and(|file| {
+            file.is_file()
+                && (file.uid() != geteuid().as_raw() || !is_member(Gid::from_raw(file.gid())))
+        })
+}
+
+/// Whether this user may not write to a path, or not create it.
+pub fn is_denied(path: &Path) -> bool {
+    let mut outcomes = path.ancestors().map(|path| access(path, Access::WRITE_OK));
+    outcomes.find(|outcome| *outcome != Err(Errno::NOENT)) == Some(Err(Errno::ACCESS))
+}
+
+/// This program as root, without arguments.
+pub fn as_root() -> io::Result<Command> {
+    let program = env::current_exe()?;
+    if geteuid().is_root() {
+        return Ok(Command::new(program));
+    }
+    let mut sudo = Command::new("sudo");
+    sudo.arg("-n").arg(program);
+    Ok(sudo)
+}
