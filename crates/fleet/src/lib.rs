@@ -5,7 +5,6 @@
 //! which `plan` derives errors, moves and an order. `run` sends the requests. `name` keeps a command away
 //! from the wrong project. The laptop stores nothing, so any run can repair an earlier one.
 
-pub mod compat;
 pub mod messages;
 pub mod name;
 pub mod plan;

@@ -95,7 +95,7 @@ fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
 /// Whether this host has the data that the callers of a service use.
 pub fn data_state(plan: &Plan<'_>, name: &str) -> Data {
     let (service, container) = (&plan.project.services[name], plan.service_container(name));
-    if plan.unfinished_copies.contains(&name) {
+    if plan.unfinished_copies.contains(&name) && service.is_stateful() {
         Data::Declared
     } else if !may_have_data(plan, name) || service.is_hidden() {
         // The callers of a hidden service are those of its own host.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, env, io, process::Stdio};
 
-use problem::Error;
+use problem::{Code, Error};
 
 use super::{
     effects::{Ending, Engine as _, ONLY_TASK, Progress},
@@ -48,7 +48,7 @@ pub async fn provide(
     // A failed build may have finished some of its images.
     let after = image_ids(engine, release, &built).await;
     console.warn_if_failed(remove_superseded(engine, before, after).await);
-    outcome?;
+    outcome.map_err(|error| error.problem.coded(Code::BuildFailed))?;
     // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
     let mut pull = vec!["pull"];
     pull.extend(options.pull.then_some("--policy=always"));

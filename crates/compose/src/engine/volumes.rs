@@ -6,7 +6,7 @@ use catalog::Timestamp;
 use discovery::docker::compose::PROJECT;
 use docker::{DockerClient, within};
 use problem::{Error, Problem};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
@@ -247,7 +247,7 @@ async fn time_of_volume(docker: &DockerClient, name: &str) -> Option<Timestamp> 
     contents.made.or_else(|| created.parse().ok())
 }
 
-/// Only root can open the engine's files, but every user of the engine can copy from a container. That one never starts.
+/// Only root can open the engine's files, but every user of the engine can copy from a container.
 async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, String> {
     let settings = json!({
         "Image": image::NAME,
@@ -255,19 +255,46 @@ async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, St
         "Labels": { "SidecarDiscover": "false" },
         "HostConfig": { "NetworkMode": "none", "Binds": [format!("{volume}:{MOUNT}:ro,nocopy")] },
     });
+    has_files_at(docker, settings, MOUNT).await
+}
+
+/// Whether a volume has files that a new one would lack. Docker fills a new volume with what the image has at `target`.
+pub async fn has_own_files(
+    docker: &DockerClient,
+    volume: &str,
+    image: Option<&str>,
+    target: &str,
+) -> bool {
+    if docker.volume(volume).await.is_err()
+        || image::provide(docker).await.is_err()
+        || volume_has_data(docker, volume).await == Ok(false)
+    {
+        return false;
+    }
+    let settings = json!({ "Image": image, "Cmd": ["none"], "Labels": { "SidecarDiscover": "false" }, "HostConfig": { "NetworkMode": "none" } });
+    image.is_none() || has_files_at(docker, settings, target).await != Ok(true)
+}
+
+/// Reads a path of a container that never starts.
+async fn has_files_at(docker: &DockerClient, settings: Value, path: &str) -> Result<bool, String> {
     let cause = |error| cause_of(&error);
     let id = within(TIMEOUT, docker.create("", settings))
         .await
         .map_err(cause)?;
     // The copy ends at the first file.
     let copy = async {
-        let archive = docker.archive(&id, MOUNT).await.map_err(cause)?;
+        let archive = docker.archive(&id, path).await.map_err(cause)?;
         archive_has_data(archive)
             .await
             .map_err(|error| error.to_string())
     };
     let outcome = timeout(TIMEOUT, copy).await;
-    within(TIMEOUT, docker.remove(&id)).await.map_err(cause)?;
+    // An image may declare volumes. The container that reads a user's volume never takes any with it.
+    let removed = match path {
+        MOUNT => within(TIMEOUT, docker.remove(&id)).await,
+        _ => within(TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await,
+    };
+    removed.map_err(cause)?;
     let outcome = outcome.map_err(|_| format!("docker cp has not ended within {TIMEOUT:?}"))?;
     outcome.map_err(|error| format!("docker cp has failed: {error}"))
 }

@@ -103,3 +103,19 @@ pub(super) fn copy_owner(model: &Path, path: &Path) {
         let _ = lchown(path, Some(model.uid()), Some(model.gid()));
     }
 }
+
+/// An ID by which two machines compare a file; empty if there is none, and `None` if it is unreadable. For a large file, the size
+/// has to do.
+pub fn quick_id(path: &Path) -> Option<String> {
+    const HASHED_BYTES_MAX: u64 = 4 << 20;
+    match path.metadata() {
+        Ok(file) if file.len() > HASHED_BYTES_MAX => Some(file.len().to_string()),
+        Ok(_) => Some(
+            Content::of(&path.canonicalize().ok()?)
+                .ok()?
+                .unwrap_or_default()
+                .id,
+        ),
+        Err(error) => is_absence(&error).then(String::new),
+    }
+}

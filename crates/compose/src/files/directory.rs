@@ -20,7 +20,7 @@ use super::{
     content::{self, Content},
     manifest::Manifest,
     root,
-    root::Root,
+    root::{Root, content_of},
     tree::{OWN_DIRECTORY, at},
 };
 
@@ -33,6 +33,8 @@ const FILE: StateFile = StateFile {
 };
 /// Has the contents of unfinished changes, by their IDs.
 const CONTENTS: &str = "contents";
+/// Has the files of the host that `include` has replaced.
+pub(super) const BACKUPS: &str = "replaced";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -78,7 +80,7 @@ impl Record {
         Some(&self.changes[position.ok()?])
     }
 
-    pub(super) fn was_sent(&self, path: &str, found: &Content) -> bool {
+    pub fn was_sent(&self, path: &str, found: &Content) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.content.id == found.id)
@@ -252,6 +254,17 @@ impl Directory {
         let path = format!("{CONTENTS}/{}", content.id);
         self.own_directory()?
             .put(&path, &mut root::open(source)?, 0o600)
+    }
+
+    /// Each content gets a name of its own, so no backup replaces another.
+    pub(super) fn back_up(&self, path: &str) -> io::Result<()> {
+        let file = self.root.join(path);
+        let id = content_of(&file)?.unwrap_or_default().id;
+        self.own_directory()?.put(
+            &format!("{BACKUPS}/{path}.{id:.8}"),
+            &mut root::open(&file)?,
+            0o600,
+        )
     }
 
     fn contents(&self) -> PathBuf {

@@ -97,6 +97,32 @@ pub fn untracked(directory: &Path) -> io::Result<Vec<String>> {
     list(directory, &["--others", "--exclude-standard"])
 }
 
+/// The ignored files. A directory stands for all that it has.
+pub fn ignored(directory: &Path) -> io::Result<Vec<String>> {
+    others(directory, &["--ignored", "--exclude-standard"])
+}
+
+/// Like [`ignored`], for all untracked files that an ignore file in the directory does not match.
+pub fn untracked_unless(directory: &Path, ignore_file: &Path) -> io::Result<Vec<String>> {
+    // As an argument, a pattern would begin at the root of the repository.
+    let name = ignore_file.file_name().unwrap_or_default().display();
+    others(
+        directory,
+        &[
+            "--no-empty-directory",
+            &format!("--exclude-per-directory={name}"),
+        ],
+    )
+}
+
+fn others(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
+    let listed = list(directory, &[&["--others", "--directory"], flags].concat())?;
+    Ok(listed
+        .iter()
+        .map(|path| path.trim_end_matches('/').to_owned())
+        .collect())
+}
+
 /// The tracked files at or below a path in a host's own clone; `None` without a repository that Git can read.
 pub fn tracked_at(directory: &Path, path: &str) -> Option<Vec<String>> {
     let listed = run_as_owner(directory, &["ls-files", "-z", "--", path])?;
@@ -111,7 +137,7 @@ pub fn has(directory: &Path, id: &str) -> bool {
         && run_blocking(git(directory).args(["cat-file", "-e", id]), "").is_ok()
 }
 
-fn is_in_repository(directory: &Path) -> bool {
+pub fn is_in_repository(directory: &Path) -> bool {
     directory
         .ancestors()
         .any(|above| above.join(".git").exists())

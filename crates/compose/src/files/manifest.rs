@@ -8,7 +8,7 @@ use super::{
     content::{Content, LINK},
     environment::Environment,
     mount::Mount,
-    tree::{below, is_placeholder, parents},
+    tree::{below, is_placeholder, is_within, parents},
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +26,9 @@ pub struct Manifest {
     pub links: Vec<Link>,
     /// Paths that are neither sent nor deleted.
     pub excluded: Vec<String>,
+    /// Paths that are sent although Git does not track them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub included: Vec<String>,
     #[serde(skip_serializing_if = "Environment::is_empty")]
     pub environment: Environment,
 }
@@ -52,7 +55,7 @@ crate::tuple_struct! {
 pub struct Entry {
     pub path: String,
     pub content: Content,
-    /// Whether Git tracks it or Compose names it. Any other file may be data of the sender's own containers.
+    /// Whether Git tracks it, or Compose or `include` names it. Any other file may be data of the sender's own containers.
     pub is_declared: bool,
     /// Whether Compose itself reads it.
     pub is_setting: bool,
@@ -84,7 +87,7 @@ impl Manifest {
     }
 
     /// The path in the project to which a link leads, if this path passes one.
-    fn behind_link(&self, path: &str) -> Option<String> {
+    pub fn behind_link(&self, path: &str) -> Option<String> {
         self.links.iter().find_map(|Link { path: link, target }| {
             let rest = below(Path::new(link), Path::new(path))?;
             Some(format!("{target}/{rest}").trim_matches('/').to_owned())
@@ -128,9 +131,18 @@ impl Manifest {
     }
 
     pub fn excludes(&self, path: &str) -> bool {
-        self.excluded
+        is_within(path, &self.excluded)
+    }
+
+    pub fn includes(&self, path: &str) -> bool {
+        is_within(path, &self.included)
+    }
+
+    /// The entries at or below a path.
+    pub fn entries_in(&self, path: &str) -> impl Iterator<Item = &Entry> {
+        self.entries
             .iter()
-            .any(|excluded| Path::new(path).starts_with(excluded))
+            .filter(move |entry| Path::new(&entry.path).starts_with(path))
     }
 
     /// Adds the paths to which links lead Docker.

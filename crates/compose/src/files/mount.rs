@@ -1,6 +1,6 @@
 //! A path of the project that a container sees. Pure.
 
-use std::path::Path;
+use std::{path::Path, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +15,10 @@ pub struct Mount {
     pub is_writable: bool,
     /// Whether neither the host nor the release has it.
     pub is_missing: bool,
-    /// Whether an empty directory in its place can be of any use.
+    /// Whether it lacks `:ro`, so that an empty directory in its place can be of use.
     pub may_be_empty: bool,
+    /// When a container on this host first got the mount.
+    pub in_use_since: Option<SystemTime>,
 }
 
 impl Mount {

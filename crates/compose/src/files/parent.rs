@@ -52,10 +52,7 @@ impl Parent<'_> {
     fn is_repository_mount(&self, mount: &Path, manifest: &Manifest) -> bool {
         below(self.root, mount).is_some_and(|mount| {
             !Path::new(&mount).starts_with(self.base)
-                && manifest
-                    .entries
-                    .iter()
-                    .any(|entry| Path::new(&entry.path).starts_with(&mount))
+                && manifest.entries_in(&mount).next().is_some()
         })
     }
 

@@ -21,6 +21,9 @@ pub(super) struct Case<'a> {
     pub(super) found: Option<&'a Content>,
     /// Whether a run has sent what was found, or has been allowed to replace it.
     pub(super) was_sent: bool,
+    pub(super) is_included: bool,
+    /// A service that mounts this very file without `:ro`.
+    pub(super) file_writer: Option<&'a str>,
     pub(super) writable: Option<Writable<'a>>,
 }
 
@@ -28,7 +31,10 @@ pub(super) struct Case<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Writable<'a> {
     pub(super) path: &'a str,
+    pub(super) service: &'a str,
     pub(super) is_used_here: bool,
+    /// Whether the host has the file, and no container has written to it.
+    pub(super) is_untouched: bool,
     /// A file in it that is not part of the project, and so makes it a data directory.
     pub(super) data: Option<&'a str>,
 }
@@ -40,6 +46,8 @@ pub(super) enum Verdict {
     Withhold,
     /// `None` deletes it.
     Put(Option<Content>),
+    /// The file replaces one that only the host has, after a backup.
+    Displace(Content),
 }
 
 /// A reason to refuse the release, or to warn.
@@ -66,7 +74,7 @@ const PART: &str = "files";
 
 impl Case<'_> {
     /// The verdict applies if the conflict is settled.
-    pub(super) fn judge(&self) -> (Verdict, Option<Conflict>) {
+    pub(super) fn judge(&self, is_in_git: &dyn Fn(&str) -> bool) -> (Verdict, Option<Conflict>) {
         let wanted = self.wanted();
         if let Some(mount) = self.writable
             && let Some(judged) = self.judge_writable(mount, wanted.as_ref())
@@ -77,11 +85,33 @@ impl Case<'_> {
             return (Verdict::Keep, None);
         }
         let is_lost = |found: &&Content| wanted.as_ref().is_none_or(|wanted| wanted.id != found.id);
-        let conflict = self
+        let Some(found) = self
             .found
             .filter(is_lost)
-            .and_then(|found| self.loss(found));
-        (Verdict::Put(wanted), conflict)
+            .filter(|found| self.was_sent || !is_in_git(&found.id))
+        else {
+            return (Verdict::Put(wanted), None);
+        };
+        if let Some(new) = self.new.filter(|_| !self.was_sent) {
+            if let Some(service) = self.file_writer
+                && self.old.is_some_and(|old| old.content == new.content)
+            {
+                return (Verdict::Keep, Some(self.kept_as_data(service).into()));
+            }
+            if self.is_included
+                && new.sender.is_none()
+                && self.writable.is_none_or(|mount| mount.is_untouched)
+                && let Some(wanted) = wanted
+            {
+                return (Verdict::Displace(wanted), None);
+            }
+        }
+        (Verdict::Put(wanted), self.loss(found))
+    }
+
+    fn kept_as_data(&self, service: &str) -> Problem {
+        Problem::warning(PART, format!("{} differs from yours, and is kept because {service} may have written to it", self.path))
+            .fix("if it is data, list it under `exclude` in sidecar.yaml; if it is configuration, delete it on the host")
     }
 
     /// A file keeps the permissions that it has on the host, unless the release changes them.
@@ -107,13 +137,15 @@ impl Case<'_> {
         };
         let is_missed =
             mount.is_used_here && wanted != self.found && !is_placeholder(Path::new(path));
+        let service = mount.service;
         if !new.is_declared {
             let problem = Problem::failed(PART, format!("{directory} is not sent"))
-                .because(
-                    "a service may write to it, and without Git nothing tells settings from data",
-                )
-                .fix("mount settings with :ro, and list data under `exclude` in sidecar.yaml");
-            let problem = if mount.data.is_some() {
+                .because(format!("{service} may write to it, and without Git nothing tells code from data"))
+                .fix(format!("for code or configuration, list it under `include` in sidecar.yaml, and set `{service}: {{data: false}}` or mount it with :ro; for data, list it under `exclude`"));
+            // Data differs between two machines anyway. A file that no container has written differs because the user has edited it.
+            let is_edited =
+                mount.is_untouched && self.found.is_some_and(|found| found.id != new.content.id);
+            let problem = if mount.data.is_some() && !is_edited {
                 problem.demoted()
             } else {
                 problem
@@ -129,10 +161,10 @@ impl Case<'_> {
         let what = format!("{path} would be sent into a directory of data");
         let problem = Problem::failed(PART, what)
         .because(format!(
-            "a service may write to {directory}, and {} there is no file of the project",
+            "{service} may write to {directory}, and {} there is no file of the project",
             mount.data?
         ))
-        .fix("mount the settings with :ro, or list the directory under `exclude` in sidecar.yaml");
+        .fix(format!("if {service} only generates files there, as from templates, set `{service}: {{data: false}}` under `services` in sidecar.yaml; if it writes nothing, mount the directory with :ro; for data, list it under `exclude`"));
         Some((Verdict::Withhold, is_missed.then(|| problem.into())))
     }
 

@@ -90,3 +90,8 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 pub fn below(root: &Path, path: &Path) -> Option<String> {
     Some(path.strip_prefix(root).ok()?.to_str()?.to_owned())
 }
+
+/// Whether a path is at or below one of some others.
+pub fn is_within(path: &str, outer: &[String]) -> bool {
+    outer.iter().any(|outer| Path::new(path).starts_with(outer))
+}

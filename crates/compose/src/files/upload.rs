@@ -4,16 +4,18 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
+use host::text::some_of;
 use problem::Problem;
 
 use super::{
     content,
     content::Content,
-    directory::{Change, Directory, Record},
+    directory::{BACKUPS, Change, Directory, Record},
     git,
     manifest::{Entry, LinkedEntry, Manifest},
     mount::Mount,
@@ -39,6 +41,8 @@ pub struct Upload {
     found: Vec<(String, Option<Content>)>,
     /// Each with whether it waits for the deploy of its services.
     changes: Vec<(Change, bool)>,
+    /// The files of the host that included ones replace.
+    displaced: Vec<String>,
     is_installed: bool,
 }
 
@@ -79,6 +83,8 @@ impl Upload {
                     manifest.entries.insert(position, earlier.clone());
                 }
                 (Err(_), None) if stays => {}
+                // Git cannot restore these, so an older sidecar.yaml leaves them to the host.
+                (Err(_), _) if old.includes(&path) && !manifest.includes(&path) => {}
                 (Err(_), _)
                     if is_relocated(root, &path, directory.last_saved()) && file.is_some() => {}
                 _ => {
@@ -97,6 +103,7 @@ impl Upload {
             linked,
             found,
             changes: Vec::new(),
+            displaced: Vec::new(),
             is_installed: false,
         })
     }
@@ -240,8 +247,14 @@ impl Upload {
                 was_sent: found
                     .as_ref()
                     .is_some_and(|found| self.directory.record.was_sent(path, found)),
+                is_included: self.manifest.includes(path),
+                file_writer: users()
+                    .find(|mount| mount.may_be_empty && mount.path == *path)
+                    .map(|mount| &*mount.service),
                 writable: Mount::writable(mounts, path).map(|mount| Writable {
+                    service: &mount.service,
                     path: &mount.path,
+                    is_untouched: self.is_untouched(path, mount),
                     is_used_here: users().any(|mount| chosen.contains(&&*mount.service)),
                     data: data
                         .iter()
@@ -249,12 +262,15 @@ impl Upload {
                         .map(|(_, file)| &**file),
                 }),
             };
-            let (verdict, conflict) = case.judge();
-            conflicts
-                .extend(conflict.filter(|conflict| !git::has(&self.directory.root, &conflict.id)));
+            let (verdict, conflict) = case.judge(&|id| git::has(&self.directory.root, id));
+            conflicts.extend(conflict);
             record_verdict(&mut manifest, &case, &verdict);
             let after = match verdict {
                 Verdict::Put(after) => after,
+                Verdict::Displace(after) => {
+                    self.displaced.push(path.clone());
+                    Some(after)
+                }
                 Verdict::Keep
                     if self.directory.record.unfinished(path).is_some()
                         && (case.was_sent || found.is_none()) =>
@@ -274,6 +290,13 @@ impl Upload {
         }
         self.manifest = manifest;
         align_type_changes(&mut self.changes);
+        if !self.displaced.is_empty() {
+            let what = format!(
+                "`include` replaces the host's own {}; a backup goes to {OWN_DIRECTORY}/{BACKUPS}",
+                some_of(&self.displaced)
+            );
+            conflicts.push(Problem::warning("files", what).into());
+        }
         conflicts.extend(
             self.linked
                 .iter()
@@ -367,6 +390,23 @@ impl Upload {
                 .any(|mount| !self.directory.root.join(&mount.path).exists())
     }
 
+    /// Whether the host has a file from before the service first got its mount, and so from a user.
+    fn is_untouched(&self, path: &str, mount: &Mount) -> bool {
+        let root = &self.directory.root;
+        let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
+            return false;
+        };
+        file.uid() == project.uid() && file.modified().ok() < mount.in_use_since
+    }
+
+    /// The files that the host loses.
+    pub fn deletions(&self) -> impl Iterator<Item = String> {
+        let changes = self.changes.iter().map(|(change, _)| change);
+        changes
+            .filter(|change| change.found.is_some() && change.after.is_none())
+            .map(|change| change.path.clone())
+    }
+
     fn is_of_project(&self, path: &str) -> bool {
         self.manifest
             .entry(path)
@@ -455,6 +495,9 @@ impl Upload {
                 }
             }
         }
+        self.displaced
+            .iter()
+            .try_for_each(|path| directory.back_up(path))?;
         directory.record.manifest = self.manifest.clone();
         directory.record.changes = self
             .changes

@@ -73,7 +73,7 @@ pub struct Plan<'a> {
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
     /// The mount sources of data on this host before the plan.
-    pub(crate) records: Vec<MountRecord>,
+    pub records: Vec<MountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.

@@ -62,6 +62,8 @@ pub struct LocalContainer {
     pub path_variables: Vec<(String, String)>,
     /// A hash of the value of each variable that is not empty.
     pub(crate) variables: BTreeMap<String, u64>,
+    /// The source of each bind mount, by its path in the container.
+    pub binds: BTreeMap<String, String>,
     /// Its start if it runs, or else its end; `None` if it has never run.
     pub(crate) last_run: Option<Timestamp>,
     /// ID of a volume for data without a name, such as one that only its image declares.
@@ -132,6 +134,11 @@ impl LocalContainer {
                 .collect(),
             path_variables: path_variables(&config.env),
             variables: variable_digests(&config.env),
+            binds: mounts
+                .iter()
+                .filter(|mount| mount.name.is_empty())
+                .map(|mount| (mount.destination.clone(), mount.source.clone()))
+                .collect(),
             last_run: time(&state.started_at).max(time(&state.finished_at)),
             anonymous_volume: mounts
                 .iter()

@@ -84,7 +84,7 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
 }
 
 /// Whether a directory has a name such as `log`, `logs` or `nginx-logs`.
-pub(crate) fn is_named_for_logs(path: &Path) -> bool {
+pub fn is_named_for_logs(path: &Path) -> bool {
     let name = path
         .file_name()
         .unwrap_or_default()
@@ -136,7 +136,7 @@ fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Resu
 }
 
 /// Returns a path without the symbolic links in the part of it that exists, such as `current` among release directories.
-pub(crate) fn resolved(path: &Path) -> PathBuf {
+pub fn resolved(path: &Path) -> PathBuf {
     let real = path.ancestors().find_map(|known| {
         let mut real = known.canonicalize().ok()?;
         real.extend(path.strip_prefix(known).ok()?);

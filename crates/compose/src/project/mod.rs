@@ -1,7 +1,7 @@
 //! A project, as `docker compose config --format json` prints it. Texts keep Compose's `$$` for a dollar sign.
 
 pub mod container;
-pub(crate) mod contents;
+pub mod contents;
 pub(crate) mod mount;
 pub mod sections;
 mod sent_files;
@@ -333,15 +333,12 @@ impl Project {
         things
     }
 
-    pub(crate) fn contents(&self, mount: &Mount) -> Contents {
+    pub fn contents(&self, mount: &Mount) -> Contents {
         self.scan.of(mount.real_source.as_ref())
     }
 
     /// The secrets and configs of a service, as the project declares them.
-    pub(crate) fn grants<'a>(
-        &'a self,
-        service: &'a ComposeService,
-    ) -> impl Iterator<Item = &'a Value> {
+    pub fn grants<'a>(&'a self, service: &'a ComposeService) -> impl Iterator<Item = &'a Value> {
         let kinds = [
             (&service.secrets, &self.secrets),
             (&service.configs, &self.configs),

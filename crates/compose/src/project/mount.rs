@@ -55,7 +55,7 @@ pub struct Mount {
     #[serde(rename = "type")]
     pub(crate) kind: String,
     /// Name of a volume, or a path of the host; empty for an anonymous volume.
-    pub(crate) source: String,
+    pub source: String,
     pub target: String,
     pub read_only: bool,
     #[serde(skip)]

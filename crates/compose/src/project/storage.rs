@@ -34,9 +34,9 @@ pub struct MountRecord {
 /// Result of scanning a volume or bind mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Contents {
-    pub(crate) files: Files,
+    pub files: Files,
     /// Whether it is no mere copy: Compose has created the volume, or a program has written the data in this very directory.
-    pub(crate) shows_use: bool,
+    pub shows_use: bool,
     /// The time at which it was made or filled.
     pub(crate) made: Option<Timestamp>,
 }

@@ -59,6 +59,11 @@ impl DockerClient {
         self.delete(&container_path(id, "?force=1")).await
     }
 
+    /// Like [`DockerClient::remove`], together with the volumes that the engine has made for it. Those given by name stay.
+    pub async fn remove_with_anonymous_volumes(&self, id: &str) -> Result<(), EngineError> {
+        self.delete(&container_path(id, "?force=1&v=1")).await
+    }
+
     /// Runs a program in a container, and waits for its end. Its output and its exit code are dropped.
     pub async fn exec(&self, id: &str, exec: &Exec) -> Result<(), EngineError> {
         let answer = self

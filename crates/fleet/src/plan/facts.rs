@@ -6,9 +6,9 @@ use compose::{
 };
 use problem::Problem;
 
-use crate::{
+use crate::messages::{
+    Container, DataMount, Description, HostReport, Input, Revision, Service, Teardown, Work,
     compat::StageRequest,
-    messages::{Container, DataMount, Description, HostReport, Revision, Service, Teardown, Work},
 };
 
 /// The user's arguments.
@@ -45,6 +45,8 @@ pub struct Host {
     pub has_banner: bool,
     pub description: Description,
     pub report: HostReport,
+    /// The files whose content this run has sent to it.
+    pub received: Vec<String>,
     pub work: Work,
     pub teardown: Teardown,
 }
@@ -81,6 +83,23 @@ impl Host {
             .services
             .iter()
             .find(|service| service.name == name)
+    }
+
+    pub(crate) fn will_run(&self, name: &str) -> bool {
+        self.service(name).is_some_and(|service| service.is_local)
+    }
+
+    /// The inputs of the services that this run deploys on the host.
+    pub(crate) fn inputs(&self, options: &UpOptions) -> impl Iterator<Item = &Input> {
+        let is_deployed = |name: &str| {
+            self.service(name).is_some_and(|service| {
+                service.is_local && (service.is_job || options.includes(name))
+            })
+        };
+        self.report
+            .inputs
+            .iter()
+            .filter(move |input| is_deployed(&input.mount.service))
     }
 
     pub fn action(&self, name: &str) -> Option<Action> {

@@ -4,6 +4,7 @@
 //! `schedule` the order. `rollback` knows which moves a failure undoes.
 
 pub mod facts;
+pub mod inputs;
 pub mod membership;
 pub mod moves;
 pub mod placement;

@@ -270,7 +270,7 @@ fn offer_both_copies(
 
 impl Transfer {
     /// Whether this transfer also carries another mount: the same one, or one nested in it.
-    fn covers(&self, source: &DataMount, target: &DataMount) -> bool {
+    pub(super) fn covers(&self, source: &DataMount, target: &DataMount) -> bool {
         let nested = within(&self.target, target);
         self.target.source == target.source
             || (nested.is_some() && nested == within(&self.source, source))

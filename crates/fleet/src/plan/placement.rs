@@ -142,6 +142,33 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
             problems.push(problem.fix(format!("copy that file here, and `git add` it unless it is an env file; or put one into {} there", host.description.directory)));
         }
         for own @ HostFile { path, .. } in &host.report.own_files {
+            // Compose reports a missing file unless it is optional.
+            let lacks = |other: &&Host| {
+                !other.placement.is_empty()
+                    && other
+                        .report
+                        .own_files
+                        .iter()
+                        .all(|theirs| theirs.path != *path)
+            };
+            let is_env_file = !host.report.found_files.contains(path)
+                && host
+                    .report
+                    .inputs
+                    .iter()
+                    .all(|input| input.project_path.as_ref() != Some(path));
+            for other in hosts.iter().filter(lacks).filter(|_| is_env_file) {
+                let warning = Problem::warning(
+                    &other.destination,
+                    format!(
+                        "{path} exists on {}, but neither on this host nor in your checkout",
+                        host.destination
+                    ),
+                );
+                problems.push(
+                    warning.fix("copy it into your checkout, or send an empty one to end its use"),
+                );
+            }
             let differs = |other: &&Host| {
                 other
                     .report

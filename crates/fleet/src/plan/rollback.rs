@@ -73,7 +73,7 @@ impl<'a> FailedRun<'a> {
     fn moves(&self) -> impl DoubleEndedIterator<Item = &'a Move> {
         self.completed.iter().filter_map(|step| match step {
             RunStep::Move(planned) => Some(planned),
-            RunStep::Release(_) => None,
+            RunStep::Copy(_) | RunStep::Release(_) => None,
         })
     }
 }

@@ -16,12 +16,14 @@ use compose::{
 
 use super::{
     facts::{Host, UpOptions, has, services},
+    inputs::InputCopy,
     moves::Move,
 };
 use crate::messages::Service;
 
 #[derive(Debug)]
 pub enum RunStep {
+    Copy(InputCopy),
     Move(Move),
     /// These hosts work at the same time.
     Release(Vec<(usize, Stage)>),

@@ -11,7 +11,7 @@ use compose::files::{
     content::{Content, EXECUTABLE, LINK},
     git,
     names::OVERRIDE_HEAD,
-    tree::files,
+    tree::{files, is_placeholder, is_within},
 };
 use host::{files::user_file, text::some_of};
 use problem::Problem;
@@ -26,7 +26,9 @@ pub struct Checkout {
     pub settings: Settings,
     pub references: References,
     /// Empty outside a repository.
-    tracked: BTreeSet<String>,
+    pub(super) tracked: BTreeSet<String>,
+    /// The files that Git ignores, in a repository that tracks none yet.
+    pub(super) ignored: Vec<String>,
 }
 
 impl Checkout {
@@ -39,8 +41,16 @@ impl Checkout {
         let root = file.with_file_name(".").canonicalize()?;
         let mut tracked = BTreeSet::new();
         tracked.extend(git::tracked(&root)?);
+        let mut ignored = Vec::new();
+        // The repository of a home directory may ignore the whole project, which then counts as one without Git.
+        if tracked.is_empty() && git::is_in_repository(&root) && !git::untracked(&root)?.is_empty()
+        {
+            ignored = git::ignored(&root)?;
+        }
         let is_sent = |path: &str| {
-            (tracked.is_empty() || tracked.contains(path))
+            ((tracked.is_empty() && !is_within(path, &ignored))
+                || tracked.contains(path)
+                || is_within(path, &settings.include))
                 && !settings.exclude.iter().any(|excluded| excluded == path)
         };
         let references = match References::find(&root, &settings, &is_sent) {
@@ -53,6 +63,7 @@ impl Checkout {
             settings,
             references,
             tracked,
+            ignored,
         })
     }
 
@@ -79,11 +90,12 @@ impl Checkout {
             env_files: self.settings.env_files.clone(),
             labels: self.settings.labels.clone(),
             environment: Environment::of_shell(&self.settings.environment)?,
+            included: self.settings.include.clone(),
             excluded: self.settings.exclude.clone(),
             ..Manifest::default()
         };
         let mut paths = if self.tracked.is_empty() {
-            self.all_files(&manifest)?
+            self.files_without_git()?
         } else {
             self.tracked.clone()
         };
@@ -94,6 +106,9 @@ impl Checkout {
                 .chain(secrets)
                 .cloned(),
         );
+        for included in &manifest.included {
+            paths.extend(self.included_files(included)?);
+        }
         for path in paths.into_iter().filter(|path| !self.is_own(path)) {
             let (is_tracked, is_secret) = (self.tracked.contains(&path), self.is_secret(&path));
             let content = if manifest.excludes(&path) {
@@ -126,11 +141,12 @@ impl Checkout {
                 };
             }
             let is_setting = compose_files.contains(&path) || env_files.contains(&path);
+            let is_included = manifest.includes(&path);
             let sender = is_secret.then(|| self.sender());
             manifest.entries.push(Entry {
                 path,
                 content,
-                is_declared: is_tracked || is_setting || is_secret,
+                is_declared: is_included || is_tracked || is_setting || is_secret,
                 is_setting,
                 sender,
             });
@@ -138,13 +154,22 @@ impl Checkout {
         if manifest.entries.len() > FILES_MAX {
             return Err(too_many());
         }
+        // Version 0.6.0 has sent these, and a service may still use them.
+        manifest.excluded.extend(
+            self.ignored
+                .iter()
+                .filter(|path| !self.is_required(path))
+                .cloned(),
+        );
         Ok(manifest)
     }
 
-    /// The file to send for a path. A secret is often a link to a place that no host has.
+    /// The file to send for a path. A secret or a certificate is often a link to a place that no host has.
     pub fn source(&self, path: &str) -> PathBuf {
         let file = self.root.join(path);
-        if self.is_secret(path) {
+        if self.is_secret(path)
+            || (self.settings.include.iter().any(|own| own == path) && file.is_file())
+        {
             file.canonicalize().unwrap_or(file)
         } else {
             file
@@ -178,7 +203,7 @@ impl Checkout {
                     some_of(&untracked)
                 ),
             );
-            problems.push(problem.fix("use `git add`, or .gitignore"));
+            problems.push(problem.fix("use `git add`, `include` in sidecar.yaml, or .gitignore"));
         }
         let variables = &self.references.shell_variables;
         if !variables.is_empty() {
@@ -194,13 +219,13 @@ impl Checkout {
         Ok(problems)
     }
 
-    fn is_secret(&self, path: &str) -> bool {
+    pub(super) fn is_secret(&self, path: &str) -> bool {
         (self.references.env_files.contains(path) || self.references.secrets.contains(path))
             && !self.tracked.contains(path)
     }
 
     /// The settings would make a new image of each move. An override file is that of this machine, if it is a host or a guest.
-    fn is_own(&self, path: &str) -> bool {
+    pub(super) fn is_own(&self, path: &str) -> bool {
         let is_override = || {
             fs::read_to_string(self.root.join(path))
                 .is_ok_and(|text| text.starts_with(OVERRIDE_HEAD))
@@ -208,17 +233,66 @@ impl Checkout {
         path == self.settings.title || (path.contains("compose.") && is_override())
     }
 
-    fn all_files(&self, manifest: &Manifest) -> io::Result<BTreeSet<String>> {
-        let mut paths = BTreeSet::new();
+    /// Before the first `git add`, an ignored path is sent only if the project names it as an input.
+    fn is_required(&self, ignored: &str) -> bool {
+        let References { binds, builds, .. } = &self.references;
+        let mounted = binds
+            .iter()
+            .filter(|bind| bind.is_read_only || self.root.join(&bind.source).is_file());
+        let copied = builds.iter().flat_map(|build| &build.copied);
+        let mut inputs = mounted
+            .map(|bind| &bind.source)
+            .chain(copied)
+            .chain(&self.settings.include);
+        inputs.any(|input| Path::new(input).starts_with(ignored))
+    }
+
+    fn files_without_git(&self) -> io::Result<BTreeSet<String>> {
+        let mut left_out = self.ignored.clone();
+        left_out.retain(|path| !self.is_required(path));
+        self.files_in("", &left_out)
+    }
+
+    /// Without the error, a checkout that lacks the build would delete it on the hosts.
+    fn included_files(&self, path: &str) -> io::Result<BTreeSet<String>> {
+        let files = match self.root.join(path).exists() {
+            true => self.files_in(path, &[])?,
+            false => BTreeSet::new(),
+        };
+        if files
+            .iter()
+            .all(|file| file != path && is_placeholder(Path::new(file)))
+        {
+            return Err(io::Error::other(format!(
+                "{} includes {path}, which is missing or empty in this checkout; build it first, or remove it from `include` to keep the hosts' files",
+                self.settings.title
+            )));
+        }
+        Ok(files)
+    }
+
+    /// The files at or below a path, which itself may be a link.
+    fn files_in(&self, path: &str, left_out: &[String]) -> io::Result<BTreeSet<String>> {
+        let real = self.root.join(path).canonicalize()?;
+        let name = |file: &Path| {
+            Some(
+                format!("{path}/{}", below(&real, file)?)
+                    .trim_matches('/')
+                    .to_owned(),
+            )
+        };
+        let is_left_out =
+            |name: String| is_within(&name, &self.settings.exclude) || is_within(&name, left_out);
         let is_wanted = |file: &Path| {
-            !below(&self.root, file).is_some_and(|path| manifest.excludes(&path))
+            !name(file).is_some_and(is_left_out)
                 && !file.ends_with(OWN_DIRECTORY)
                 && !file.ends_with(".git")
         };
-        for file in files(&self.root, is_wanted).take(FILES_MAX + 1) {
+        let mut paths = BTreeSet::new();
+        for file in files(&real, is_wanted).take(FILES_MAX + 1) {
             let (file, _) = file.map_err(with_remedy)?;
             let invalid = || with_remedy(at(&file)(io::Error::other("its name is not UTF-8")));
-            paths.insert(below(&self.root, &file).ok_or_else(invalid)?);
+            paths.insert(name(&file).ok_or_else(invalid)?);
         }
         if paths.len() > FILES_MAX {
             return Err(too_many());

@@ -1,11 +1,13 @@
 //! The project on the user's machine, read without Docker: its `settings`, the `references` of its Compose files with their
 //! `variables`, and the `checkout` with the files to send.
 
+mod builds;
 pub mod checkout;
 pub mod references;
 pub mod settings;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unsent;
 pub mod variables;
 mod yaml;
 

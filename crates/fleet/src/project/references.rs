@@ -8,11 +8,12 @@ use compose::files::names::{MAIN_NAMES, OVERRIDE_HEAD, OVERRIDE_NAMES, value_in}
 use host::files::user_file;
 
 use super::{
+    builds::BuildSpec,
     settings::{Settings, project_name},
     variables,
     variables::{Scope, is_name},
     yaml,
-    yaml::{FILE_BYTES_MAX, Value, inside, items, pairs},
+    yaml::{FILE_BYTES_MAX, Value, inside, items, pairs, relative},
 };
 
 pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
@@ -38,8 +39,21 @@ pub struct References {
     pub(crate) defined_variables: BTreeSet<String>,
     pub(super) compose_files: BTreeSet<String>,
     pub(super) env_files: BTreeSet<String>,
+    /// The sources of bind mounts, secrets and env files that are relative to the project or to `~`.
+    pub(crate) binds: Vec<Bind>,
+    pub(super) builds: Vec<BuildSpec>,
     /// The files of secrets and configs.
     pub(super) secrets: BTreeSet<String>,
+}
+
+/// A path of the user's machine that plain Compose would give to a container.
+#[derive(Debug)]
+pub(crate) struct Bind {
+    /// Relative to the project's directory. It may begin with `..` or `~`.
+    pub(crate) source: String,
+    /// Empty for a secret or an env file.
+    pub(crate) target: String,
+    pub(super) is_read_only: bool,
 }
 
 /// Where the name of a project comes from, in order of precedence.
@@ -205,12 +219,17 @@ impl Reader<'_> {
         }
         let document = yaml::parse(&text).ok()?;
         for (name, service) in pairs(&document["services"]) {
+            self.read_mounts(service, base);
+            self.found
+                .builds
+                .extend(self.build(&name, &service["build"], base));
             if service["profiles"].is_null() && !self.found.services.contains(&name) {
                 self.found.services.push(name);
             }
         }
         for (_, secret) in pairs(&document["secrets"]).chain(pairs(&document["configs"])) {
-            self.found.secrets.extend(self.paths(&secret["file"], base));
+            let files = self.input_files(&secret["file"], base);
+            self.found.secrets.extend(files);
         }
         for included in self.paths(&document["include"], base) {
             let base = directory_of(&included);
@@ -219,6 +238,60 @@ impl Reader<'_> {
         }
         self.search(&document, base);
         document["name"].as_str().map(str::to_owned)
+    }
+
+    fn read_mounts(&mut self, service: &Value, base: &str) {
+        for mount in items(&service["volumes"]) {
+            let text = |value: &Value| self.scope.interpolate(value.as_str()?);
+            let short = text(mount).unwrap_or_default();
+            let mut parts = short.split(':').map(str::to_owned);
+            let source = text(&mount["source"])
+                .or_else(|| parts.next())
+                .unwrap_or_default();
+            let target = text(&mount["target"])
+                .or_else(|| parts.next())
+                .unwrap_or_default();
+            let is_read_only = mount["read_only"] == true
+                || parts.any(|mode| mode.split(',').any(|flag| flag == "ro"));
+            if source.starts_with(['.', '~']) {
+                self.found.binds.push(Bind {
+                    source: relative(base, &source),
+                    target,
+                    is_read_only,
+                });
+            }
+        }
+    }
+
+    /// Like [`Reader::paths`], for the files that a container gets. Those outside the project are noted too.
+    fn input_files(&mut self, value: &Value, base: &str) -> Vec<String> {
+        for text in self
+            .texts(value)
+            .into_iter()
+            .filter(|text| !text.starts_with('/') && inside(base, text).is_none())
+        {
+            self.found.binds.push(Bind {
+                source: relative(base, &text),
+                target: String::new(),
+                is_read_only: true,
+            });
+        }
+        self.paths(value, base)
+    }
+
+    fn build(&self, service: &str, build: &Value, base: &str) -> Option<BuildSpec> {
+        let text =
+            |value: &Value, default| self.scope.interpolate(value.as_str().unwrap_or(default));
+        let context = build.get("context").unwrap_or(build);
+        let context = inside(base, &text(context, ".")?).filter(|_| !build.is_null())?;
+        let path = inside(&context, &text(&build["dockerfile"], "Dockerfile")?)?;
+        let inline = build["dockerfile_inline"].as_str().map(str::to_owned);
+        Some(BuildSpec::new(
+            service,
+            context,
+            &path,
+            &inline.unwrap_or_else(|| self.text(&path)),
+        ))
     }
 
     /// Looks at all depths, since anchors may stand anywhere. The parser limits the depth.
@@ -232,7 +305,8 @@ impl Reader<'_> {
             .for_each(|item| self.search(item, base));
         for (key, value) in pairs(value) {
             if key == "env_file" {
-                self.found.env_files.extend(self.paths(value, base));
+                let files = self.input_files(value, base);
+                self.found.env_files.extend(files);
             } else if key == "environment" || key == "args" {
                 let listed = items(value).iter().filter_map(yaml::word);
                 let unset =
@@ -269,13 +343,21 @@ impl Reader<'_> {
         }
     }
 
-    /// The paths in a text, a list, or a list of `path:`.
+    /// The paths inside the project that a value names.
     fn paths(&self, value: &Value, base: &str) -> Vec<String> {
+        self.texts(value)
+            .iter()
+            .filter_map(|text| inside(base, text))
+            .collect()
+    }
+
+    /// The interpolated items of a text, a list, or a list of `path:`.
+    fn texts(&self, value: &Value) -> Vec<String> {
         let texts = items(value)
             .iter()
             .flat_map(|item| items(item.get("path").unwrap_or(item)));
         texts
-            .filter_map(|text| inside(base, &self.scope.interpolate(text.as_str()?)?))
+            .filter_map(|text| self.scope.interpolate(text.as_str()?))
             .collect()
     }
 }

@@ -9,7 +9,7 @@ use super::{
     yaml::{self, Value, inside, items, pairs, word},
 };
 
-const KEYS: [&str; 8] = [
+const KEYS: [&str; 9] = [
     "hosts",
     "services",
     "name",
@@ -17,6 +17,7 @@ const KEYS: [&str; 8] = [
     "env_files",
     "environment",
     "profiles",
+    "include",
     "exclude",
 ];
 /// The keys of a service, each with its label and the values for `false` and `true`.
@@ -54,6 +55,8 @@ pub struct Settings {
     /// The variables that are forwarded from the shell.
     pub environment: Vec<String>,
     pub profiles: Vec<String>,
+    /// Paths that are sent although Git does not track them.
+    pub include: Vec<String>,
     pub exclude: Vec<String>,
     /// The settings above are those that could be read in spite of these.
     pub errors: Vec<Problem>,
@@ -84,6 +87,7 @@ impl Settings {
                 "name" => self.read_name(value),
                 "files" => self.files = self.paths(&key, value),
                 "env_files" => self.env_files = self.paths(&key, value),
+                "include" => self.include = self.paths(&key, value),
                 "exclude" => self.exclude = self.paths(&key, value),
                 "environment" => self.read_environment(value),
                 "profiles" => self.profiles = self.names(&[&key], value),

@@ -1,7 +1,5 @@
 //! Loosely typed YAML, and the paths in it.
 
-use std::path::{Component, Path, PathBuf};
-
 use host::files::user_file;
 pub(super) use yaml_serde::Value;
 
@@ -43,16 +41,28 @@ pub(super) fn pairs(value: &Value) -> impl Iterator<Item = (String, &Value)> {
         .map(|(key, value)| (word(key).unwrap_or_default(), value))
 }
 
-/// Resolves a path from a directory of the project; `None` if it leads outside.
-pub(super) fn inside(directory: &str, path: &str) -> Option<String> {
-    let mut resolved = PathBuf::from(directory);
-    for part in Path::new(path).components() {
-        match part {
-            Component::Normal(name) if name != "~" => resolved.push(name),
-            Component::CurDir => {}
-            Component::ParentDir if resolved.pop() => {}
-            _ => return None,
+/// Resolves a relative path from a directory of the project. The result may begin with `..` or `~`.
+pub(super) fn relative(directory: &str, path: &str) -> String {
+    let start = if path.split('/').next() == Some("~") {
+        ""
+    } else {
+        directory
+    };
+    let mut resolved = Vec::new();
+    for part in start.split('/').chain(path.split('/')) {
+        match (part, resolved.last()) {
+            ("" | ".", _) => {}
+            ("..", Some(last)) if !["..", "~"].contains(last) => drop(resolved.pop()),
+            _ => resolved.push(part),
         }
     }
-    Some(resolved.to_str()?.to_owned())
+    resolved.join("/")
+}
+
+/// Like [`relative`]; `None` if the path leads outside the project.
+pub(super) fn inside(directory: &str, path: &str) -> Option<String> {
+    let resolved = relative(directory, path);
+    let is_outside =
+        path.starts_with('/') || matches!(resolved.split('/').next(), Some(".." | "~"));
+    (!is_outside).then_some(resolved)
 }

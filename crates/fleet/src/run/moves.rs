@@ -10,6 +10,7 @@ use crate::{
     plan::{
         Move,
         facts::UpOptions,
+        inputs::InputCopy,
         moves::{Location, Storage, Transfer, size},
         rollback::FailedRun,
     },
@@ -55,12 +56,7 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
         done("stop for the move");
         for transfer in &planned.transfers {
             copy(from, to, transfer, hosts.reporter.line)?;
-            done(&format!(
-                "copy {} ({}) to {}, and compare the checksums",
-                transfer.source.source,
-                size(transfer.bytes),
-                to.destination
-            ));
+            done(&describe_copy(transfer, to));
         }
         from.ask::<()>(&Request::MoveHome(home.clone()))?;
         done(&format!("move the home to {home}; the old data stays here"));
@@ -68,6 +64,34 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
     };
     // Either may be in the middle of a stream. At its end, the old host starts the service again.
     steps().inspect_err(|_| [from, to].iter().for_each(|session| session.close()))
+}
+
+/// Copies files that the service only reads, while it keeps running.
+pub(super) fn copy_input(hosts: &mut Hosts, planned: &InputCopy) -> Result<(), Error> {
+    let [from, to] = hosts
+        .sessions
+        .get_disjoint_mut([planned.from, planned.to])
+        .expect("a copy has two hosts");
+    let (transfer, began) = (&planned.transfer, Instant::now());
+    let outcome = copy(from, to, transfer, hosts.reporter.line);
+    // Either host may be in the middle of a stream.
+    outcome.inspect_err(|_| [&from, &to].iter().for_each(|session| session.close()))?;
+    let action = format!(
+        "{}: {}",
+        transfer.source.service,
+        describe_copy(transfer, to)
+    );
+    hosts.reporter.done(&from.destination, began, &action);
+    Ok(())
+}
+
+fn describe_copy(Transfer { source, bytes, .. }: &Transfer, to: &Session) -> String {
+    format!(
+        "copy {} ({}) to {}, and compare the checksums",
+        source.source,
+        size(*bytes),
+        to.destination
+    )
 }
 
 fn copy(

@@ -1,30 +1,44 @@
 //! All that can be known before the first change. It fills only a scratch directory on each host.
 
-use std::thread;
-
-use compose::{
-    files::{Manifest, content, git},
-    options::Stage,
-    rules::FailedCheck,
-};
+use compose::{options::Stage, rules::FailedCheck};
 use problem::{Error, Problem};
 
-use super::hosts::{Hosts, UNCHANGED};
+use super::{
+    files,
+    files::{Comparison, send_to_all},
+    hosts::{Hosts, UNCHANGED},
+};
 use crate::{
-    compat,
-    messages::{HostFile, Request, Revision},
+    messages::{Request, Revision, compat},
     name,
-    plan::{Host, Joining, Move, UpOptions, membership, moves, placement, variables},
-    project::{Checkout, NameSource},
-    transport::{
-        Session,
-        frames::{next_chunk, stream},
+    plan::{
+        Host, Joining, Move, UpOptions, inputs, inputs::InputCopy, membership, moves, placement,
+        schedule, schedule::RunStep, variables,
     },
+    project::{Checkout, NameSource},
 };
 
 pub(super) struct Checked {
     pub(super) joining: Joining,
+    pub(super) transfers: Transfers,
+    /// The files that builds will lack.
+    pub(super) build_warnings: Vec<Problem>,
+}
+
+/// What goes from one host to another.
+pub(super) struct Transfers {
+    pub(super) copies: Vec<InputCopy>,
     pub(super) moves: Vec<Move>,
+}
+
+impl Transfers {
+    /// The copies come first, since they interrupt nothing.
+    pub(super) fn schedule(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
+        let copies = self.copies.into_iter().map(RunStep::Copy);
+        copies
+            .chain(schedule::steps(hosts, &self.moves, options))
+            .collect()
+    }
 }
 
 /// Prints all errors at once. If it succeeds, no host was dropped.
@@ -75,9 +89,6 @@ pub(super) fn all(
     if facts.len() + options.skip.len() >= settings.hosts.len() {
         problems.extend(unlisted.clone());
     }
-    for host in facts {
-        problems.extend(host.own(&file_errors(host, checkout, &manifest, options)));
-    }
     if options.deploy.force && options.deploy.move_data && unlisted.is_some() {
         // Such a host cannot be checked again after its join, and would apply `--force` to data that it learns of then.
         for host in joining.joiners.iter().filter_map(|host| facts.get(*host)) {
@@ -85,8 +96,22 @@ pub(super) fn all(
         }
     }
     problems.extend(placement::empty_starts(facts, options));
-    let moves = check_data(hosts, project, options, UNCHANGED)?;
-    Ok(Checked { joining, moves })
+    let of_host = |host| files::build_warnings(host, checkout, &manifest, options);
+    let build_warnings = Vec::from_iter(facts.iter().flat_map(of_host));
+    problems.extend_from_slice(&build_warnings);
+    let comparison = Comparison {
+        checkout,
+        manifest: &manifest,
+        options,
+    };
+    let failed_checks = comparison.run(hosts);
+    let transfers = check_data(hosts, project, options, failed_checks, UNCHANGED)?;
+    files::announce(hosts, checkout, &manifest);
+    Ok(Checked {
+        joining,
+        transfers,
+        build_warnings,
+    })
 }
 
 /// Checks again after a join: only now do the new members know the services and data of the cluster.
@@ -94,9 +119,15 @@ pub(super) fn after_join(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
-) -> Result<Vec<Move>, Error> {
+) -> Result<Transfers, Error> {
     request_reports(hosts, options, Revision::V0_7);
-    check_data(hosts, project, options, "no container was changed")
+    check_data(
+        hosts,
+        project,
+        options,
+        Vec::new(),
+        "no container was changed",
+    )
 }
 
 /// Has the hosts with at least this revision check their part of the deploy.
@@ -114,9 +145,9 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
             host.report = report;
             for check in &mut host.report.failed_checks {
                 check.problem.part.clone_from(&host.destination);
-                if host.description.revision < Revision::V0_7 {
-                    compat::upgrade_check(check);
-                }
+            }
+            if host.description.revision < Revision::V0_7 {
+                compat::upgrade_report(&mut host.report);
             }
         };
     });
@@ -127,15 +158,21 @@ fn check_data(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
+    mut failed_checks: Vec<FailedCheck>,
     state: &str,
-) -> Result<Vec<Move>, Error> {
+) -> Result<Transfers, Error> {
     let storage = &mut hosts.sessions;
     moves::recognise_shared_storage(&mut hosts.facts, storage);
-    let mut failed_checks = Vec::from_iter(placement::lost_directory(&hosts.facts));
+    failed_checks.extend(placement::lost_directory(&hosts.facts));
     let mut moves = placement::moves(&hosts.facts, options, &mut failed_checks);
     for check in failed_checks.iter_mut().filter(|check| !check.is_warning()) {
         moves::describe_copies(&mut check.problem, &hosts.facts, storage);
     }
+    let mut copies = inputs::plan(&hosts.facts, options, &mut moves, &mut failed_checks);
+    let errors = inputs::preflight(&mut copies, &hosts.facts, storage);
+    hosts
+        .problems
+        .extend(errors.unwrap_or_else(|error| vec![*error.problem]));
     if options.deploy.move_data {
         let problems = moves::preflight(&mut moves, &hosts.facts, project, storage);
         hosts
@@ -154,80 +191,5 @@ fn check_data(
         hosts.problems.push(check.into_problem(options));
     }
     hosts.conclude(&format!("{state}{hint}"))?;
-    Ok(moves)
-}
-
-fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {
-    let outcomes = thread::scope(|scope| {
-        let running: Vec<_> = hosts
-            .sessions
-            .iter_mut()
-            .map(|session| scope.spawn(|| send(session, checkout, manifest)))
-            .collect();
-        running
-            .into_iter()
-            .map(|running| running.join().expect("sending does not panic"))
-            .collect()
-    });
-    hosts.drop_failed(outcomes);
-}
-
-fn send(session: &mut Session, checkout: &Checkout, manifest: &Manifest) -> Result<(), Error> {
-    for path in session.ask::<Vec<String>>(&Request::Offer(manifest.clone()))? {
-        // A host gets no other file of this machine.
-        manifest.entry(&path).ok_or_else(|| {
-            Problem::failed(
-                &session.destination,
-                format!("it asks for {path:?}, which is no file of the project"),
-            )
-        })?;
-        let mut file = content::open(&checkout.source(&path))?;
-        stream(&mut || Ok(next_chunk(&mut file)?), &mut |frame| {
-            session.send(frame)
-        })?;
-    }
-    session.answer()
-}
-
-fn file_errors(
-    host: &Host,
-    checkout: &Checkout,
-    manifest: &Manifest,
-    options: &UpOptions,
-) -> Vec<Problem> {
-    let mut errors = Vec::new();
-    for conflict in &host.report.conflicts {
-        let is_settled = (conflict.is_of_other_sender && options.replace_secrets)
-            || git::has(&checkout.root, &conflict.id);
-        errors.extend((!is_settled).then(|| conflict.problem.clone()));
-    }
-    let was_deleted = |file: &&HostFile| {
-        file.sender == checkout.sender() && !checkout.root.join(&file.path).exists()
-    };
-    for HostFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
-        let what =
-            format!("{path} is gone here, but stays in use there, since that may be its only copy");
-        let problem = Problem::warning("files", what);
-        errors.push(problem.fix("to end its use, send an empty one"));
-    }
-    // Docker would mount an empty directory in their place.
-    for mount in host.report.mounts.iter().filter(|mount| mount.is_missing) {
-        let own = checkout.root.join(&mount.path);
-        if own.is_file()
-            || manifest.absent.contains(&mount.path)
-            || (!mount.may_be_empty
-                && own
-                    .read_dir()
-                    .is_ok_and(|mut entries| entries.next().is_some()))
-        {
-            let what = format!("{} mounts {}, which is not sent", mount.service, mount.path);
-            let problem = Problem::failed("files", what)
-                .because("it is missing here, not tracked by Git, or excluded");
-            errors.push(problem.fix(format!(
-                "change that, or put it into {} there",
-                host.description.directory
-            )));
-        }
-    }
-    errors
+    Ok(Transfers { copies, moves })
 }

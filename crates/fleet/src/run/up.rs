@@ -1,7 +1,7 @@
 //! `sidecar up` in its three phases: [`prepare`], [`join`] and [`run`].
 
 use compose::options::Stage;
-use problem::Error;
+use problem::{Code, Error};
 
 use super::{
     hosts::{Hosts, with_host},
@@ -14,7 +14,6 @@ use crate::{
         Joining, RunStep, UpOptions,
         moves::{image_warnings, redirections},
         rollback::FailedRun,
-        schedule,
     },
     project::Checkout,
 };
@@ -32,19 +31,33 @@ pub fn prepare(
     checkout: &Checkout,
     options: &UpOptions,
 ) -> Result<RunPlan, Error> {
-    let Checked { joining, moves } = preflight::all(hosts, checkout, options)?;
+    let Checked {
+        joining,
+        transfers,
+        build_warnings,
+    } = preflight::all(hosts, checkout, options)?;
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
+    // The output of the build has pushed the warning off the screen.
+    if let Some(warning) = build_warnings.first() {
+        for error in hosts
+            .problems
+            .iter_mut()
+            .filter(|error| error.code == Some(Code::BuildFailed))
+        {
+            error.remedy = warning.to_string();
+        }
+    }
     for host in &hosts.facts {
         hosts.problems.extend(host.own(&host.work.warnings));
     }
     hosts.conclude("no container was changed")?;
-    for planned in moves.iter().filter(|_| options.deploy.move_data) {
+    for planned in transfers.moves.iter().filter(|_| options.deploy.move_data) {
         hosts.problems.extend(image_warnings(planned, &hosts.facts));
         let refusals = redirections(planned, &hosts.facts).into_iter();
         hosts.problems.extend(refusals.map(|check| check.problem));
     }
     hosts.conclude("no container was changed")?;
-    let steps = schedule::steps(&hosts.facts, &moves, options);
+    let steps = transfers.schedule(&hosts.facts, options);
     Ok(RunPlan { joining, steps })
 }
 
@@ -75,14 +88,15 @@ pub fn join(
     if joining.joiners.is_empty() {
         return Ok(steps);
     }
-    let moves = preflight::after_join(hosts, project, options)?;
-    Ok(schedule::steps(&hosts.facts, &moves, options))
+    let transfers = preflight::after_join(hosts, project, options)?;
+    Ok(transfers.schedule(&hosts.facts, options))
 }
 
 /// Runs the steps. If one fails, its host rolls it back, and this function rolls back the unconfirmed moves.
 pub fn run(hosts: &mut Hosts, steps: &[RunStep], options: &UpOptions) -> Result<(), Error> {
     for (position, step) in steps.iter().enumerate() {
         let outcome = match step {
+            RunStep::Copy(planned) => moves::copy_input(hosts, planned).map_err(with_host),
             RunStep::Move(planned) => moves::run(hosts, planned).map_err(with_host),
             RunStep::Release(stages) => {
                 let requests = stages

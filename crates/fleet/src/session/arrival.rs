@@ -29,8 +29,10 @@ pub(super) async fn abort(
             return false;
         }
         for container in &new {
-            let service = deployment.qualified(&container.service);
-            let has_served = may_have_served(&machine.agent, &service, container).await;
+            let Ok(service) = deployment.service(&container.service) else {
+                return true;
+            };
+            let has_served = may_have_served(&machine.agent, &service.qualified, container).await;
             if has_served.unwrap_or(true) {
                 return true;
             }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use catalog::HomeReason;
-use compose::project::LocalContainer;
+use compose::{project::LocalContainer, rules::data::Data};
 use documents::WaitOutcome;
 use problem::{Error, Exit};
 
@@ -28,6 +28,8 @@ struct Departure {
     qualified: String,
     /// The containers that were running.
     containers: Vec<LocalContainer>,
+    /// A service that only takes a file along has no home in the cluster.
+    is_stateful: bool,
     home: Home,
 }
 
@@ -49,10 +51,12 @@ impl Departures {
         let mut running = machine.containers(names).await?;
         running.retain(|container| container.is_running);
         for name in names {
+            let service = deployment.service(name)?;
             let own = running.iter().filter(|own| own.service == *name);
             self.0.push(Departure {
                 name: name.clone(),
-                qualified: deployment.qualified(name),
+                qualified: service.qualified.clone(),
+                is_stateful: service.data != Data::None,
                 containers: own.cloned().collect(),
                 home: Home::ThisHost,
             });
@@ -69,6 +73,10 @@ impl Departures {
             .iter_mut()
             .filter(|service| service.home == Home::ThisHost)
         {
+            if !service.is_stateful {
+                service.home = Home::Moved;
+                continue;
+            }
             service.home = Home::Requested(host.to_owned());
             let change = agent
                 .choose_home(&service.qualified, host, HomeReason::Move, true)
@@ -97,9 +105,11 @@ impl Departures {
             .0
             .extract_if(.., |service| names.contains(&service.name))
         {
-            agent
-                .choose_home(&service.qualified, hostname, HomeReason::Move, true)
-                .await?;
+            if service.is_stateful {
+                agent
+                    .choose_home(&service.qualified, hostname, HomeReason::Move, true)
+                    .await?;
+            }
             old.extend(service.containers);
         }
         let present = machine.containers(names).await?;

@@ -10,18 +10,19 @@ use std::{
 
 use compose::{
     files::{
-        Directory, Event, Manifest, Mount, Scratch, Upload, content::make_private_directory,
+        Directory, Event, Manifest, Scratch, Upload,
+        content::{make_private_directory, quick_id},
         scratch::VIEW,
     },
     options::StageKind,
-    rules::FailedCheck,
 };
-use problem::{Error, Problem};
+use problem::Error;
 
 use super::description::PROJECTS;
 use crate::{
-    compat::StageRequest,
-    messages::{Description, HostFile, HostReport, Opening, Request, Service, Work},
+    messages::{
+        Description, HostFile, HostReport, Opening, Request, Service, Work, compat::StageRequest,
+    },
     transport::{Frame, Inbox},
 };
 
@@ -99,24 +100,7 @@ impl Deployment {
         if self.services.is_empty() {
             report.conflicts = self.upload.judge(&report.mounts, &chosen, &running);
         }
-        let is_left = |mount: &&Mount| {
-            mount.may_be_empty
-                && running.contains(&&*mount.service)
-                && !chosen.contains(&&*mount.service)
-        };
-        for Mount { service, path, .. } in report.mounts.iter().filter(is_left) {
-            if self.upload.directory.root.join(path).is_file()
-                && !self.upload.has_only_project(path)
-            {
-                let what = format!("{service} leaves {path} behind, to which it may have written");
-                let problem = Problem::warning("data", what).fix(format!(
-                    "to move it too, set `{service}: {{data: true}}` and add --move-data"
-                ));
-                report
-                    .failed_checks
-                    .push(FailedCheck::data_at_risk(service, problem));
-            }
-        }
+        report.deletions = self.upload.deletions().collect();
         report
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
@@ -153,12 +137,17 @@ impl Deployment {
         Ok(work)
     }
 
-    /// The name in the cluster of a checked service.
-    pub(super) fn qualified(&self, name: &str) -> String {
-        let service = self.services.iter().find(|service| service.name == name);
-        service
-            .map_or(name, |service| &service.qualified)
-            .to_owned()
+    /// A service as the preflight checks have reported it.
+    pub(super) fn service(&self, name: &str) -> Result<&Service, Error> {
+        let found = self.services.iter().find(|service| service.name == name);
+        found.ok_or_else(|| Error::msg(format!("the project has no service {name}")))
+    }
+
+    /// Relative paths begin at the project directory.
+    pub(super) fn identify(&self, paths: &[PathBuf]) -> Vec<Option<String>> {
+        let root = &self.upload.directory.root;
+        let next = |path: &PathBuf| self.view.join(path.strip_prefix(root).unwrap_or(path));
+        paths.iter().map(|path| quick_id(&next(path))).collect()
     }
 
     /// Lets a message name the files as the user knows them.

@@ -11,6 +11,7 @@ mod departure;
 mod deployment;
 mod description;
 mod down;
+mod inputs;
 pub mod machine;
 pub mod preflight;
 mod preview;
@@ -132,6 +133,7 @@ impl State {
                 self.deployment = Some(Deployment::receive(opening, host, manifest, inbox)?);
             }
             Request::Check(request) => return framed(deployment?.check(&request, host, inbox)),
+            Request::Identify(paths) => return Ok(Frame::of(&deployment?.identify(&paths))),
             Request::Prepare => return framed(deployment?.prepare(inbox)),
             Request::RequireRoot => privileges::require_sudo("to join the hosts")?,
             Request::Invite => return framed(programs::invite(&mut as_root()?)),

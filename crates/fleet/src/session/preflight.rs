@@ -15,7 +15,7 @@ use compose::{
 };
 use problem::{Error, Exit};
 
-use super::{containers, preview, report};
+use super::{containers, inputs::Inspector, preview, report};
 use crate::{
     messages::{HostReport, Request},
     name,
@@ -46,11 +46,16 @@ pub async fn run(
     let found = source.files.of_user.iter().chain(&source.files.variables);
     let found_files = found.map(|path| path.display().to_string()).collect();
     let unset_variables = source.project.unset_variables.clone();
-    let mounts = preview::substitute(scratch, &directory, &mut source)?;
+    let mut mounts = preview::substitute(scratch, &directory, &mut source)?;
     let facts = Facts::gather(source, invocation, agent, console).await?;
     facts.require_locks()?;
     let (mut plan, review) = facts.review(invocation)?;
-    let report = report::of_plan(&plan);
+    let inspector = Inspector::new(&facts.source.docker, &plan, scratch, &directory)?;
+    for mount in &mut mounts {
+        mount.in_use_since = inspector.in_use_since(mount);
+    }
+    let mut report = report::of_plan(&plan);
+    report.inputs = inspector.inputs().await;
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
     failed_checks.extend(doubts(&plan));

@@ -4,7 +4,7 @@ use std::{io, path::PathBuf};
 
 use clap::Args;
 use compose::invocation::{Invocation, Requested};
-use fleet::{compat::StageRequest, session::preflight, transport::Frame};
+use fleet::{messages::compat::StageRequest, session::preflight, transport::Frame};
 use problem::{Error, Exit};
 
 use super::{

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use compose::{options::StageKind, rules::Action};
 use fleet::{
-    plan::{Host, RunStep, facts::UpOptions, moves::size},
+    plan::{Host, RunStep, facts::UpOptions, inputs::InputCopy, moves::size},
     run::up::RunPlan,
 };
 use host::text::counted;
@@ -94,6 +94,13 @@ pub(super) fn numbered(
 fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let stages = match step {
         RunStep::Release(stages) => stages,
+        RunStep::Copy(InputCopy { from, to, transfer }) => {
+            let (name, host) = (&transfer.source.source, &hosts[*to].destination);
+            return vec![(
+                *from,
+                format!("copy {name} ({}) to {host}", size(transfer.bytes)),
+            )];
+        }
         RunStep::Move(moved) => {
             let what = if moved.transfers.is_empty() {
                 "only the home".to_owned()

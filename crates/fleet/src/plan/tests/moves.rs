@@ -174,6 +174,7 @@ fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<RunStep>) {
 
 fn titles(steps: &[RunStep]) -> String {
     let titles = steps.iter().map(|step| match step {
+        RunStep::Copy(_) => "copy".to_owned(),
         RunStep::Move(planned) => format!("Move {}", planned.services.join(" ")),
         RunStep::Release(stages) => {
             format!("{:?} {}", stages[0].1.kind, stages[0].1.subjects.join(" "))

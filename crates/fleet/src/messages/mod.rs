@@ -3,7 +3,12 @@
 //! Laptops and hosts upgrade at different times. So every field has a default, which has to mean what earlier versions did, and a new
 //! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod compat;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use compose::{
     files::{Conflict, Manifest, Mount},
@@ -12,7 +17,7 @@ use compose::{
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use crate::compat::StageRequest;
+use self::compat::StageRequest;
 
 /// Counts the additions to the protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -95,6 +100,8 @@ pub enum Request {
     RemoveServices(Vec<String>),
     /// Removes the rest of the planned teardown.
     FinishTeardown,
+    /// Answers with an ID of the content that each of these paths will have; `None` for an unreadable file.
+    Identify(Vec<PathBuf>),
 }
 
 /// A host, before it has seen the release.
@@ -136,7 +143,11 @@ pub struct Container {
 #[serde(default)]
 pub struct HostReport {
     pub services: Vec<Service>,
+    /// The mounts inside the project directory, for the rule on files and for laptops with version 0.6.0.
     pub mounts: Vec<Mount>,
+    pub inputs: Vec<Input>,
+    /// The sent files that the run deletes.
+    pub deletions: Vec<String>,
     /// The Compose files and the `.env` that Compose has found.
     pub found_files: Vec<String>,
     pub own_files: Vec<HostFile>,
@@ -205,6 +216,59 @@ impl DataMount {
     pub fn is_volume(&self) -> bool {
         !self.source.starts_with('/')
     }
+}
+
+/// A mount, secret or config of a service that a host runs before or after the deploy, and what the host has for it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Input {
+    pub mount: DataMount,
+    /// The source relative to the project directory, if it is inside that.
+    pub project_path: Option<String>,
+    pub access: Access,
+    /// Whether the host runs the service now.
+    pub is_in_use: bool,
+    /// Whether the source does not exist, so that Docker would create an empty directory.
+    pub is_missing: bool,
+    /// Whether the checkout provides files for it.
+    pub is_sent: bool,
+    pub host_files: HostFiles,
+    /// Whether a container seems to have written these files.
+    pub is_written: bool,
+    /// The source in the present container, if that is another one and has files.
+    pub previous_source: Option<String>,
+}
+
+impl Input {
+    /// Names the source in a message.
+    pub(crate) fn title(&self) -> String {
+        match &self.project_path {
+            Some(path) => path.clone(),
+            None if self.mount.is_volume() => format!("the volume {}", self.mount.source),
+            None => self.mount.source.clone(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Access {
+    #[default]
+    ReadOnly,
+    /// A text file or scripts without `:ro`.
+    Config,
+    /// The data rule is in charge: this service or another one may store files in it.
+    Data,
+}
+
+/// The files in a mount that did not come from the checkout.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HostFiles {
+    /// The host has not looked.
+    #[default]
+    Unknown,
+    None,
+    /// With a hash of them, unless they are too many or unreadable.
+    Some(Option<u64>),
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! The conversions for the messages of version 0.6.0, which has flags in place of options, and checks without IDs.
+//! The conversions for the messages of version 0.6.0.
 
 use compose::{
     options::{DeployOptions, Stage},
@@ -11,17 +11,7 @@ use host::text::values::{parse_duration, print_duration};
 use problem::Error;
 use serde::{Deserialize, Serialize};
 
-/// Completes a check from a host with version 0.6.0. There, only the checks about data have a bare service name as their subject, and all recommend a label.
-pub(crate) fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
-    if !problem.subject.is_empty() && !problem.subject.contains('/') {
-        id.code = Code::DataAtRisk;
-    }
-    let [label, key] = [false, true].map(|is_up| disposable_hint(&problem.subject, is_up));
-    problem.cause = problem.cause.replace(&label, &key);
-    problem.remedy = problem
-        .remedy
-        .replace(separable_hint(false), separable_hint(true));
-}
+use super::{Access, DataMount, HostReport, Input};
 
 /// Request to check or run one deploy stage.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -104,6 +94,39 @@ fn switches(options: &mut DeployOptions) -> [(&'static str, &mut bool); 7] {
         ("--force", &mut options.force),
         ("--renew-stand-ins", &mut options.renew_stand_ins),
     ]
+}
+
+/// Completes the report of a host with version 0.6.0, which knows only whether the mounts inside the project exist.
+pub(crate) fn upgrade_report(report: &mut HostReport) {
+    report.failed_checks.iter_mut().for_each(upgrade_check);
+    report
+        .inputs
+        .extend(report.mounts.iter().map(|mount| Input {
+            mount: DataMount {
+                service: mount.service.clone(),
+                ..DataMount::default()
+            },
+            project_path: Some(mount.path.clone()),
+            access: if mount.may_be_empty {
+                Access::Data
+            } else {
+                Access::ReadOnly
+            },
+            is_missing: mount.is_missing,
+            ..Input::default()
+        }));
+}
+
+/// In version 0.6.0, only the checks about data have a bare service name as their subject, and all recommend a label.
+fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
+    if !problem.subject.is_empty() && !problem.subject.contains('/') {
+        id.code = Code::DataAtRisk;
+    }
+    let [label, key] = [false, true].map(|is_up| disposable_hint(&problem.subject, is_up));
+    problem.cause = problem.cause.replace(&label, &key);
+    problem.remedy = problem
+        .remedy
+        .replace(separable_hint(false), separable_hint(true));
 }
 
 #[cfg(test)]

@@ -1,0 +1,63 @@
+//! The files that a build takes from the checkout, as far as its Dockerfile shows. Pure.
+
+use super::yaml::inside;
+
+/// Paths are below the project's directory.
+#[derive(Debug)]
+pub(super) struct BuildSpec {
+    pub(super) service: String,
+    pub(super) context: String,
+    pub(super) dockerfile: String,
+    /// The sources of `COPY` and `ADD`, each up to its first wildcard.
+    pub(super) copied: Vec<String>,
+}
+
+impl BuildSpec {
+    pub(super) fn new(service: &str, context: String, dockerfile: &str, text: &str) -> Self {
+        let text = text.replace("\r\n", "\n").replace("\\\n", " ");
+        let copied = text.lines().flat_map(sources).filter_map(|source| {
+            let fixed = source
+                .split('/')
+                .take_while(|part| !part.contains(['*', '?', '$']));
+            // `package*.json` does not stand for the whole context.
+            let fixed = Vec::from_iter(fixed).join("/");
+            let is_pattern = fixed != source;
+            inside(&context, fixed.trim_start_matches('/'))
+                .filter(|path| !is_pattern || *path != context)
+        });
+        Self {
+            copied: copied.collect(),
+            service: service.to_owned(),
+            dockerfile: dockerfile.to_owned(),
+            context,
+        }
+    }
+}
+
+/// The arguments of an instruction that name files of the context.
+fn sources(line: &str) -> Vec<&str> {
+    let mut args = line
+        .split([' ', '\t', '[', ']', '"', ','])
+        .filter(|arg| !arg.is_empty());
+    let instruction = args.next().unwrap_or_default().to_uppercase();
+    if !["COPY", "ADD"].contains(&&*instruction) || line.contains("--from=") {
+        return Vec::new();
+    }
+    args.next_back();
+    args.filter(|arg| !arg.starts_with("--")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sources_are_those_of_the_context() {
+        let text = "FROM box\nCOPY --chown=1 a ./b/ \\\r\n /c /to\ncopy [\"d\", \"/to\"]\nCOPY --from=build /e /to\nADD package*.json target/*.jar ./\nCOPY . .";
+        let build = BuildSpec::new("web", "web".into(), "web/Dockerfile", text);
+        assert_eq!(
+            build.copied,
+            ["web/a", "web/b", "web/c", "web/d", "web/target", "web"]
+        );
+    }
+}

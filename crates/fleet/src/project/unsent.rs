@@ -1,0 +1,186 @@
+//! The files of the user's machine that plain Compose would use, but that Git does not track.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use compose::files::{
+    Manifest, below, git,
+    tree::{files, is_within, may_be_data},
+};
+use host::text::{counted, some_of};
+
+use super::{Checkout, yaml::inside};
+use crate::messages::Input;
+
+/// Maximum number of files of one mount that are compared with the hosts.
+const COMPARED_MAX: usize = 2000;
+
+/// What the user's machine has at the source of a mount.
+#[derive(Debug)]
+pub(crate) struct LocalSource {
+    /// The path as the Compose file means it, such as `dist`, `../shared` or `~/certs`.
+    pub(crate) title: String,
+    pub(crate) path: PathBuf,
+}
+
+impl Checkout {
+    /// Returns `None` for a volume or an absolute path, which belong to the host. A host cannot name any other file this way.
+    pub(crate) fn local_source(&self, input: &Input) -> Option<LocalSource> {
+        if let Some(path) = &input.project_path {
+            return self.locate(&inside("", path)?);
+        }
+        let bind = self.references.binds.iter().find(|bind| {
+            let tail = bind
+                .source
+                .split('/')
+                .skip_while(|part| ["..", "~"].contains(part));
+            inside("", &bind.source).is_none()
+                && (bind.target.is_empty()
+                    || Path::new(&bind.target) == Path::new(&input.mount.target))
+                && Path::new(&input.mount.source).ends_with(PathBuf::from_iter(tail))
+        })?;
+        self.locate(&bind.source)
+    }
+
+    pub(crate) fn locate(&self, source: &str) -> Option<LocalSource> {
+        let path = match Path::new(source).strip_prefix("~") {
+            Ok(rest) => env::home_dir()?.join(rest),
+            Err(_) => self.root.join(source),
+        };
+        // Collecting drops a trailing slash.
+        Some(LocalSource {
+            title: source.to_owned(),
+            path: path.components().collect(),
+        })
+    }
+
+    /// The unsent files of a mount, relative to it. `nested` are the project's other mounts, which are judged by themselves.
+    pub(crate) fn unsent_in(
+        &self,
+        source: &LocalSource,
+        nested: &[&str],
+        manifest: &Manifest,
+    ) -> Vec<String> {
+        let Ok(real) = source.path.canonicalize() else {
+            return Vec::new();
+        };
+        // Behind a link, files are sent under their real names.
+        let name = |file: &Path| below(&self.root, file).unwrap_or_default();
+        let is_wanted = |file: &Path| {
+            let is_tooling = is_hidden(file) && self.root.starts_with(&real);
+            may_be_data(file) && !is_litter(file) && !is_tooling && !nested.contains(&&*name(file))
+        };
+        let is_unsent = |file: &Path| {
+            let name = name(file);
+            let through_link =
+                Path::new(&source.title).join(below(&real, file).unwrap_or_default());
+            [&name, through_link.to_string_lossy().trim_end_matches('/')]
+                .iter()
+                .all(|name| {
+                    manifest.entry(name).is_none() && !is_within(name, &self.settings.exclude)
+                })
+                && !self.is_own(&name)
+        };
+        let all = files(&real, |file| {
+            is_wanted(file) && !is_within(&name(file), &self.settings.exclude)
+        })
+        .flatten();
+        let unsent = all.filter(|(file, _)| file.is_file() && is_unsent(file));
+        unsent
+            .filter_map(|(file, _)| below(&real, &file))
+            .take(COMPARED_MAX)
+            .collect()
+    }
+
+    /// Whether a container on the user's machine seems to have written a file.
+    pub(crate) fn is_foreign(&self, file: &Path) -> bool {
+        let owner = |path: &Path| path.metadata().ok().map(|metadata| metadata.uid());
+        owner(file) != owner(&self.root)
+    }
+
+    /// The paths that the Dockerfile of a service copies from this checkout, but not from the sent files.
+    pub(crate) fn unsent_for_build(&self, service: &str, manifest: &Manifest) -> Vec<String> {
+        let mut builds = self.references.builds.iter();
+        let Some(build) =
+            builds.rfind(|build| build.service == service && !build.copied.is_empty())
+        else {
+            return Vec::new();
+        };
+        let own_file = self.root.join(format!("{}.dockerignore", build.dockerfile));
+        let ignore_file = if own_file.exists() {
+            own_file
+        } else {
+            ".dockerignore".into()
+        };
+        // Git reads such a file almost as Docker does.
+        let untracked = git::untracked_unless(&self.root.join(&build.context), &ignore_file)
+            .unwrap_or_default();
+        let mut unsent = Vec::from_iter(
+            untracked
+                .iter()
+                .filter_map(|path| inside(&build.context, path)),
+        );
+        unsent.retain(|path| {
+            let is_mounted = self
+                .references
+                .binds
+                .iter()
+                .any(|bind| Path::new(&bind.source).starts_with(path));
+            let file = Path::new(path);
+            is_within(path, &build.copied)
+                && may_be_data(file)
+                && !is_hidden(file)
+                && !is_litter(file)
+                && !is_mounted
+                && !self.is_own(path)
+        });
+        unsent.extend(
+            build
+                .copied
+                .iter()
+                .filter(|path| self.root.join(path).exists())
+                .cloned(),
+        );
+        unsent.retain(|path| {
+            manifest.entries_in(path).next().is_none() && !is_within(path, &self.settings.exclude)
+        });
+        unsent.sort();
+        unsent.dedup();
+        unsent
+    }
+
+    /// Names the untracked files among these. An included directory stands for its files. Without Git, only secrets are special.
+    pub(crate) fn untracked_among(&self, paths: &[String]) -> Vec<String> {
+        let (mut titles, mut counts) = (Vec::new(), BTreeMap::<&str, Vec<&String>>::new());
+        for path in paths.iter().filter(|path| !self.tracked.contains(*path)) {
+            let mut groups = self.settings.include.iter().chain(&self.ignored);
+            match groups.find(|outer| Path::new(path).starts_with(outer)) {
+                Some(outer) if !self.is_secret(path) => counts.entry(outer).or_default().push(path),
+                None if self.tracked.is_empty() && !self.is_secret(path) => {}
+                _ => titles.push(path.clone()),
+            }
+        }
+        titles.extend(counts.into_iter().map(|(outer, paths)| match paths.len() {
+            ..=8 => some_of(paths),
+            count => format!("{} in {outer}", counted(count, "file")),
+        }));
+        titles
+    }
+}
+
+fn is_hidden(file: &Path) -> bool {
+    file.file_name()
+        .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+}
+
+/// What editors, interpreters and file managers leave behind.
+fn is_litter(file: &Path) -> bool {
+    let name = file.to_string_lossy();
+    [".DS_Store", ".log", ".pyc", ".swp", "~"]
+        .iter()
+        .any(|ending| name.ends_with(ending))
+}

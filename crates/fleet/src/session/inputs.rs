@@ -1,0 +1,309 @@
+//! What this host has for the mounts, secrets and configs of its services.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use catalog::Timestamp;
+use compose::{
+    engine::volumes::has_own_files,
+    files::{
+        self, Directory, below,
+        content::{Content, quick_id},
+        scratch::VIEW,
+        tree::{is_placeholder, sample},
+    },
+    plan::Plan,
+    project::{
+        Files, Mount, MountSource, Role,
+        contents::{is_named_for_logs, resolved},
+        sections::unescaped,
+    },
+};
+use docker::DockerClient;
+
+use crate::messages::{Access, DataMount, HostFiles, Input};
+
+/// Maximum number of entries of a mount that are read.
+const ENTRIES_MAX: usize = 10_000;
+/// Files beyond this number get no hash.
+const HASHED_MAX: usize = 100;
+/// The parts of `/etc` that describe the host itself.
+const IDENTITY_FILES: [&str; 11] = [
+    "certs/ca-certificates.crt",
+    "group",
+    "hostname",
+    "hosts",
+    "localtime",
+    "machine-id",
+    "os-release",
+    "passwd",
+    "resolv.conf",
+    "ssl/certs",
+    "timezone",
+];
+
+/// The project directory before the deploy and after it.
+pub(super) struct Inspector<'a> {
+    docker: &'a DockerClient,
+    plan: &'a Plan<'a>,
+    installed: Directory,
+    view: &'a Directory,
+    /// The root of the file system in the view.
+    view_prefix: PathBuf,
+}
+
+impl<'a> Inspector<'a> {
+    pub(super) fn new(
+        docker: &'a DockerClient,
+        plan: &'a Plan<'a>,
+        scratch: &Path,
+        view: &'a Directory,
+    ) -> io::Result<Self> {
+        let view_prefix = scratch.join(VIEW);
+        let installed = Directory::open(&leave_view(&view_prefix, &view.root))?;
+        Ok(Self {
+            docker,
+            plan,
+            installed,
+            view,
+            view_prefix,
+        })
+    }
+
+    /// When a container first got a mount of the project directory.
+    pub(super) fn in_use_since(&self, mount: &files::Mount) -> Option<SystemTime> {
+        let source = MountSource::Path(resolved(&self.installed.root.join(&mount.path)));
+        let records = self
+            .plan
+            .records
+            .iter()
+            .filter(|record| record.source == source);
+        let age: Duration = records
+            .map(|record| record.since.since(Timestamp::EPOCH))
+            .min()?;
+        Some(SystemTime::UNIX_EPOCH + age)
+    }
+
+    pub(super) async fn inputs(&self) -> Vec<Input> {
+        let (plan, mut inputs) = (self.plan, Vec::new());
+        for (name, service) in &plan.project.services {
+            let is_in_use =
+                plan.service_container(name).is_some() || plan.previous.services.contains(name);
+            if !is_in_use && !plan.local.contains(name.as_str()) {
+                continue;
+            }
+            let new = |target: &str, access| Input {
+                mount: DataMount {
+                    service: name.clone(),
+                    target: target.trim_end_matches('/').to_owned(),
+                    ..DataMount::default()
+                },
+                access,
+                is_in_use,
+                ..Input::default()
+            };
+            for mount in service
+                .volumes
+                .iter()
+                .filter(|mount| is_input(mount) && !plan.project.has_driver(mount))
+            {
+                let mut input = new(&mount.target, self.access(name, mount));
+                match &mount.real_source {
+                    Some(MountSource::Path(_)) => {
+                        let contents = plan.project.contents(mount);
+                        input.is_written = contents.files == Files::Data && contents.shows_use;
+                        self.inspect_path(&mut input, &mount.source);
+                    }
+                    Some(source @ MountSource::Volume(volume))
+                        if input.access == Access::ReadOnly =>
+                    {
+                        input.mount.labels = plan.project.labels_of_volume(source);
+                        self.inspect_volume(&mut input, volume).await;
+                    }
+                    _ => continue,
+                }
+                inputs.push(input);
+            }
+            for grant in plan.project.grants(service) {
+                if let (Some(name), Some(file)) = (grant["name"].as_str(), grant["file"].as_str()) {
+                    let mut input = new(name, Access::ReadOnly);
+                    self.inspect_path(&mut input, file);
+                    inputs.push(input);
+                }
+            }
+        }
+        inputs
+    }
+
+    fn access(&self, name: &str, mount: &Mount) -> Access {
+        let project = self.plan.project;
+        let active = project
+            .services
+            .iter()
+            .filter(|(other, _)| self.plan.is_active(other));
+        let mut writable = active.flat_map(|(_, other)| other.data_mounts());
+        match mount.role {
+            Role::Data | Role::Logs => Access::Data,
+            Role::Config if project.services[name].data_label() != Some(false) => Access::Config,
+            Role::ReadOnly
+                if writable.any(|other| !other.is_source && project.are_split(mount, other)) =>
+            {
+                Access::Data
+            }
+            Role::Config | Role::ReadOnly | Role::System => Access::ReadOnly,
+        }
+    }
+
+    async fn inspect_volume(&self, input: &mut Input, volume: &str) {
+        volume.clone_into(&mut input.mount.source);
+        let container = self.plan.service_container(&input.mount.service);
+        let image = container.map(|container| &*container.image_id);
+        let has_files = !self.is_unfinished_copy(input)
+            && has_own_files(self.docker, volume, image, &input.mount.target).await;
+        input.host_files = if has_files {
+            HostFiles::Some(None)
+        } else {
+            HostFiles::None
+        };
+    }
+
+    fn inspect_path(&self, input: &mut Input, declared: &str) {
+        let path = leave_view(&self.view_prefix, Path::new(&unescaped(declared)));
+        input.mount.source = path.display().to_string();
+        input.project_path = below(&self.installed.root, &path);
+        let next = input
+            .project_path
+            .as_ref()
+            .map(|inner| self.view.root.join(inner));
+        input.is_missing = matches!(next.as_ref().unwrap_or(&path).try_exists(), Ok(false));
+        if let Some(inner) = &input.project_path {
+            let manifest = &self.view.record.manifest;
+            let real = manifest.behind_link(inner).unwrap_or_else(|| inner.clone());
+            input.is_sent = !input.is_missing
+                && manifest
+                    .entries_in(&real)
+                    .any(|entry| entry.path == real || !is_placeholder(Path::new(&entry.path)));
+        }
+        input.host_files = match input.access {
+            _ if input.is_missing || self.is_unfinished_copy(input) => HostFiles::None,
+            Access::Data => HostFiles::Unknown,
+            // The project directory has the files of all other services.
+            _ if self.installed.root.starts_with(&path) => HostFiles::Unknown,
+            Access::ReadOnly | Access::Config => self.host_files(&path, input.access),
+        };
+        let Some(container) = self.plan.service_container(&input.mount.service) else {
+            return;
+        };
+        if input.access == Access::Config
+            && let HostFiles::Some(_) = input.host_files
+            && let Ok(file) = path.metadata()
+            && file.is_file()
+        {
+            let modified = file.modified().ok().map(Timestamp::from);
+            input.is_written = input.is_sent || modified > container.created.parse().ok();
+        }
+        let previous = container.binds.get(&input.mount.target).filter(|previous| {
+            resolved(Path::new(previous)) != resolved(&path)
+                && self.host_files(Path::new(previous), Access::ReadOnly) != HostFiles::None
+        });
+        input.previous_source = previous.cloned();
+    }
+
+    fn is_unfinished_copy(&self, input: &Input) -> bool {
+        let mut copies = self.installed.record.copies.iter();
+        !input.is_in_use
+            && copies.any(|copy| Path::new(&input.mount.source).starts_with(&copy.source))
+    }
+
+    fn host_files(&self, path: &Path, access: Access) -> HostFiles {
+        let (real, root) = (resolved(path), resolved(&self.installed.root));
+        let is_from_checkout = |file: &Path| {
+            let through_link = path.join(file.strip_prefix(&real).unwrap_or(file));
+            let names = below(&root, file)
+                .into_iter()
+                .chain(below(&self.installed.root, &through_link));
+            names
+                .into_iter()
+                .any(|name| self.is_from_checkout(&name, access == Access::Config && file == real))
+        };
+        let mut own = Vec::new();
+        for entry in sample(&real, ENTRIES_MAX) {
+            match entry {
+                Ok((file, metadata))
+                    if (metadata.is_file() || metadata.is_symlink())
+                        && !is_from_checkout(&file) =>
+                {
+                    own.push(file);
+                }
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return HostFiles::Some(None);
+                }
+                _ => {}
+            }
+            if own.len() > HASHED_MAX {
+                return HostFiles::Some(None);
+            }
+        }
+        if own.is_empty() {
+            // A socket belongs to its host.
+            return if real.is_dir() || real.is_file() || !real.exists() {
+                HostFiles::None
+            } else {
+                HostFiles::Unknown
+            };
+        }
+        own.sort();
+        let lines = own
+            .iter()
+            .map(|file| Some(below(&real, file)? + &quick_id(file)?));
+        HostFiles::Some(
+            lines
+                .collect::<Option<String>>()
+                .map(|text| host::fnv1a(text.bytes())),
+        )
+    }
+
+    /// A file that the service may have written counts only with the content that was sent.
+    fn is_from_checkout(&self, name: &str, may_be_written: bool) -> bool {
+        let (old, new) = (&self.installed.record, &self.view.record.manifest);
+        // The host keeps these for a checkout that lacks them, so a new host does not get them.
+        if new.absent.iter().any(|absent| absent == name) || new.excludes(name) {
+            return false;
+        }
+        let was_sent = old.manifest.entry(name).is_some();
+        if was_sent
+            && may_be_written
+            && let Ok(Some(found)) = Content::of(&self.installed.root.join(name))
+        {
+            return old.was_sent(name, &found)
+                || new
+                    .entry(name)
+                    .is_some_and(|entry| entry.content.id == found.id);
+        }
+        was_sent || new.entry(name).is_some()
+    }
+}
+
+fn leave_view(prefix: &Path, path: &Path) -> PathBuf {
+    Path::new("/")
+        .join(path.strip_prefix(prefix).unwrap_or(path))
+        .components()
+        .collect()
+}
+
+/// Devices, sockets, logs and the identity of a host differ between hosts on purpose. Certificates below `/etc` do not.
+fn is_input(mount: &Mount) -> bool {
+    let path = Path::new(&mount.source);
+    match mount.role {
+        Role::System => {
+            path.starts_with("/etc")
+                && path != "/etc"
+                && !IDENTITY_FILES.iter().any(|name| path.ends_with(name))
+        }
+        Role::Logs => false,
+        Role::ReadOnly | Role::Config | Role::Data => !is_named_for_logs(path),
+    }
+}
