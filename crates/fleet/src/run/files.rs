@@ -105,21 +105,23 @@ impl Comparison<'_> {
     /// Adds the problems to the hosts. Returns those that `--force` overrides.
     pub(super) fn run(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
-        for (index, (host, session)) in hosts.facts.iter().zip(&mut hosts.sessions).enumerate() {
+        for (index, host) in hosts.facts.iter().enumerate() {
             let mut problems = conflicts(host, self.checkout, self.options);
             for input in host.inputs(self.options) {
                 let local = self.checkout.local_source(input);
-                let is_copied = !input.is_in_use
-                    && input.host_files == HostFiles::None
-                    && origin(&hosts.facts, index, input).is_some();
-                if is_copied
-                    && (self.options.deploy.move_data || !self.is_required(input, local.as_ref()))
-                {
-                    continue;
-                }
-                let problem = self
-                    .absence(&hosts.facts, input, local.as_ref(), host)
-                    .or_else(|| self.difference(session, host, input, local.as_ref()?));
+                let is_lacking =
+                    !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
+                let problem = match origin(&hosts.facts, index, input).filter(|_| is_lacking) {
+                    // The host is refused, or gets a copy of these files.
+                    Some((from, old)) => local.and_then(|local| {
+                        self.difference(&mut hosts.sessions[from], host, old, &local)
+                    }),
+                    None => self
+                        .absence(&hosts.facts, input, local.as_ref(), host)
+                        .or_else(|| {
+                            self.difference(&mut hosts.sessions[index], host, input, &local?)
+                        }),
+                };
                 match input.project_path {
                     Some(_) => problems.extend(problem),
                     None => failed.extend(host.own(problem.as_slice()).map(FailedCheck::from)),
@@ -136,7 +138,7 @@ impl Comparison<'_> {
                 .filter(|local| local.path.is_file())
             {
                 let differing = differing(
-                    session,
+                    &mut hosts.sessions[index],
                     &local,
                     Path::new(&local.title),
                     vec![String::new()],

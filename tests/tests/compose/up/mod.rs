@@ -1,7 +1,9 @@
 //! `sidecar up`, `down`, `ps`, `logs` and `exec`, through real OpenSSH servers.
 
 mod database;
+mod differential;
 mod down;
+mod inputs;
 mod lifecycle;
 mod moves;
 mod order;

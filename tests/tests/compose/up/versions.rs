@@ -7,7 +7,7 @@ use blackbox::Release;
 use super::*;
 use crate::compose::homes::{shop, store};
 
-fn install(machine: &ProjectDirectory<'_>, program: &Path) {
+pub(super) fn install(machine: &ProjectDirectory<'_>, program: &Path) {
     let link = machine.path().with_file_name("sidecar");
     fs::remove_file(&link).unwrap();
     symlink(program, link).unwrap();
