@@ -4,14 +4,17 @@
 
 use std::{
     env,
-    io::{self, Read},
+    fs::File,
+    io,
+    io::Read,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     sync::LazyLock,
 };
 
 use host::{
+    files::draft::Draft,
     json,
     programs::program_output::{complaint, run_blocking},
 };
@@ -38,19 +41,14 @@ pub enum Operation {
 impl Operation {
     /// Returns the output.
     pub(super) fn run_as_root(&self, input: &mut dyn Read) -> io::Result<Vec<u8>> {
+        // Through a pipe, root could not tell the end of the content from the end of a killed session.
+        let name = format!(".sidecar-up-{}", std::process::id());
+        let mut spool = Draft::create(env::temp_dir().join(name), 0o600)?;
+        spool.copy_from(input)?;
         let mut sudo = as_root()?;
         sudo.args(["session", &json::encode_text(self)]);
-        let mut sudo = sudo
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()?;
-        let sent = io::copy(input, sudo.stdin.as_mut().expect("it is piped"));
-        let output = sudo.wait_with_output()?;
-        match complaint("sudo", &output) {
-            Some(text) => Err(io::Error::other(text)),
-            None => sent.map(|_| output.stdout),
-        }
+        let output = sudo.stdin(File::open(spool.path())?).output()?;
+        complaint("sudo", &output).map_or(Ok(output.stdout), |text| Err(io::Error::other(text)))
     }
 }
 

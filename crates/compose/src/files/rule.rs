@@ -179,6 +179,10 @@ impl Case<'_> {
             let problem = Problem::failed(PART, format!("{path} would be {verb}"))
                 .because("its content on the host was not sent by this command, and is not in Git")
                 .fix("to keep it, copy it here, or list it under `exclude` in sidecar.yaml; otherwise move it out of the project directory on the host");
+            let problem = match self.writable.filter(|_| self.is_included) {
+Some(Writable { service, path, .. }) => problem.fix(format!("{service} may have written it; if {path} has no data, mount it with :ro, or set `{service}: {{data: false}}` under `services`")),
+None => problem,
+};
             return Some(Conflict {
                 id: found.id.clone(),
                 ..problem.into()

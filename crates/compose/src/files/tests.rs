@@ -422,6 +422,7 @@ fn emptied_directories_go_unless_a_container_mounts_them() {
     let site = Site::new();
     site.send(&files(&[("conf/1_init/up.sql", "1"), ("docs/old/a", "1")]))
         .unwrap();
+    site.follow(Event::Success);
     site.send(&files(&[("code", "1")])).unwrap();
     site.follow(Event::Start);
     let exists = |path| site.root().join(path).exists();

@@ -2,6 +2,7 @@
 
 pub mod container;
 pub mod contents;
+mod host_paths;
 pub(crate) mod mount;
 pub mod sections;
 mod sent_files;

@@ -2,7 +2,7 @@
 //!
 //! The data rule covers the mounts in which services store data. This module covers all others.
 
-use compose::rules::FailedCheck;
+use compose::rules::{FailedCheck, data::Data};
 use problem::{Error, Problem};
 
 use super::{
@@ -57,6 +57,28 @@ fn original(input: &Input) -> Option<&String> {
         HostFiles::None | HostFiles::Unknown => {
             input.previous_source.as_ref().filter(|_| !input.is_sent)
         }
+    }
+}
+
+/// A new host takes a missing file without `:ro` for a data directory. This corrects its answer by that of the present host.
+pub(crate) fn recognise_missing_files(hosts: &mut [Host]) {
+    for to in 0..hosts.len() {
+        let is_file_of_stateless = |new: &&Input| {
+            new.is_missing
+                && origin(hosts, to, new)
+                    .is_some_and(|(from, _)| hosts[from].data(&new.mount.service) == Data::None)
+        };
+        let inputs = hosts[to].report.inputs.iter().filter(is_file_of_stateless);
+        let names = Vec::from_iter(inputs.map(|input| input.mount.service.clone()));
+        let report = &mut hosts[to].report;
+        for service in &mut report.services {
+            if service.data == Data::Declared && names.contains(&service.name) {
+                service.data = Data::None;
+            }
+        }
+        report
+            .failed_checks
+            .retain(|check| !(check.is_warning() && names.contains(&check.problem.subject)));
     }
 }
 

@@ -1,3 +1,4 @@
+mod inputs;
 mod moves;
 
 use compose::{

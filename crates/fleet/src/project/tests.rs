@@ -160,3 +160,40 @@ fn variables_are_replaced_as_by_compose() {
         [None, None, None, None]
     );
 }
+
+#[test]
+fn repository_without_tracked_files_keeps_ignored_ones_unless_they_are_inputs() {
+    let root = tempfile::tempdir().unwrap();
+    let compose = "services: {web: {volumes: ['./dist:/www:ro', './data:/data']}}";
+    write(
+        root.path(),
+        &[
+            ("sidecar.yaml", HOSTS),
+            ("compose.yaml", compose),
+            (".gitignore", "dist\ndata\n*.sql"),
+        ],
+    );
+    write(
+        root.path(),
+        &["app/code", "app/dump.sql", "data/rows", "dist/page"].map(|path| (path, "")),
+    );
+    Command::new("git")
+        .args(["init", "-q"])
+        .current_dir(&root)
+        .status()
+        .unwrap();
+    assert_eq!(
+        sent(root.path()),
+        ".gitignore app/code compose.yaml dist/page"
+    );
+}
+
+#[test]
+fn merge_keys_apply_and_a_value_under_environment_is_not_repeated() {
+    let text = "x-a: &a {http: true}\nx-b: &b {<<: *a}\nservices: {web: {<<: *b}}\nenvironment: [TAG, KEY=hunter2, PATH]\n";
+    let settings = Settings::parse("sidecar.yaml", &format!("{text}{HOSTS}"));
+    assert_eq!(settings.labels[0].value, "http");
+    assert_eq!(settings.environment, ["TAG"]);
+    assert_eq!(settings.errors.len(), 2);
+    assert!(!format!("{:?}", settings.errors).contains("hunter2"));
+}

@@ -143,7 +143,7 @@ impl Comparison<'_> {
                     Path::new(&local.title),
                     vec![String::new()],
                 );
-                problems.extend(difference_warning(&differing, OUTSIDE_FIX.to_owned()));
+                problems.extend(difference_warning(&differing, OUTSIDE_FIX));
             }
             hosts.problems.extend(host.own(&problems));
         }
@@ -261,11 +261,10 @@ impl Comparison<'_> {
             return None;
         }
         let fix = match input.project_path {
-            Some(_) => format!(
-                "to deploy your version for {}, list it under `include` in sidecar.yaml; if it is data or belongs to the host, list it under `exclude`",
-                input.mount.service
-            ),
-            None => OUTSIDE_FIX.to_owned(),
+            Some(_) => {
+                "to deploy your version, list it under `include` in sidecar.yaml; if it is data or belongs to the host, list it under `exclude`"
+            }
+            None => OUTSIDE_FIX,
         };
         difference_warning(
             &differing(session, local, Path::new(&input.mount.source), unsent),
@@ -274,7 +273,7 @@ impl Comparison<'_> {
     }
 }
 
-fn difference_warning(files: &[String], fix: String) -> Option<Problem> {
+fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
     let what = format!(
         "not sent, and different or missing on the host: {}",
         some_of(files)

@@ -162,6 +162,7 @@ fn check_data(
     state: &str,
 ) -> Result<Transfers, Error> {
     let storage = &mut hosts.sessions;
+    inputs::recognise_missing_files(&mut hosts.facts);
     moves::recognise_shared_storage(&mut hosts.facts, storage);
     failed_checks.extend(placement::lost_directory(&hosts.facts));
     let mut moves = placement::moves(&hosts.facts, options, &mut failed_checks);

@@ -9,18 +9,15 @@ use std::{
 use catalog::Timestamp;
 use compose::{
     engine::volumes::has_own_files,
+    files,
     files::{
-        self, Directory, below,
+        Directory, below,
         content::{Content, quick_id},
         scratch::VIEW,
         tree::{is_placeholder, sample},
     },
     plan::Plan,
-    project::{
-        Files, Mount, MountSource, Role,
-        contents::{is_named_for_logs, resolved},
-        sections::unescaped,
-    },
+    project::{Files, Mount, MountSource, Role, contents::resolved, sections::unescaped},
 };
 use docker::DockerClient;
 
@@ -30,20 +27,6 @@ use crate::messages::{Access, DataMount, HostFiles, Input};
 const ENTRIES_MAX: usize = 10_000;
 /// Files beyond this number get no hash.
 const HASHED_MAX: usize = 100;
-/// The parts of `/etc` that describe the host itself.
-const IDENTITY_FILES: [&str; 11] = [
-    "certs/ca-certificates.crt",
-    "group",
-    "hostname",
-    "hosts",
-    "localtime",
-    "machine-id",
-    "os-release",
-    "passwd",
-    "resolv.conf",
-    "ssl/certs",
-    "timezone",
-];
 
 /// The project directory before the deploy and after it.
 pub(super) struct Inspector<'a> {
@@ -105,11 +88,9 @@ impl<'a> Inspector<'a> {
                 is_in_use,
                 ..Input::default()
             };
-            for mount in service
-                .volumes
-                .iter()
-                .filter(|mount| is_input(mount) && !plan.project.has_driver(mount))
-            {
+            for mount in service.volumes.iter().filter(|mount| {
+                !service.shows_host(mount, &self.installed.root) && !plan.project.has_driver(mount)
+            }) {
                 let mut input = new(&mount.target, self.access(name, mount));
                 match &mount.real_source {
                     Some(MountSource::Path(_)) => {
@@ -292,18 +273,4 @@ fn leave_view(prefix: &Path, path: &Path) -> PathBuf {
         .join(path.strip_prefix(prefix).unwrap_or(path))
         .components()
         .collect()
-}
-
-/// Devices, sockets, logs and the identity of a host differ between hosts on purpose. Certificates below `/etc` do not.
-fn is_input(mount: &Mount) -> bool {
-    let path = Path::new(&mount.source);
-    match mount.role {
-        Role::System => {
-            path.starts_with("/etc")
-                && path != "/etc"
-                && !IDENTITY_FILES.iter().any(|name| path.ends_with(name))
-        }
-        Role::Logs => false,
-        Role::ReadOnly | Role::Config | Role::Data => !is_named_for_logs(path),
-    }
 }

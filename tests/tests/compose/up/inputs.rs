@@ -21,7 +21,7 @@ fn pipeline_and_laptop_deploy_the_same_values_and_a_written_file_moves() {
         checkout.write(
             "sidecar.yaml",
             &format!("{{hosts: {{{hosts}}}, environment: [API_KEY], include: [dist]}}"),
-        )
+        );
     };
     checkout.write(
         "compose.yaml",

@@ -1,5 +1,10 @@
 //! The example on three hosts with the package, for a user who has only `sudo`.
 
+use std::{
+    fs::Permissions,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+};
+
 use blackbox::{ServiceManager, project, require};
 
 use super::*;
@@ -84,4 +89,28 @@ fn one_command_leads_to_an_order() {
         &shop.types("ssh deploy@web-02 'cd sidecar-projects/shop && sudo sidecar deploy'"),
         &["shop is up to date on web-02"],
     );
+
+    std::fs::set_permissions(engines[0].socket(), Permissions::from_mode(0o666)).unwrap();
+    user_with_docker_writes_where_only_root_may(shop, &lab.dir().join("0/de ploy's"));
+}
+
+fn user_with_docker_writes_where_only_root_may(laptop: &ProjectDirectory<'_>, home: &Path) {
+    let run = |script: &str| laptop.types(&format!("mkdir -p ../site; cd ../site; {script}"));
+    run("echo 'hosts: {deploy@web-01: [site]}' >sidecar.yaml; echo 1 >key");
+    laptop.write(
+        "../site/compose.yaml",
+        &format!(
+            "secrets: {{key: {{file: key}}}}
+services:
+  site: {{image: {IMAGE}, stop_signal: SIGKILL, secrets: [key], volumes: ['./conf:/conf:ro']}}"
+        ),
+    );
+    run("sidecar up --watch 0s");
+    let key = home.join("sidecar-projects/site/key");
+    chown(&key, Some(999), Some(999)).unwrap();
+    std::fs::set_permissions(&key, Permissions::from_mode(0o400)).unwrap();
+
+    run("mkdir conf; echo 2 | tee conf/site >key; sidecar up --watch 0s");
+    let contents = run("sidecar exec site /bin/busybox cat /conf/site /run/secrets/key </dev/null");
+    assert_eq!((&*contents, key.metadata().unwrap().uid()), ("2\n2", 999));
 }

@@ -1,0 +1,61 @@
+//! The mounts that show a container its own host. They differ between hosts on purpose, so `sidecar up` never copies them. Pure.
+
+use std::path::Path;
+
+use super::{ComposeService, Mount, Role, contents::is_named_for_logs};
+
+/// The files that describe the host itself.
+const IDENTITY_FILES: [&str; 11] = [
+    "certs/ca-certificates.crt",
+    "group",
+    "hostname",
+    "hosts",
+    "localtime",
+    "machine-id",
+    "os-release",
+    "passwd",
+    "resolv.conf",
+    "ssl/certs",
+    "timezone",
+];
+
+/// Standard directories. A project's own files may lie below them.
+const STANDARD_DIRECTORIES: [&str; 10] = [
+    "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
+];
+/// Trees that belong to the operating system or the engine.
+const SYSTEM_TREES: [&str; 8] = [
+    "/boot",
+    "/usr/bin",
+    "/usr/lib",
+    "/usr/share/zoneinfo",
+    "/usr/src",
+    "/var/lib/containerd",
+    "/var/lib/docker",
+    "/var/lib/kubelet",
+];
+
+impl ComposeService {
+    /// Whether one of its mounts describes the host. Certificates below `/etc` do not.
+    pub fn shows_host(&self, mount: &Mount, project_directory: &Path) -> bool {
+        let path = Path::new(&mount.source);
+        let is_monitor = self
+            .volumes
+            .iter()
+            .any(|own| ["/", "/proc", "/sys"].contains(&&*own.source));
+        match mount.role {
+            Role::Logs => true,
+            _ if is_named_for_logs(path) => true,
+            _ if !mount.is_bind() || path.starts_with(project_directory) => false,
+            Role::System if !path.starts_with("/etc") => true,
+            _ => {
+                (is_monitor && !path.is_file())
+                    || IDENTITY_FILES.iter().any(|name| path.ends_with(name))
+                    || STANDARD_DIRECTORIES
+                        .iter()
+                        .any(|directory| path == Path::new(directory))
+                    || SYSTEM_TREES.iter().any(|tree| path.starts_with(tree))
+            }
+        }
+    }
+}
