@@ -30,13 +30,6 @@ pub struct Content {
 impl Content {
     /// Returns `None` if there is no file or link.
     pub fn of(path: &Path) -> io::Result<Option<Self>> {
-        Self::read(path, open)
-    }
-
-    pub(super) fn read(
-        path: &Path,
-        open: fn(&Path) -> io::Result<Box<dyn Read>>,
-    ) -> io::Result<Option<Self>> {
         let metadata = match path.symlink_metadata() {
             Ok(metadata) if metadata.is_file() || metadata.is_symlink() => metadata,
             Err(error) if !is_absence(&error) => return Err(at(path)(error)),

@@ -29,6 +29,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Operation {
     Read(PathBuf),
+    /// Prints the `Content` of a file.
+    Identify(PathBuf),
     /// The content is the input.
     Put {
         path: PathBuf,

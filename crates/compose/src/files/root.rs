@@ -14,7 +14,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use host::files::draft::Draft;
+use host::{files::draft::Draft, json};
 
 use super::{
     content,
@@ -27,7 +27,7 @@ use super::{
 pub(super) const DRAFT: &str = ".sidecar-up-draft";
 
 /// Maximum size of a file that root reads for the login user.
-const SECRET_BYTES_MAX: u64 = 16 << 20;
+const READ_BYTES_MAX: u64 = 256 << 20;
 
 /// A directory that confines file operations.
 #[derive(Debug)]
@@ -99,8 +99,14 @@ impl Root {
 pub fn perform(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
     match operation {
         Operation::Read(path) => {
-            io::copy(&mut content::open(path)?, &mut io::stdout())?;
+            let mut file = content::open(path)?.take(READ_BYTES_MAX);
+            if io::copy(&mut file, &mut io::stdout())? == READ_BYTES_MAX {
+                return Err(at(path)(io::ErrorKind::FileTooLarge.into()));
+            }
             io::stdout().flush()
+        }
+        Operation::Identify(path) => {
+            writeln!(io::stdout(), "{}", json::encode_text(&Content::of(path)?))
         }
         Operation::Put { path, mode } => put(path, input, *mode),
         Operation::Remove(path) => remove(path),
@@ -112,7 +118,7 @@ fn change(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
     let needs_root = match operation {
         Operation::Put { path, .. } => is_locked(path) || has_foreign_owner(path),
         Operation::Remove(path) | Operation::RemoveEmptyDirectory(path) => is_locked(path),
-        Operation::Read(_) => false,
+        Operation::Read(_) | Operation::Identify(_) => false,
     };
     match needs_root && can_sudo() {
         true => operation.run_as_root(input).map(drop),
@@ -128,13 +134,7 @@ pub(super) fn is_locked(path: &Path) -> bool {
 /// Opens a file of the project, which may be a secret that only the user of a container can read.
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     match content::open(path) {
-        Err(error)
-            if error.kind() == io::ErrorKind::PermissionDenied
-                && path
-                    .metadata()
-                    .is_ok_and(|file| file.len() <= SECRET_BYTES_MAX)
-                && can_sudo() =>
-        {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
             let bytes = Operation::Read(path.to_owned()).run_as_root(&mut io::empty())?;
             Ok(Box::new(io::Cursor::new(bytes)))
         }
@@ -143,7 +143,13 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
 }
 
 pub(super) fn content_of(path: &Path) -> io::Result<Option<Content>> {
-    Content::read(path, open)
+    match Content::of(path) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
+            let answer = Operation::Identify(path.to_owned()).run_as_root(&mut io::empty())?;
+            Ok(serde_json::from_slice(&answer)?)
+        }
+        outcome => outcome,
+    }
 }
 
 /// Replaces a file at once, so that a container which mounts it keeps the old one. The file keeps its owner. A new one gets that

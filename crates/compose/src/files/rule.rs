@@ -60,6 +60,14 @@ pub struct Conflict {
     pub is_of_other_sender: bool,
 }
 
+impl Conflict {
+    /// Whether it adds nothing to another one, as for a second file of the same data directory.
+    pub(super) fn repeats(&self, other: &Self) -> bool {
+        let (own, theirs) = (&self.problem, &other.problem);
+        own == theirs || (!own.subject.is_empty() && own.subject == theirs.subject)
+    }
+}
+
 impl From<Problem> for Conflict {
     fn from(problem: Problem) -> Self {
         Self {
@@ -164,6 +172,7 @@ impl Case<'_> {
             "{service} may write to {directory}, and {} there is no file of the project",
             mount.data?
         ))
+        .about(directory)
         .fix(format!("if {service} only generates files there, as from templates, set `{service}: {{data: false}}` under `services` in sidecar.yaml; if it writes nothing, mount the directory with :ro; for data, list it under `exclude`"));
         Some((Verdict::Withhold, is_missed.then(|| problem.into())))
     }

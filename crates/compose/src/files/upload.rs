@@ -210,7 +210,7 @@ impl Upload {
                 let source = if mode == content::LINK {
                     source
                 } else {
-                    source.canonicalize()?
+                    source.canonicalize().unwrap_or(source)
                 };
                 self.received.put(path, &mut root::open(&source)?, mode)?;
             }
@@ -302,7 +302,7 @@ impl Upload {
                 .iter()
                 .filter_map(|linked| self.outside_file(linked)),
         );
-        conflicts.dedup_by(|one, other| one.problem == other.problem);
+        conflicts.dedup_by(|one, other| one.repeats(other));
         conflicts
     }
 
@@ -583,7 +583,11 @@ fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
 
 /// A link that was made on the host and leads to the very content of the release, as to a shared `.env`, counts as that file.
 fn find(file: &Path, new: Option<&Entry>, record: &Record) -> Option<Content> {
-    let found = content_of(file).unwrap_or_else(|_| Some(Content::default()))?;
+    // Without Git, the checkout may have a whole database, which is not worth a `sudo` for each file.
+    let may_be_data =
+        new.is_some_and(|new| !new.is_declared && record.manifest.entry(&new.path).is_none());
+    let read = if may_be_data { Content::of } else { content_of };
+    let found = read(file).unwrap_or_else(|_| Some(Content::default()))?;
     let linked = new
         .filter(|new| found.mode == content::LINK && !record.was_sent(&new.path, &found))
         .and_then(|new| behind_links(file).filter(|linked| linked.id == new.content.id));

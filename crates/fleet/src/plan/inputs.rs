@@ -74,11 +74,11 @@ pub(crate) fn recognise_missing_files(hosts: &mut [Host]) {
         for service in &mut report.services {
             if service.data == Data::Declared && names.contains(&service.name) {
                 service.data = Data::None;
+                report
+                    .failed_checks
+                    .retain(|check| check.problem.subject != service.name);
             }
         }
-        report
-            .failed_checks
-            .retain(|check| !(check.is_warning() && names.contains(&check.problem.subject)));
     }
 }
 
@@ -135,7 +135,12 @@ impl Pair<'_> {
         let runs = |host: &Host| host.will_run(&new.mount.service);
         let is_handed_over = !runs(&self.hosts[self.from])
             && self.hosts.iter().filter(|host| runs(host)).count() == 1;
-        let may_move = old.access == Access::Config && is_handed_over;
+        let may_move = old.access == Access::Config && is_handed_over && !new.is_in_use;
+        // Secrets that only the hosts have are compared in every run.
+        let mut secrets = self.hosts[self.to].report.own_files.iter();
+        if secrets.any(|file| Some(&file.path) == new.project_path.as_ref()) {
+            return None;
+        }
         Some(match (old.host_files, new.host_files) {
             (_, HostFiles::Unknown) => return None,
             (_, HostFiles::None) if new.is_in_use && new.is_sent => return None,
@@ -147,7 +152,7 @@ impl Pair<'_> {
             (_, HostFiles::None) if may_move => Need::Move,
             (_, HostFiles::None) => Need::Copy,
             (HostFiles::Some(Some(theirs)), HostFiles::Some(Some(own)))
-                if theirs != own && !new.is_in_use =>
+                if theirs != own && (!new.is_in_use || is_handed_over) =>
             {
                 match may_move && old.is_written {
                     true => Need::Move,

@@ -14,7 +14,9 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
     for (name, value) in &shell.0 {
         let has_stored = |host: &&Host| host.report.stored_variables.contains_key(name);
         problems.extend(match (value.as_deref(), hosts.iter().find(has_stored)) {
-            (None, Some(holder)) => disagreement(name, holder, hosts),
+            (None, Some(holder)) => {
+                disagreement(name, holder, hosts).or_else(|| unknown_path(name, references))
+            }
             (None, None) if !references.defined_variables.contains(name) => {
                 let what =
                     format!("{name} is not set in this shell, and no host has stored a value");
@@ -65,6 +67,17 @@ fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
         other.destination, holder.destination
     );
     Some(Problem::failed(PART, what).fix(format!("set {name} for this run")))
+}
+
+/// Stored values never leave the hosts, so this machine cannot tell which file one selects.
+fn unknown_path(name: &str, references: &References) -> Option<Problem> {
+    let what = format!(
+        "{name} selects an env file or secret, but is not set in this shell, so changes to that file may not be sent"
+    );
+    references
+        .path_variables
+        .contains(name)
+        .then(|| Problem::warning(PART, what).fix(format!("set {name} for each run")))
 }
 
 /// Passes on Compose's warning. In an env file, it may be about the part of a password after a `$`, which must not be printed.

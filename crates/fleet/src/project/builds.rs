@@ -15,16 +15,10 @@ pub(super) struct BuildSpec {
 impl BuildSpec {
     pub(super) fn new(service: &str, context: String, dockerfile: &str, text: &str) -> Self {
         let text = text.replace("\r\n", "\n").replace("\\\n", " ");
-        let copied = text.lines().flat_map(sources).filter_map(|source| {
-            let fixed = source
-                .split('/')
-                .take_while(|part| !part.contains(['*', '?', '$']));
-            // `package*.json` does not stand for the whole context.
-            let fixed = Vec::from_iter(fixed).join("/");
-            let is_pattern = fixed != source;
-            inside(&context, fixed.trim_start_matches('/'))
-                .filter(|path| !is_pattern || *path != context)
-        });
+        let copied = text
+            .lines()
+            .flat_map(sources)
+            .filter_map(|source| fixed_part(&context, source));
         Self {
             copied: copied.collect(),
             service: service.to_owned(),
@@ -32,6 +26,16 @@ impl BuildSpec {
             context,
         }
     }
+}
+
+/// The path of a pattern up to its first wildcard. `package*.json` has none: it does not stand for the whole context.
+pub(super) fn fixed_part(context: &str, pattern: &str) -> Option<String> {
+    let fixed = pattern
+        .split('/')
+        .take_while(|part| !part.contains(['*', '?', '$']));
+    let fixed = Vec::from_iter(fixed).join("/");
+    inside(context, fixed.trim_start_matches('/'))
+        .filter(|path| fixed == pattern || path != context)
 }
 
 /// The arguments of an instruction that name files of the context.

@@ -35,6 +35,8 @@ pub struct References {
     pub shell_variables: BTreeSet<String>,
     /// The variables that the Compose files use.
     pub(crate) used_variables: BTreeSet<String>,
+    /// The variables in the paths of env files, secrets and configs.
+    pub(crate) path_variables: BTreeSet<String>,
     /// The forwarded variables for which an env file has a value too.
     pub(crate) defined_variables: BTreeSet<String>,
     pub(super) compose_files: BTreeSet<String>,
@@ -137,6 +139,9 @@ impl References {
                 let names = variables::names(line).chain(is_name(line).then_some(line));
                 names.for_each(|name| reader.compare_with_shell(name));
             }
+        }
+        if env::var(NAME_VARIABLE).is_ok_and(|own| own == name) {
+            reader.found.shell_variables.remove(NAME_VARIABLE);
         }
         let defined = settings
             .environment
@@ -265,6 +270,8 @@ impl Reader<'_> {
 
     /// Like [`Reader::paths`], for the files that a container gets. Those outside the project are noted too.
     fn input_files(&mut self, value: &Value, base: &str) -> Vec<String> {
+        let names = raw_texts(value).flat_map(variables::names);
+        self.found.path_variables.extend(names.map(str::to_owned));
         for text in self
             .texts(value)
             .into_iter()
@@ -351,17 +358,21 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// The interpolated items of a text, a list, or a list of `path:`.
     fn texts(&self, value: &Value) -> Vec<String> {
-        let texts = items(value)
-            .iter()
-            .flat_map(|item| items(item.get("path").unwrap_or(item)));
-        texts
-            .filter_map(|text| self.scope.interpolate(text.as_str()?))
+        raw_texts(value)
+            .filter_map(|text| self.scope.interpolate(text))
             .collect()
     }
 }
 
 fn directory_of(path: &str) -> String {
     path.rsplit_once('/').unwrap_or_default().0.to_owned()
+}
+
+/// The items of a text, a list, or a list of `path:`.
+fn raw_texts(value: &Value) -> impl Iterator<Item = &str> {
+    let texts = items(value)
+        .iter()
+        .flat_map(|item| items(item.get("path").unwrap_or(item)));
+    texts.filter_map(Value::as_str)
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    env,
+    env, fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
@@ -13,11 +13,14 @@ use compose::files::{
 };
 use host::text::{counted, some_of};
 
-use super::{Checkout, yaml::inside};
+use super::{Checkout, builds::fixed_part, yaml::inside};
 use crate::messages::Input;
 
 /// Maximum number of files of one mount that are compared with the hosts.
 const COMPARED_MAX: usize = 2000;
+
+/// Files that only the data directory of a database has.
+const DATABASE_MARKERS: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb", "ibdata1"];
 
 /// What the user's machine has at the source of a mount.
 #[derive(Debug)]
@@ -97,9 +100,9 @@ impl Checkout {
     }
 
     /// Whether a container on the user's machine seems to have written a file.
-    pub(crate) fn is_foreign(&self, file: &Path) -> bool {
+    pub(crate) fn is_local_data(&self, file: &Path) -> bool {
         let owner = |path: &Path| path.metadata().ok().map(|metadata| metadata.uid());
-        owner(file) != owner(&self.root)
+        owner(file) != owner(&self.root) || DATABASE_MARKERS.iter().any(|name| file.ends_with(name))
     }
 
     /// The paths that the Dockerfile of a service copies from this checkout, but not from the sent files.
@@ -125,11 +128,11 @@ impl Checkout {
                 .filter_map(|path| inside(&build.context, path)),
         );
         unsent.retain(|path| {
-            let is_mounted = self
-                .references
-                .binds
-                .iter()
-                .any(|bind| Path::new(&bind.source).starts_with(path));
+            let is_mounted = self.references.binds.iter().any(|bind| {
+                Path::new(&bind.source).starts_with(path)
+                    || (bind.source.len() > build.context.len()
+                        && Path::new(path).starts_with(&bind.source))
+            });
             let file = Path::new(path);
             is_within(path, &build.copied)
                 && may_be_data(file)
@@ -138,10 +141,18 @@ impl Checkout {
                 && !is_mounted
                 && !self.is_own(path)
         });
+        // Unlike Docker, Git does not look into an ignored directory for exceptions.
+        let patterns = fs::read_to_string(self.root.join(&build.context).join(ignore_file))
+            .unwrap_or_default();
+        let exceptions = patterns
+            .lines()
+            .filter_map(|line| fixed_part(&build.context, line.trim().strip_prefix('!')?));
+        let exceptions = Vec::from_iter(exceptions.filter(|path| is_within(path, &build.copied)));
         unsent.extend(
             build
                 .copied
                 .iter()
+                .chain(&exceptions)
                 .filter(|path| self.root.join(path).exists())
                 .cloned(),
         );
@@ -177,10 +188,13 @@ fn is_hidden(file: &Path) -> bool {
         .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
-/// What editors, interpreters and file managers leave behind.
+/// What editors, test runs and file managers leave in a checkout.
 fn is_litter(file: &Path) -> bool {
+    const DIRECTORIES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
+    const ENDINGS: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];
     let name = file.to_string_lossy();
-    [".DS_Store", ".log", ".pyc", ".swp", "~"]
+    DIRECTORIES
         .iter()
-        .any(|ending| name.ends_with(ending))
+        .any(|directory| file.ends_with(directory))
+        || ENDINGS.iter().any(|ending| name.ends_with(ending))
 }

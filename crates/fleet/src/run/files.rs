@@ -29,7 +29,7 @@ use crate::{
 
 const PART: &str = "files";
 
-const OUTSIDE_FIX: &str = "files outside the directory of sidecar.yaml are never sent; move them into the project, or copy them to the host";
+const OUTSIDE_FIX: &str = "files outside the directory of sidecar.yaml are never sent; move them into the project, copy them to the host, or use an absolute path for files that belong to the host";
 /// Maximum number of deleted files that are listed.
 const DELETIONS_MAX: usize = 50;
 
@@ -114,12 +114,17 @@ impl Comparison<'_> {
                 let problem = match origin(&hosts.facts, index, input).filter(|_| is_lacking) {
                     // The host is refused, or gets a copy of these files.
                     Some((from, old)) => local.and_then(|local| {
-                        self.difference(&mut hosts.sessions[from], host, old, &local)
+                        self.difference(&mut hosts.sessions[from], &hosts.facts, old, &local)
                     }),
                     None => self
                         .absence(&hosts.facts, input, local.as_ref(), host)
                         .or_else(|| {
-                            self.difference(&mut hosts.sessions[index], host, input, &local?)
+                            self.difference(
+                                &mut hosts.sessions[index],
+                                &hosts.facts,
+                                input,
+                                &local?,
+                            )
                         }),
                 };
                 match input.project_path {
@@ -203,7 +208,9 @@ impl Comparison<'_> {
                 "use `git add`, list it under `include` in sidecar.yaml, or put it into {} on the host",
                 host.description.directory
             );
-            return input.is_missing.then(|| {
+            let mut deletions = host.report.deletions.iter();
+            let is_emptied = is_empty && deletions.any(|path| Path::new(path).starts_with(&title));
+            return (input.is_missing || is_emptied).then(|| {
                 problem
                     .because("it is missing in your checkout, not tracked by Git, or excluded")
                     .fix(fix)
@@ -212,19 +219,20 @@ impl Comparison<'_> {
         let problem = problem
             .because("it is outside the directory of sidecar.yaml")
             .fix(format!(
-                "move it into the project, or copy it to {source} on the host"
+                "create {source} on the host with the content that {service} needs, or move the files into the project"
             ));
         // A service that already runs with an empty directory may not need the files.
-        let mut all = hosts.iter().flat_map(|host| &host.report.inputs);
-        let runs_without = all.any(|other| {
+        let runs_without = all_inputs(hosts).any(|other| {
             other.is_in_use
                 && !other.is_missing
                 && other.mount.service == *service
                 && other.mount.target == input.mount.target
                 && !matches!(other.host_files, HostFiles::Some(_))
         });
+        // The same holds for a developer's own settings, such as `~/.aws`.
+        let is_personal = title.starts_with("~/.");
         is_empty.then(|| {
-            if input.is_missing && !runs_without {
+            if input.is_missing && !runs_without && !is_personal {
                 problem
             } else {
                 problem.demoted()
@@ -236,31 +244,32 @@ impl Comparison<'_> {
     fn difference(
         &self,
         session: &mut Session,
-        host: &Host,
+        hosts: &[Host],
         input: &Input,
         local: &LocalSource,
     ) -> Option<Problem> {
-        // Data and home directories differ between machines on purpose.
-        if (input.is_written && input.access == Access::Data && !input.is_sent)
-            || local.title.starts_with('~')
-        {
+        // Data differs between machines on purpose.
+        let is_data = input.access == Access::Data;
+        let is_written =
+            |other: &Input| other.is_written && other.project_path == input.project_path;
+        if is_data && !input.is_sent && all_inputs(hosts).any(is_written) {
             return None;
         }
-        let nested = Vec::from_iter(
-            host.report
-                .inputs
-                .iter()
-                .filter_map(|other| other.project_path.as_deref()),
-        );
+        let nested =
+            Vec::from_iter(all_inputs(hosts).filter_map(|other| other.project_path.as_deref()));
         let unsent = self.checkout.unsent_in(local, &nested, self.manifest);
-        if input.access == Access::Data
+        if is_data
+            && !input.is_sent
             && unsent
                 .iter()
-                .any(|file| self.checkout.is_foreign(&join(&local.path, file)))
+                .any(|file| self.checkout.is_local_data(&join(&local.path, file)))
         {
             return None;
         }
         let fix = match input.project_path {
+            Some(_) if is_data => {
+                "if this is data of your own containers, list it under `exclude` in sidecar.yaml; to deploy code or build output, list it under `include`"
+            }
             Some(_) => {
                 "to deploy your version, list it under `include` in sidecar.yaml; if it is data or belongs to the host, list it under `exclude`"
             }
@@ -271,6 +280,10 @@ impl Comparison<'_> {
             fix,
         )
     }
+}
+
+fn all_inputs(hosts: &[Host]) -> impl Iterator<Item = &Input> {
+    hosts.iter().flat_map(|host| &host.report.inputs)
 }
 
 fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {

@@ -1,17 +1,21 @@
 //! The connection to a host, through the system's `ssh`.
 
 use std::{
-    fs::File,
-    io::{self, BufRead, BufReader, IsTerminal as _, Read as _},
-    os::fd::AsFd as _,
+    io,
+    io::{BufRead, BufReader, IsTerminal as _, Read as _, Write},
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{Arc, Mutex},
-    thread::{self, JoinHandle},
+    thread,
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
 use host::lock;
 use problem::{Error, Problem};
+use rustix::{
+    event::{PollFd, PollFlags, poll},
+    io::Errno,
+};
 
 use super::{
     frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
@@ -58,9 +62,7 @@ pub fn command(destination: &str, flags: &[&str], opening: &Opening) -> Command 
 pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
     let mut ssh = ssh.stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(ssh.stdout.take().expect("it is piped"));
-    // Unbuffered, so that a prompt without a newline appears.
-    let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let copied = read_greeting(&mut output).map(|_| io::copy(&mut output, &mut stdout));
+    let copied = read_greeting(&mut output).map(|_| io::copy(&mut output, &mut PatientStdout));
     drop(output);
     let code = ssh.wait()?.code().unwrap_or(255);
     match copied {
@@ -69,6 +71,25 @@ pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
             "the host did not mark the start of the output",
         )),
         _ => Ok(code),
+    }
+}
+
+/// Unbuffered standard output that waits for its reader. With `2>&1`, ssh has made it non-blocking.
+struct PatientStdout;
+
+impl Write for PatientStdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let output = rustix::stdio::stdout();
+        loop {
+            match rustix::io::write(output, bytes) {
+                Err(Errno::AGAIN) => poll(&mut [PollFd::new(&output, PollFlags::OUT)], None)?,
+                written => return Ok(written?),
+            };
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
