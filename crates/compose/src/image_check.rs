@@ -13,9 +13,7 @@ use crate::{
     },
     options::DeployOptions,
     plan::Plan,
-    project::{
-        Files, Project, container::path_variables, contents::archive_has_data, storage::MountRecord,
-    },
+    project::{Files, MountRecord, Project, container::path_variables, contents::archive_has_data},
     rules::{FailedCheck, data::redirected_by_image},
 };
 

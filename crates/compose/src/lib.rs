@@ -27,14 +27,13 @@ pub mod invocation;
 #[cfg(target_os = "linux")]
 pub mod notes;
 #[cfg(target_os = "linux")]
-pub mod preflight;
-#[cfg(target_os = "linux")]
-pub mod preparation;
-
-#[cfg(target_os = "linux")]
 pub mod override_file;
 #[cfg(target_os = "linux")]
 pub mod plan;
+#[cfg(target_os = "linux")]
+pub mod preflight;
+#[cfg(target_os = "linux")]
+pub mod preparation;
 #[cfg(target_os = "linux")]
 pub mod programs;
 #[cfg(target_os = "linux")]

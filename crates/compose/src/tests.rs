@@ -17,8 +17,7 @@ use documents::{Instance, ProjectPart};
 use serde_json::{Value, json};
 
 use crate::{
-    override_file,
-    override_file::addresses,
+    override_file::{self, addresses},
     plan::{ClusterFacts, Placement, Plan},
     preflight,
     project::{Contents, Files, LocalContainer, MountSource, Project},

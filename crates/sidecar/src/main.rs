@@ -9,7 +9,7 @@ use control::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
 use control::worker;
 use haproxy_api::settings::HaproxyApiFlags;
-use host::{process, process::signals::Signals};
+use host::process::{self, signals::Signals};
 use problem::{Error, Exit};
 use sidecar::{
     cli::{self, Cli, Command, StaticAction},

@@ -4,10 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{Commanded, Hold, Instance, Turn, Waited};
 use catalog::Status;
-use compose::deploy::{
-    effects,
-    effects::{Calls, Check},
-};
+use compose::deploy::effects::{self, Calls, Check};
 use net::percent_encoded;
 use problem::Error;
 

@@ -19,8 +19,8 @@ use super::{
 use crate::{
     plan::Plan,
     project::{
-        ComposeService, Contents, Files, LocalContainer, Mount, MountRecord, MountSource,
-        contents::is_named_for_logs, mount::Role,
+        ComposeService, Contents, Files, LocalContainer, Mount, MountRecord, MountSource, Role,
+        contents::is_named_for_logs,
     },
     rules::Data,
 };

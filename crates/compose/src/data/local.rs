@@ -3,10 +3,7 @@
 use crate::{
     plan::Plan,
     project::{
-        Files, MountRecord, MountSource, Project,
-        mount::{Mount, Role},
-        servers::Removed,
-        storage::renew,
+        Files, Mount, MountRecord, MountSource, Project, Role, servers::Removed, storage::renew,
     },
 };
 

@@ -19,8 +19,7 @@ use super::{
     snapshots::{self, Snapshot},
 };
 use crate::{
-    engine,
-    engine::{Store, placeholder::Placeholder},
+    engine::{self, Store, placeholder::Placeholder},
     errors::{Context as _, program_error},
     files::{Directory, Event},
     programs::process::{CommandLine, run_to_end},

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     console::Console,
-    engine::{image, store::Store},
+    engine::{Store, image},
     errors::program_error,
     options::DeployOptions,
 };

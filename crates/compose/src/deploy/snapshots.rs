@@ -14,8 +14,7 @@ use problem::Error;
 use serde_json::{Value, json};
 
 use crate::{
-    engine,
-    engine::project_label,
+    engine::{self, project_label},
     errors::Context as _,
     project::{LocalContainer, MountSource},
 };

@@ -10,15 +10,13 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    engine,
-    engine::image,
+    engine::{self, image},
     errors::cause_of,
-    plan,
-    plan::Placement,
+    plan::{self, Placement},
     programs::process::TIMEOUT,
     project::{
-        Contents, Files, LocalContainer, MountRecord, MountSource, Project, Scan, contents,
-        contents::{archive_has_data, has_only_logs, is_named_for_logs},
+        Contents, Files, LocalContainer, MountRecord, MountSource, Project, Scan,
+        contents::{self, archive_has_data, has_only_logs, is_named_for_logs},
     },
 };
 

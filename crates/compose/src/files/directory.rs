@@ -19,8 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     content::{self, Content},
     manifest::Manifest,
-    root,
-    root::{Root, content_of},
+    root::{self, Root, content_of},
     tree::{OWN_DIRECTORY, at},
 };
 

@@ -1,7 +1,8 @@
 //! The files of a project on a host.
 //!
 //! A `manifest` lists those of a release. They arrive in a `scratch` directory, where Compose reads and builds them. The `rule`
-//! decides on each, `upload` applies it, and the project's `directory` records what was sent. All writes go through `root`.
+//! decides on each, `upload` applies it, and the project's `directory` records what was sent. Every sent file is written
+//! through `root`, which leaves some to `privileged`.
 
 pub mod content;
 pub mod directory;

@@ -5,8 +5,7 @@
 use std::{
     env,
     fs::File,
-    io,
-    io::Read,
+    io::{self, Read},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::Command,

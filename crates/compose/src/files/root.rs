@@ -6,10 +6,8 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
-    fs::Permissions,
-    io,
-    io::{Read, Write as _},
+    fs::{self, Permissions},
+    io::{self, Read, Write as _},
     os::unix::fs::{PermissionsExt as _, symlink},
     path::{Component, Path, PathBuf},
 };
@@ -17,8 +15,7 @@ use std::{
 use host::{files::draft::Draft, json};
 
 use super::{
-    content,
-    content::{Content, LINK, copy_owner, is_absence, make_directory},
+    content::{self, Content, LINK, copy_owner, is_absence, make_directory},
     privileged::{Operation, can_sudo, has_foreign_owner, is_denied},
     tree::{at, parents, walk},
 };

@@ -13,15 +13,13 @@ use host::text::some_of;
 use problem::Problem;
 
 use super::{
-    content,
-    content::Content,
+    content::{self, Content},
     directory::{BACKUPS, Change, Directory, Record},
     git,
     manifest::{Entry, LinkedEntry, Manifest},
     mount::Mount,
     privileged::{can_sudo, has_foreign_owner},
-    root,
-    root::{DRAFT, Root, content_of},
+    root::{self, DRAFT, Root, content_of},
     rule::{Case, Conflict, Verdict, Writable},
     scratch::{FILES, Scratch},
     tree::{OWN_DIRECTORY, below, files, is_placeholder, may_be_data, parents},

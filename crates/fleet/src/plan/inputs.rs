@@ -2,7 +2,7 @@
 //!
 //! The data rule covers the mounts in which services store data. This module covers all others.
 
-use compose::rules::{FailedCheck, data::Data};
+use compose::rules::{Data, FailedCheck};
 use problem::{Error, Problem};
 
 use super::{

@@ -8,8 +8,7 @@ use problem::Problem;
 
 use super::{
     facts::{Host, UpOptions, services},
-    moves,
-    moves::Move,
+    moves::{self, Move},
 };
 use crate::{
     messages::{HostFile, Service},

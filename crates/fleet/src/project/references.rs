@@ -10,10 +10,8 @@ use host::files::user_file;
 use super::{
     builds::BuildSpec,
     settings::{Settings, project_name},
-    variables,
-    variables::{Scope, is_name},
-    yaml,
-    yaml::{FILE_BYTES_MAX, Value, inside, items, pairs, relative},
+    variables::{self, Scope, is_name},
+    yaml::{self, FILE_BYTES_MAX, Value, inside, items, pairs, relative},
 };
 
 pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";

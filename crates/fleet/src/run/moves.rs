@@ -8,8 +8,7 @@ use super::hosts::Hosts;
 use crate::{
     messages::{Extent, Request, Revision},
     plan::{
-        Move,
-        facts::UpOptions,
+        Move, UpOptions,
         inputs::InputCopy,
         moves::{Location, Storage, Transfer, size},
         rollback::FailedRun,

@@ -4,16 +4,17 @@ use compose::{options::Stage, rules::FailedCheck};
 use problem::{Error, Problem};
 
 use super::{
+    comparison::{self, Comparison},
     files,
-    files::{Comparison, send_to_all},
     hosts::{Hosts, UNCHANGED},
 };
 use crate::{
     messages::{Request, Revision, compat},
     name,
     plan::{
-        Host, Joining, Move, UpOptions, inputs, inputs::InputCopy, membership, moves, placement,
-        schedule, schedule::RunStep, variables,
+        Host, Joining, Move, RunStep, UpOptions,
+        inputs::{self, InputCopy},
+        membership, moves, placement, schedule, variables,
     },
     project::{Checkout, NameSource},
 };
@@ -74,7 +75,7 @@ pub(super) fn all(
     }
     let manifest = checkout.manifest()?;
     hosts.problems.extend(checkout.omissions(&manifest)?);
-    send_to_all(hosts, checkout, &manifest);
+    files::send_to_all(hosts, checkout, &manifest);
     placement::choose(&mut hosts.facts, settings, options);
     request_reports(hosts, options, Revision::default());
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
@@ -95,8 +96,11 @@ pub(super) fn all(
             problems.extend(host.require_v0_7("joining with both --force and --move-data"));
         }
     }
+    for host in facts {
+        problems.extend(host.own(&files::conflicts(host, checkout, options)));
+    }
     problems.extend(placement::empty_starts(facts, options));
-    let of_host = |host| files::build_warnings(host, checkout, &manifest, options);
+    let of_host = |host| comparison::build_warnings(host, checkout, &manifest, options);
     let build_warnings = Vec::from_iter(facts.iter().flat_map(of_host));
     problems.extend_from_slice(&build_warnings);
     let comparison = Comparison {
@@ -141,15 +145,13 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     };
     let is_recent = |host: &Host| host.description.revision >= revision;
     hosts.ask_some(&is_recent, &request, &mut |host, report| {
-        {
-            host.report = report;
-            for check in &mut host.report.failed_checks {
-                check.problem.part.clone_from(&host.destination);
-            }
-            if host.description.revision < Revision::V0_7 {
-                compat::upgrade_report(&mut host.report);
-            }
-        };
+        host.report = report;
+        for check in &mut host.report.failed_checks {
+            check.problem.part.clone_from(&host.destination);
+        }
+        if host.description.revision < Revision::V0_7 {
+            compat::upgrade_report(&mut host.report);
+        }
     });
 }
 

@@ -5,8 +5,8 @@ use problem::{Code, Error};
 
 use super::{
     hosts::{Hosts, with_host},
-    moves, preflight,
-    preflight::Checked,
+    moves,
+    preflight::{self, Checked},
 };
 use crate::{
     messages::Request,

@@ -4,8 +4,8 @@ use compose::project::LocalContainer;
 use problem::Error;
 
 use super::{
-    containers, data,
-    data::Received,
+    containers,
+    data::{self, Received},
     deployment::Deployment,
     machine::{Machine, Member},
 };

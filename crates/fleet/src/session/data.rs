@@ -10,7 +10,10 @@ use compose::files::{UnfinishedCopy, at, below};
 use docker::{DockerClient, EngineError};
 use problem::{Error, shell_word};
 
-use super::{deployment::Deployment, storage, storage::fingerprint};
+use super::{
+    deployment::Deployment,
+    storage::{self, fingerprint},
+};
 use crate::{
     messages::{DataMount, Extent},
     transport::Inbox,

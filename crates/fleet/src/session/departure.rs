@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use catalog::HomeReason;
-use compose::{project::LocalContainer, rules::data::Data};
+use compose::{project::LocalContainer, rules::Data};
 use documents::WaitOutcome;
 use problem::{Error, Exit};
 

@@ -6,8 +6,7 @@ use std::{
 };
 
 use compose::{
-    engine,
-    engine::{Store, project_label},
+    engine::{self, Store, project_label},
     files::{Manifest, Parent, git},
 };
 use discovery::docker::{

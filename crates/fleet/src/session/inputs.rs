@@ -9,9 +9,8 @@ use std::{
 use catalog::Timestamp;
 use compose::{
     engine::volumes::has_own_files,
-    files,
     files::{
-        Directory, below,
+        self, Directory, below,
         content::{Content, quick_id},
         scratch::VIEW,
         tree::{is_placeholder, sample},

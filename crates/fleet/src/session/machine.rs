@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use compose::{console::Console, engine, preparation::Cluster, project::container::LocalContainer};
+use compose::{console::Console, engine, preparation::Cluster, project::LocalContainer};
 use docker::DockerClient;
 use documents::{Homes, Instance, Waited};
 use problem::Error;

@@ -9,10 +9,7 @@ use compose::{
 };
 use docker::is_for_logs_or_sockets;
 
-use crate::{
-    messages,
-    messages::{HostReport, Service, Work},
-};
+use crate::messages::{self, HostReport, Service, Work};
 
 pub(super) fn of_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();

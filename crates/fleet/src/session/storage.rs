@@ -13,8 +13,8 @@ use std::{
 };
 
 use compose::files::{
-    at, content,
-    content::{add_to_hash, make_directory},
+    at,
+    content::{self, add_to_hash, make_directory},
     tree::{files, walk},
 };
 use data_encoding::HEXLOWER;

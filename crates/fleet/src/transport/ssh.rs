@@ -1,12 +1,10 @@
 //! The connection to a host, through the system's `ssh`.
 
 use std::{
-    io,
-    io::{BufRead, BufReader, IsTerminal as _, Read as _, Write},
+    io::{self, BufRead, BufReader, IsTerminal as _, Read as _, Write},
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{Arc, Mutex},
-    thread,
-    thread::JoinHandle,
+    thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 

@@ -5,8 +5,7 @@
 
 use std::{
     ffi::OsStr,
-    io,
-    io::Write as _,
+    io::{self, Write as _},
     process::{Output, Stdio},
     time::Duration,
 };

@@ -13,8 +13,7 @@ use compose::{
     image_check, notes,
     options::DeployOptions,
     override_file::{recreation::foresee_dependents, unmanaged},
-    preparation,
-    preparation::{Facts, Source},
+    preparation::{self, Facts, Source},
     programs::Selection,
 };
 use host::text::some_of;

@@ -19,8 +19,7 @@ use crate::{
         address::Connection,
         agent::Agent,
         orders::{
-            DrainAction,
-            DrainAction::{Drain, Undrain},
+            DrainAction::{self, Drain, Undrain},
             DrainTimes,
         },
         subject::{ONLY_LOCAL_NAMES, Subject},

@@ -11,7 +11,7 @@ use fleet::{
     name,
     plan::Host,
     project::{Checkout, settings::unknown},
-    run::{hosts, hosts::Hosts},
+    run::hosts::{self, Hosts},
     transport::ssh,
 };
 use problem::{Error, Exit, Problem};

@@ -1,12 +1,15 @@
 //! `sidecar down`: removes a project from all hosts.
 
-use std::{io, io::IsTerminal as _};
+use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 use fleet::{
     messages::Opening,
     plan::Host,
-    run::{down, hosts, hosts::UNCHANGED},
+    run::{
+        down,
+        hosts::{self, UNCHANGED},
+    },
 };
 use host::text::counted;
 use problem::{Error, Exit};

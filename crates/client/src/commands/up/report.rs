@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use compose::{options::StageKind, rules::Action};
 use fleet::{
-    plan::{Host, RunStep, facts::UpOptions, inputs::InputCopy, moves::size},
+    plan::{Host, RunStep, UpOptions, inputs::InputCopy, moves::size},
     run::up::RunPlan,
 };
 use host::text::counted;

@@ -8,8 +8,7 @@ use super::task::Task;
 use crate::{
     deploy::{
         effects::{Agent, Ending, Engine},
-        ports,
-        ports::{PortUse, Ports, Required},
+        ports::{self, PortUse, Ports, Required},
         record::Record,
         release::{Step, Strategy},
     },

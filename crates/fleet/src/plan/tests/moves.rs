@@ -4,8 +4,7 @@ use super::*;
 use crate::{
     messages::{Container, Extent, Revision, ServiceImage},
     plan::{
-        moves,
-        moves::{Location, Move, Storage},
+        moves::{self, Location, Move, Storage},
         rollback::FailedRun,
     },
 };

@@ -1,0 +1,268 @@
+//! Compares what the containers will get on the hosts with what plain Compose would give them on the user's machine.
+
+use std::path::{Path, PathBuf};
+
+use compose::{
+    files::{Manifest, content::quick_id},
+    rules::FailedCheck,
+};
+use host::text::some_of;
+use problem::Problem;
+
+use super::hosts::Hosts;
+use crate::{
+    messages::{Access, HostFiles, Input, Request, Revision},
+    plan::{Host, UpOptions, inputs::origin},
+    project::{Checkout, unsent::LocalSource},
+    transport::Session,
+};
+
+const PART: &str = "files";
+const OUTSIDE_FIX: &str = "files outside the directory of sidecar.yaml are never sent; move them into the project, copy them to the host, or use an absolute path for files that belong to the host";
+
+/// The comparison of the mounts on the hosts with the user's machine.
+pub(super) struct Comparison<'a> {
+    pub(super) checkout: &'a Checkout,
+    pub(super) manifest: &'a Manifest,
+    pub(super) options: &'a UpOptions,
+}
+
+impl Comparison<'_> {
+    /// Adds the problems to the hosts. Returns those that `--force` overrides.
+    pub(super) fn run(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
+        let mut failed = Vec::new();
+        for (index, host) in hosts.facts.iter().enumerate() {
+            let mut problems = self.outside_env_files(&mut hosts.sessions[index]);
+            for input in host.inputs(self.options) {
+                let local = self.checkout.local_source(input);
+                let is_lacking =
+                    !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
+                let problem = match origin(&hosts.facts, index, input).filter(|_| is_lacking) {
+                    // The host is refused, or gets a copy of these files.
+                    Some((from, old)) => local.and_then(|local| {
+                        self.difference(&mut hosts.sessions[from], &hosts.facts, old, &local)
+                    }),
+                    None => self
+                        .absence(&hosts.facts, input, local.as_ref(), host)
+                        .or_else(|| {
+                            self.difference(
+                                &mut hosts.sessions[index],
+                                &hosts.facts,
+                                input,
+                                &local?,
+                            )
+                        }),
+                };
+                match input.project_path {
+                    Some(_) => problems.extend(problem),
+                    None => failed.extend(host.own(problem.as_slice()).map(FailedCheck::from)),
+                }
+            }
+            hosts.problems.extend(host.own(&problems));
+        }
+        failed
+    }
+
+    /// Compose reads these on the host, so no report has them.
+    fn outside_env_files(&self, session: &mut Session) -> Vec<Problem> {
+        let binds = self.checkout.references.binds.iter();
+        let outside = binds.filter(|bind| bind.target.is_empty() && bind.source.starts_with(".."));
+        let warnings = outside.filter_map(|bind| {
+            let local = self
+                .checkout
+                .locate(&bind.source)
+                .filter(|local| local.path.is_file())?;
+            let files = differing(
+                session,
+                &local,
+                Path::new(&bind.source),
+                vec![String::new()],
+            );
+            difference_warning(&files, OUTSIDE_FIX)
+        });
+        warnings.collect()
+    }
+
+    /// Whether an empty directory cannot take the place of what the user's machine has.
+    fn is_required(&self, input: &Input, local: Option<&LocalSource>) -> bool {
+        local.is_some_and(|LocalSource { title, path }| {
+            let has_files = path
+                .read_dir()
+                .is_ok_and(|mut entries| entries.next().is_some());
+            path.is_file()
+                || self.manifest.absent.contains(title)
+                || (has_files && input.access != Access::Data)
+        })
+    }
+
+    /// Names a mount for which a container would get an empty directory.
+    fn absence(
+        &self,
+        hosts: &[Host],
+        input: &Input,
+        local: Option<&LocalSource>,
+        host: &Host,
+    ) -> Option<Problem> {
+        let (service, source) = (&input.mount.service, &input.mount.source);
+        let title = local.map_or_else(|| input.title(), |local| local.title.clone());
+        let is_empty = input.host_files == HostFiles::None && !input.is_sent;
+        if let Some(previous) = input
+            .previous_source
+            .as_ref()
+            .filter(|_| title.starts_with('~') && (is_empty || input.access != Access::Data))
+        {
+            let problem = Problem::failed(
+                PART,
+                format!(
+                    "{service} mounts {title}, which now means {source} in place of {previous}"
+                ),
+            )
+            .because(
+                "`~` is the home of the login user, or that of root whenever sidecar needs sudo",
+            )
+            .fix("write the absolute path in the Compose file");
+            return Some(if is_empty { problem } else { problem.demoted() });
+        }
+        if !self.is_required(input, local) {
+            let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
+            let what = format!("{service} gets an empty directory at {title}");
+            return (is_new_gap && input.access != Access::Data).then(|| {
+                Problem::warning(PART, what).fix("if it needs files there, create them first")
+            });
+        }
+        let problem = Problem::failed(PART, format!("{service} mounts {title}, which is not sent"));
+        if input.project_path.is_some() {
+            let fix = format!(
+                "use `git add`, list it under `include` in sidecar.yaml, or put it into {} on the host",
+                host.description.directory
+            );
+            let mut deletions = host.report.deletions.iter();
+            let is_emptied = is_empty && deletions.any(|path| Path::new(path).starts_with(&title));
+            return (input.is_missing || is_emptied).then(|| {
+                problem
+                    .because("it is missing in your checkout, not tracked by Git, or excluded")
+                    .fix(fix)
+            });
+        }
+        let problem = problem
+            .because("it is outside the directory of sidecar.yaml")
+            .fix(format!(
+                "create {source} on the host with the content that {service} needs, or move the files into the project"
+            ));
+        // The hosts may not need a developer's own settings, such as `~/.aws`.
+        let may_work = !input.is_missing || runs_without(hosts, input) || title.starts_with("~/.");
+        is_empty.then(|| if may_work { problem.demoted() } else { problem })
+    }
+
+    /// Names the unsent files of a mount that the host lacks, or has with another content.
+    fn difference(
+        &self,
+        session: &mut Session,
+        hosts: &[Host],
+        input: &Input,
+        local: &LocalSource,
+    ) -> Option<Problem> {
+        // Data differs between machines on purpose.
+        let is_data = input.access == Access::Data;
+        let is_written = |other: &Input| other.is_written && other.title() == input.title();
+        if is_data && !input.is_sent && all_inputs(hosts).any(is_written) {
+            return None;
+        }
+        let nested =
+            Vec::from_iter(all_inputs(hosts).filter_map(|other| other.project_path.as_deref()));
+        let unsent = self.checkout.unsent_in(local, &nested, self.manifest);
+        if is_data
+            && !input.is_sent
+            && unsent
+                .iter()
+                .any(|file| self.checkout.is_local_data(&join(&local.path, file)))
+        {
+            return None;
+        }
+        let fix = match input.project_path {
+            Some(_) if is_data => {
+                "if this is data of your own containers, list it under `exclude` in sidecar.yaml; to deploy code or build output, list it under `include`"
+            }
+            Some(_) => {
+                "to deploy your version, list it under `include` in sidecar.yaml; if it is data or belongs to the host, list it under `exclude`"
+            }
+            None => OUTSIDE_FIX,
+        };
+        difference_warning(
+            &differing(session, local, Path::new(&input.mount.source), unsent),
+            fix,
+        )
+    }
+}
+
+fn all_inputs(hosts: &[Host]) -> impl Iterator<Item = &Input> {
+    hosts.iter().flat_map(|host| &host.report.inputs)
+}
+
+/// Whether a service already runs with an empty directory in place of an input.
+fn runs_without(hosts: &[Host], Input { mount, .. }: &Input) -> bool {
+    let mut same = all_inputs(hosts)
+        .filter(|other| other.mount.service == mount.service && other.mount.target == mount.target);
+    same.any(|other| {
+        other.is_in_use && !other.is_missing && !matches!(other.host_files, HostFiles::Some(_))
+    })
+}
+
+fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
+    let what = format!(
+        "not sent, and different or missing on the host: {}",
+        some_of(files)
+    );
+    (!files.is_empty()).then(|| Problem::warning(PART, what).fix(fix))
+}
+
+/// The titles of those `files` of a source that differ at its `remote` path.
+fn differing(
+    session: &mut Session,
+    local: &LocalSource,
+    remote: &Path,
+    files: Vec<String>,
+) -> Vec<String> {
+    if files.is_empty() || session.revision < Revision::V0_7 {
+        return Vec::new();
+    }
+    let request = Request::Identify(files.iter().map(|file| join(remote, file)).collect());
+    // The next request reports a broken connection.
+    let ids: Vec<Option<String>> = session.ask(&request).unwrap_or_default();
+    let differs = |file: &str, id: Option<String>| {
+        id.zip(quick_id(&join(&local.path, file)))
+            .is_some_and(|(theirs, own)| theirs != own)
+    };
+    let title = |file| join(Path::new(&local.title), file).display().to_string();
+    files
+        .iter()
+        .zip(ids)
+        .filter_map(|(file, id)| differs(file, id).then(|| title(file)))
+        .rev()
+        .collect()
+}
+
+/// An empty `file` stands for the path itself, which then must not end with a slash.
+fn join(path: &Path, file: &str) -> PathBuf {
+    path.join(file).components().collect()
+}
+
+/// Names the files that the builds of a host would get from plain Compose, but not from the sent files.
+pub(super) fn build_warnings(
+    host: &Host,
+    checkout: &Checkout,
+    manifest: &Manifest,
+    options: &UpOptions,
+) -> Vec<Problem> {
+    let built = host
+        .report
+        .services
+        .iter()
+        .filter(|service| service.is_local && service.is_built && !options.deploy.no_build);
+    let warnings = built.filter_map(|service| {
+let unsent = checkout.unsent_for_build(&service.name, manifest);
+let what = format!("the build of {} does not get {}, which Git does not track", service.name, some_of(&unsent));
+(!unsent.is_empty()).then(|| Problem::warning(PART, what).fix("if a COPY needs that, list it under `include` in sidecar.yaml; otherwise add it to .dockerignore"))
+});
+    warnings.collect()
+}
