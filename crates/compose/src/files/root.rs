@@ -78,11 +78,12 @@ impl Root {
         for parent in Vec::from_iter(parents(path)).into_iter().rev() {
             if parent.len() > kept.len()
                 && let Ok(Some(directory)) = self.resolve(parent)
-                && directory
+                && !directory
                     .read_dir()
-                    .is_ok_and(|mut entries| entries.next().is_none())
+                    .is_ok_and(|mut entries| entries.next().is_some())
+                && !matches!(directory.try_exists(), Ok(false))
             {
-                // It may be a link or a mount point.
+                // It may be a link or a mount point, or have files that this user cannot see.
                 let _ = change(
                     &Operation::RemoveEmptyDirectory(directory),
                     &mut io::empty(),
