@@ -119,12 +119,12 @@ impl From<Problem> for FailedCheck {
 
 impl CheckId {
     /// Whether it has this code and first subject.
-    pub(crate) fn is(&self, code: Code, subject: &str) -> bool {
+    pub fn is(&self, code: Code, subject: &str) -> bool {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)
     }
 
     /// The sentence by which version 0.4.0 knows the check; `None` if it lacks the check. Never reword these.
-    pub(crate) fn released_sentence(&self) -> Option<String> {
+    pub fn released_sentence(&self) -> Option<String> {
         let list = |names: &[String]| at_most(names, RELEASED_NAMED_MAX);
         let words = |names: &str| at_most(names.split(' '), RELEASED_NAMED_MAX);
         Some(match (self.code, &self.subjects[..]) {
