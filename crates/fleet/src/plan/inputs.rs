@@ -60,19 +60,19 @@ fn original(input: &Input) -> Option<&String> {
     }
 }
 
-/// A new host takes a missing file without `:ro` for a data directory. This corrects its answer by that of the present host.
+/// A host takes a missing file without `:ro` for a data directory. This corrects its answer by that of a host which has the file.
 pub(crate) fn recognise_missing_files(hosts: &mut [Host]) {
-    for to in 0..hosts.len() {
-        let is_file_of_stateless = |new: &&Input| {
-            new.is_missing
-                && origin(hosts, to, new)
-                    .is_some_and(|(from, _)| hosts[from].data(&new.mount.service) == Data::None)
-        };
-        let inputs = hosts[to].report.inputs.iter().filter(is_file_of_stateless);
-        let names = Vec::from_iter(inputs.map(|input| input.mount.service.clone()));
-        let report = &mut hosts[to].report;
+    let mut stateless = Vec::new();
+    for host in &*hosts {
+        let files = host.report.inputs.iter().filter(|input| {
+            input.is_in_use && input.access == Access::Config && original(input).is_some()
+        });
+        let names = files.map(|input| input.mount.service.clone());
+        stateless.extend(names.filter(|name| host.data(name) == Data::None));
+    }
+    for Host { report, .. } in hosts {
         for service in &mut report.services {
-            if service.data == Data::Declared && names.contains(&service.name) {
+            if service.data == Data::Declared && stateless.contains(&service.name) {
                 service.data = Data::None;
                 report
                     .failed_checks

@@ -99,11 +99,15 @@ fn user_with_docker_writes_where_only_root_may(laptop: &ProjectDirectory<'_>, ho
     run("echo 'hosts: {deploy@web-01: [site]}' >sidecar.yaml; echo 1 >key");
     laptop.write(
         "../site/compose.yaml",
-        &format!(
-            "secrets: {{key: {{file: key}}}}
+        "secrets: {key: {file: key}}
 services:
-  site: {{image: {IMAGE}, stop_signal: SIGKILL, secrets: [key], volumes: ['./conf:/conf:ro']}}"
-        ),
+  site:
+    image: shop-api
+    command: sleep 1000
+    stop_signal: SIGKILL
+    secrets: [key]
+    volumes: ['./conf:/conf:ro']
+",
     );
     run("sidecar up --watch 0s");
     let key = home.join("sidecar-projects/site/key");
@@ -111,6 +115,6 @@ services:
     std::fs::set_permissions(&key, Permissions::from_mode(0o400)).unwrap();
 
     run("mkdir conf; echo 2 | tee conf/site >key; sidecar up --watch 0s");
-    let contents = run("sidecar exec site /bin/busybox cat /conf/site /run/secrets/key </dev/null");
+    let contents = run("sidecar exec site grep -h . /conf/site /run/secrets/key </dev/null");
     assert_eq!((&*contents, key.metadata().unwrap().uid()), ("2\n2", 999));
 }
