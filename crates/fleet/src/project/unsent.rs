@@ -30,6 +30,13 @@ pub(crate) struct LocalSource {
     pub(crate) path: PathBuf,
 }
 
+impl LocalSource {
+    /// Whether it has a user's own settings, such as `~/.aws`. A host has others, or needs none.
+    pub(crate) fn is_personal(&self) -> bool {
+        self.title.starts_with("~/.")
+    }
+}
+
 impl Checkout {
     /// Returns `None` for a volume or an absolute path, which belong to the host. A host cannot name any other file this way.
     pub(crate) fn local_source(&self, input: &Input) -> Option<LocalSource> {

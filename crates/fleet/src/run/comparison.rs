@@ -149,8 +149,9 @@ impl Comparison<'_> {
             .fix(format!(
                 "create {source} on the host with the content that {service} needs, or move the files into the project"
             ));
-        // The hosts may not need a developer's own settings, such as `~/.aws`.
-        let may_work = !input.is_missing || runs_without(hosts, input) || title.starts_with("~/.");
+        let may_work = !input.is_missing
+            || runs_without(hosts, input)
+            || local.is_some_and(LocalSource::is_personal);
         is_empty.then(|| if may_work { problem.demoted() } else { problem })
     }
 
@@ -165,7 +166,7 @@ impl Comparison<'_> {
         // Data differs between machines on purpose.
         let is_data = input.access == Access::Data;
         let is_written = |other: &Input| other.is_written && other.title() == input.title();
-        if is_data && !input.is_sent && all_inputs(hosts).any(is_written) {
+        if local.is_personal() || (is_data && !input.is_sent && all_inputs(hosts).any(is_written)) {
             return None;
         }
         let nested =

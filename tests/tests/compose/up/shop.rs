@@ -102,8 +102,8 @@ fn user_with_docker_writes_where_only_root_may(laptop: &ProjectDirectory<'_>, ho
         "secrets: {key: {file: key}}
 services:
   site:
-    image: shop-api
-    command: sleep 1000
+    image: busybox:1.36
+    command: httpd -f
     stop_signal: SIGKILL
     secrets: [key]
     volumes: ['./conf:/conf:ro']
