@@ -157,7 +157,7 @@ fn failed_move_out_of_plain_compose_returns_to_its_data() {
     let lab = Lab::new(&["one", "two", "laptop"]);
     let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
     let _agents = lone_agents(&lab, &engines);
-    let (laptop, [one, _]) = with_logins(&lab, &engines);
+    let (laptop, [one, two]) = with_logins(&lab, &engines);
     let checkout = &laptop.project;
     // The database starts only on its first host. Without `depends_on`, `web` is deployed before that is noticed.
     let file = shop_with("[ -e /host/marker ]")
@@ -168,6 +168,8 @@ fn failed_move_out_of_plain_compose_returns_to_its_data() {
     }
     one.types("mkdir host; touch host/marker; docker compose up -d");
     store(&one, "orders");
+    // The move would fill an empty directory.
+    two.types("install -D /dev/null ../sidecar-projects/shop/host/other");
     checkout.write("sidecar.yaml", ON_TWO);
     assert_says(
         &checkout.attempts(MOVE).unwrap_err(),
