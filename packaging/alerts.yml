@@ -104,6 +104,15 @@ groups:
           summary: '{{ $value }} of the instances of {{ $labels.service }} fail their check'
           description: Run `sidecar services {{ $labels.service }}`.
 
+      - alert: SidecarDeployDiffers
+        expr: max by (job, instance, service) (sidecar_deploy_difference) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The host at {{ $labels.instance }} does not run {{ $labels.service }} as its last deploy intended
+          description: Run `sidecar status`.
+
       - alert: SidecarAgentNotReady
         expr: sidecar_ready == 0
         for: 2m

@@ -177,7 +177,8 @@ export class OverviewView {
       const isFailing = calls.isFailing(service.name);
       const isDown = this.app.isDown(service.name);
       const lacksInstances = service.condition === "degraded" || facts.lacking > 0 && facts.ports.length > 0;
-      if (!isFailing && !isDown && !lacksInstances) continue;
+      const isBeingReplaced = store.cluster?.replacing?.includes(service.name);
+      if (!isFailing && (isBeingReplaced || !isDown && !lacksInstances)) continue;
       if (terms.length && !service.list().some(it => matches(it, terms))) continue;
       const href = this.app.link({ tab: "services", q: exactly("name", service.name), gone: !facts.present, open: new Set([service.name]) });
       const state = isDown ? "service is down" : lacksInstances ? `${facts.alive} of ${facts.present} alive` : "";

@@ -72,12 +72,13 @@ tests:
       - {series: 'sidecar_source_up{job="j",instance="1",source="docker"}', values: 0x12}
       - {series: 'sidecar_kernel_applied{job="j",instance="1"}', values: 0x12}
       - {series: 'sidecar_clock_correction_seconds{job="j",instance="1"}', values: -90x12}
+      - {series: 'sidecar_deploy_difference{job="j",instance="1",service="web",reason="stopped"}', values: 1x12}
       - {series: 'sidecar_name_conflicts_total{job="j",instance="1"}', values: 0+1x12}
     promql_expr_test:
       - expr: count by (severity) (ALERTS{alertstate="firing"})
         eval_time: 11m
         exp_samples:
-          - {labels: '{severity="warning"}', value: 6}
+          - {labels: '{severity="warning"}', value: 7}
 
   - name: a data plane that has died or hangs raises a warning
     interval: 1m

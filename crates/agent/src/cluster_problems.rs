@@ -23,6 +23,8 @@ impl Agent {
             directory,
         );
         let reader = Arc::new(reader.await);
+        let following = reader.clone();
+        self.spawn(async move { following.deploys.follow_exits().await });
         let answering = reader.clone();
         let answer = self
             .answerer(async move |question: PeerQuestion| Some(answering.answer(&question).await));

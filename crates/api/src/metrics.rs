@@ -1,6 +1,7 @@
 //! Metrics in Prometheus text format. Read at each scrape; this module keeps no counters.
 
 mod calls;
+pub(crate) mod deploys;
 mod dns;
 mod envoy;
 mod gossip;
@@ -22,13 +23,13 @@ use std::{
 };
 
 use catalog::Status;
+use cluster::state_machine::Counters;
 use host::version::Version;
 use problem::Problem;
+use routes::View;
 use tokio::sync::watch;
 
 use crate::local_status::LocalStatus;
-use cluster::state_machine::Counters;
-use routes::View;
 
 /// Data sources of the metrics.
 #[derive(Debug)]

@@ -117,6 +117,10 @@ impl Source {
         let target = files.override_of(&project.name)?;
         let sent = Directory::around(&files.absolute_directory())?;
         let sent = sent.filter(|sent| sent.record.manifest.project == project.name);
+        project.has_explicit_name = match &sent {
+            Some(sent) => sent.record.manifest.has_explicit_name,
+            None => flagged_name.is_some() || variables.name_project() || files.name_project(),
+        };
         if let Some(sent) = &sent {
             let directory = files.absolute_directory();
             // Compose also reads the `.env` beside the first file.

@@ -7,7 +7,12 @@ mod changes;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use futures_util::stream::try_unfold;
@@ -29,12 +34,14 @@ use crate::{
     transport::{Content, Transport},
     types::{
         self, Container, Description, EngineEvent, EventAction, Identified, Image, Info, Inspected,
-        Listing, Network, Volume, Volumes, short_id,
+        LastRun, Listing, Network, Volume, Volumes, short_id,
     },
 };
 
 /// Timeout for a connection and the head of an answer, and for each next part of a listing.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for past events. An engine whose clock is behind would wait for future ones.
+const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a listing. A container takes one to four kilobytes.
 const LISTING_BYTES_MAX: usize = 64 << 20;
 /// Maximum sizes of an event, and of the description of one container. Both hold the container's labels.
@@ -229,6 +236,26 @@ impl DockerClient {
         ];
         let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
         self.events_of(&filter.to_string(), None).await
+    }
+
+    /// The last completed run of a container, from the engine's recent events.
+    pub async fn last_run(&self, id: &str) -> LastRun {
+        let filter =
+            json!({ "type": ["container"], "event": ["start", "die", "died"], "container": [id] });
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let path = format!(
+            "/events?filters={}&since=1&until={}.{:09}",
+            percent_encoded(&filter.to_string()),
+            now.as_secs(),
+            now.subsec_nanos()
+        );
+        let lines = within(PAST_EVENTS_TIMEOUT, self.fetch(&path, LISTING_BYTES_MAX)).await;
+        LastRun::of(
+            lines
+                .unwrap_or_default()
+                .split(|byte| *byte == b'\n')
+                .map(types::event),
+        )
     }
 
     async fn events_of(

@@ -12,6 +12,7 @@ mod host_address;
 mod image;
 mod info;
 mod inspection;
+mod last_run;
 mod log;
 mod mount;
 mod network;
@@ -30,6 +31,7 @@ pub use self::{
     image::Image,
     info::{EngineKind, Info},
     inspection::{EngineHealth, Inspected, PortBinding},
+    last_run::LastRun,
     mount::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
     network::{Network, Pool},
     state::{ContainerState, HealthState},

@@ -3,6 +3,7 @@
 
 mod agent;
 mod commands;
+pub mod deploys;
 mod homes;
 mod instances;
 pub mod selection;

@@ -82,6 +82,20 @@ macro_rules! words {
 }
 
 words! {
+    /// The part that a service has in the last deploy of its host.
+    DeployProgress {
+        Excluded = "excluded",
+        Unchanged = "unchanged",
+        Pending = "pending",
+        Passed = "passed",
+    }
+    /// The way in which the containers of a service differ from what should run.
+    DifferenceKind {
+        Outdated = "outdated",
+        Stopped = "stopped",
+        Restarting = "restarting",
+        Unhealthy = "unhealthy",
+    }
     /// Kind of reason why instances of a service get no calls.
     CauseCode {
         DeadHost = "dead-host",

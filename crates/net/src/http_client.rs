@@ -18,6 +18,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
+pub use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{
     Request, StatusCode,
     client::conn::http1,
@@ -33,13 +34,11 @@ use tokio::{
 use tokio_util::io::InspectReader;
 
 use self::target::HttpUrl;
+pub use self::target::{shown_reason, without_credentials};
 use super::{
     connector::{Deadline, DialError, Dialer, Late, Protocol},
     http_connection::{Body, HttpConnection},
 };
-
-pub use self::target::{shown_reason, without_credentials};
-pub use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
 /// Maximum number of redirects that a request follows.
 pub const REDIRECTS_MAX: usize = 10;
@@ -302,6 +301,7 @@ impl HttpClient {
         &self,
         url: &str,
         command: bool,
+        json: Option<String>,
         headers: HeaderMap,
         deadline: Deadline,
     ) -> Result<Answer, HttpError> {
@@ -309,6 +309,7 @@ impl HttpClient {
         let content = RequestContent {
             command,
             headers,
+            json: json.map(Bytes::from),
             ..RequestContent::default()
         };
         match self.exchange(&target, &content, deadline).await? {

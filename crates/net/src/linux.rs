@@ -8,6 +8,7 @@ pub(crate) mod bridge_port;
 pub mod job_lock;
 pub mod netlink;
 pub mod nft;
+pub mod project_lock;
 pub mod resolved_link;
 pub mod rtnetlink;
 pub mod sock_diag;

@@ -1,56 +1,264 @@
-//! This host's last deploy of each project. A label with the commit would recreate every container in each release. Pure.
+//! This host's last deploy of each project: the file, and the comparison with the engine.
 
-use catalog::Timestamp;
-use discovery::docker::images::ServiceImage;
-use host::files::state_file::{Kind, StateFile};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use discovery::docker::{
+    deployed::{self, DeployedContainer},
+    images::{self, ServiceImage},
+};
+use docker::DockerClient;
+use documents::{
+    Instance,
+    deploys::{DeployEvent, DeployRecord, ServiceStatus},
+};
+use host::{
+    files::state_file::{Kind, StateDirectory, StateFile},
+    task::blocking,
+};
+use routes::View;
 use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Mutex, watch},
+    time::timeout,
+};
 
 use super::releases::Release;
+use crate::explain::Engine;
 
-pub(super) const FILE: StateFile = StateFile {
+const FILE: StateFile = StateFile {
     name: "deploys.json",
     version: 1,
-    bytes_max: 512 << 10,
+    bytes_max: 16 << 20,
     kind: Kind::Current,
-    loss: "the commit of each project is unknown until its next deploy",
+    loss: "the revision and the services of each project are unknown until its next deploy",
 };
 /// Maximum number of projects. The oldest deploy is forgotten.
 const PROJECTS_MAX: usize = 128;
+/// Time for the engine while a member or a scrape waits.
+pub(crate) const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for the engine during a deploy, when it may be busy.
+pub(super) const DEPLOY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Deploys {
+struct Records {
     /// The newest first.
-    deploys: Vec<Deploy>,
+    deploys: Vec<DeployRecord>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Deploy {
-    /// The name that the project has in Compose.
-    pub(super) project: String,
-    pub(super) commit: Option<String>,
-    pub(super) at: Timestamp,
-    /// Short IDs of the images that ran afterwards. Any other has come by another way, and is not of this commit.
-    pub(super) images: Vec<String>,
+/// Its methods return `None` if the engine does not answer.
+#[derive(Debug)]
+pub struct Deploys {
+    views_rx: watch::Receiver<Arc<View>>,
+    engine: Option<Engine>,
+    directory: StateDirectory,
+    records: Mutex<Records>,
 }
 
 impl Deploys {
-    pub(super) fn add(&mut self, deploy: Deploy) {
-        self.deploys.retain(|other| other.project != deploy.project);
-        self.deploys.insert(0, deploy);
-        self.deploys.truncate(PROJECTS_MAX);
-    }
-
-    pub(super) fn release_of(&self, image: ServiceImage) -> Release {
-        let mut deploys = self.deploys.iter();
-        let deploy = deploys
-            .find(|deploy| deploy.project == image.project && deploy.images.contains(&image.id));
-        Release {
-            image,
-            commit: deploy.and_then(|deploy| deploy.commit.clone()),
-            deployed: deploy.map(|deploy| deploy.at),
+    pub(super) async fn load(
+        views_rx: watch::Receiver<Arc<View>>,
+        engine: Option<Engine>,
+        directory: StateDirectory,
+    ) -> Self {
+        let source = directory.clone();
+        let records = blocking(move || source.load_json(FILE)).await;
+        Self {
+            views_rx,
+            engine,
+            directory,
+            records: Mutex::new(records.unwrap_or_default()),
         }
     }
+
+    /// Records the services that finish their work. After a reboot, the engine could not tell them from stopped ones.
+    pub async fn follow_exits(&self) {
+        let (mut views_rx, mut known) = (self.views_rx.clone(), BTreeSet::new());
+        while views_rx.changed().await.is_ok() {
+            let finished = views_rx.borrow_and_update().host.projects.finished.clone();
+            for service in finished.difference(&known) {
+                let mut records = self.records.lock().await;
+                if records
+                    .deploys
+                    .iter_mut()
+                    .any(|record| record.note_finished(service))
+                {
+                    self.directory.save_json(FILE, &*records).await;
+                }
+            }
+            known = finished;
+        }
+    }
+
+    /// Returns whether the result is on disk.
+    pub(crate) async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
+        let containers = timeout(DEPLOY_TIMEOUT, self.containers(&[project]))
+            .await
+            .ok()??;
+        let mut records = self.records.lock().await;
+        let known = records
+            .deploys
+            .extract_if(.., |record| record.project == project)
+            .next();
+        let mut record = match (known, events.first()) {
+            (Some(record), _) => record,
+            (None, Some(DeployEvent::Began(_))) => DeployRecord::new(project),
+            (None, _) => return Some(true),
+        };
+        for event in events {
+            record.apply(event, &containers, SystemTime::now().into());
+        }
+        records.deploys.insert(0, record);
+        records.deploys.truncate(PROJECTS_MAX);
+        Some(self.directory.save_json(FILE, &*records).await)
+    }
+
+    /// The members that took part in the last deploy of a project.
+    pub(super) async fn hosts(&self, project: &str) -> Vec<String> {
+        let records = self.records.lock().await;
+        let record = records
+            .deploys
+            .iter()
+            .find(|record| record.project == project);
+        record
+            .map(|record| record.hosts.clone())
+            .unwrap_or_default()
+    }
+
+    /// Compares one project, or all, with its containers.
+    pub(crate) async fn compare(
+        &self,
+        project: Option<&str>,
+        within: Duration,
+    ) -> Option<Vec<ServiceStatus>> {
+        let mut records = self.records.lock().await.deploys.clone();
+        records.retain(|record| {
+            record.has_services() && project.is_none_or(|name| name == record.project)
+        });
+        match self.client().filter(|_| !records.is_empty()) {
+            Some(client) => timeout(within, Box::pin(self.compare_records(&client, &records)))
+                .await
+                .ok()?,
+            None => Some(Vec::new()),
+        }
+    }
+
+    async fn compare_records(
+        &self,
+        client: &DockerClient,
+        records: &[DeployRecord],
+    ) -> Option<Vec<ServiceStatus>> {
+        let host = self.views_rx.borrow().catalog.hostname.clone();
+        let mut projects = Vec::from_iter(records.iter().map(|record| &*record.project));
+        let deploying = Vec::from_iter(projects.iter().copied().map(is_deploying));
+        let mut containers = self.containers(&projects).await?;
+        projects.retain(|name| {
+            containers
+                .iter()
+                .all(|container| container.project != *name)
+        });
+        let emptied = deployed::with_unused_network(client, &projects).await;
+        let mut statuses = Vec::new();
+        for (record, is_deploying) in records.iter().zip(deploying) {
+            let own =
+                Vec::from_iter(containers.extract_if(.., |own| own.project == record.project));
+            let is_taken_down =
+                record.had_containers && own.is_empty() && !emptied.contains(&*record.project);
+            if is_deploying || !is_taken_down {
+                statuses.extend(record.compare(&host, &own, is_deploying));
+            }
+        }
+        Some(statuses)
+    }
+
+    /// The running images. The engine of a host without projects is not asked.
+    pub(super) async fn images(&self) -> Option<Vec<ServiceImage>> {
+        let catalog = self.views_rx.borrow().catalog.clone();
+        let own = catalog.hosts.get(&*catalog.hostname);
+        let has_project =
+            own.is_some_and(|own| own.live().any(|record| record.traits.is_in_project()));
+        match self.client().filter(|_| has_project) {
+            Some(client) => timeout(ENGINE_TIMEOUT, Box::pin(images::running(&client)))
+                .await
+                .ok()?
+                .ok(),
+            None => Some(Vec::new()),
+        }
+    }
+
+    /// Adds the revision to each image.
+    pub(super) async fn releases(
+        &self,
+        images: Vec<ServiceImage>,
+        statuses: &[ServiceStatus],
+    ) -> Vec<Release> {
+        let records = self.records.lock().await;
+        let release = |image: ServiceImage| {
+            let record = records
+                .deploys
+                .iter()
+                .find(|record| record.project == image.project);
+            let status = statuses
+                .iter()
+                .find(|status| status.qualified == image.service);
+            let revision = match status.and_then(|status| status.running().next()) {
+                Some(container) => container.revision.clone(),
+                None => record
+                    .map(|record| record.revision_of_image(&image.id))
+                    .unwrap_or_default(),
+            };
+            Release {
+                image,
+                revision,
+                deployed: record.map(|record| record.at),
+            }
+        };
+        images.into_iter().map(release).collect()
+    }
+
+    fn client(&self) -> Option<DockerClient> {
+        let engine = self.engine.as_ref()?;
+        Some(DockerClient::new(
+            engine.endpoint.clone(),
+            engine.resolver.clone(),
+        ))
+    }
+
+    async fn containers(&self, projects: &[&str]) -> Option<Vec<DeployedContainer>> {
+        let Some(client) = self.client() else {
+            return Some(Vec::new());
+        };
+        let mut containers = Box::pin(deployed::containers(&client, projects))
+            .await
+            .ok()?;
+        let catalog = self.views_rx.borrow().catalog.clone();
+        let own = catalog.hosts.get(&*catalog.hostname);
+        for record in own.iter().flat_map(|own| own.live()) {
+            // The check of a standby fails on purpose.
+            if let Some(container) = containers
+                .iter_mut()
+                .find(|container| container.id == record.id)
+                && !Instance::of(&catalog, record).closes
+            {
+                container.instance = Some(record.status);
+            }
+        }
+        Some(containers)
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn is_deploying(project: &str) -> bool {
+    net::linux::project_lock::has_rollout(project)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_deploying(_: &str) -> bool {
+    false
 }
 
 #[cfg(test)]
@@ -60,33 +268,8 @@ mod tests {
     #[test]
     fn files_of_releases_open_whole() {
         host::released::assert_state_survives(FILE, |directory| {
-            let deploys: Deploys = directory.load_json(FILE).unwrap();
-            FILE.encode(&deploys)
+            let records: Records = directory.load_json(FILE).unwrap();
+            FILE.encode(&records)
         });
-    }
-
-    #[test]
-    fn commit_applies_only_to_the_images_of_the_last_deploy() {
-        let mut deploys = Deploys::default();
-        for (commit, image) in [("first", "a"), ("second", "b")] {
-            deploys.add(Deploy {
-                project: "shop".into(),
-                commit: Some(commit.into()),
-                at: Timestamp::EPOCH,
-                images: vec![image.into()],
-            });
-        }
-        for (project, id, commit) in [
-            ("shop", "b", Some("second")),
-            ("shop", "a", None),
-            ("blog", "b", None),
-        ] {
-            let image = ServiceImage {
-                project: project.into(),
-                id: id.into(),
-                ..ServiceImage::default()
-            };
-            assert_eq!(deploys.release_of(image).commit.as_deref(), commit);
-        }
     }
 }

@@ -1,11 +1,15 @@
 //! The document of `/api/v2/problems`, from the answers of all hosts. Pure.
 
 use catalog::Timestamp;
+use documents::deploys::ServiceStatus;
 use host::text::at_most;
 use problem::{Problem, Severity};
 use serde::{Deserialize, Serialize};
 
-use super::releases::{self, Release};
+use super::{
+    differences,
+    releases::{self, Release},
+};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
 /// Maximum number of problems of one host, and of all hosts. Failures come first.
@@ -21,6 +25,7 @@ pub struct HostReport {
     pub(super) problems: Vec<Problem>,
     /// `None` if its engine has not answered.
     pub(super) releases: Option<Vec<Release>>,
+    pub(super) statuses: Vec<ServiceStatus>,
 }
 
 #[derive(Debug)]
@@ -56,7 +61,7 @@ pub(super) fn document(
     }
     let mut document = ClusterProblems {
         problems: of_others(&reports, own_host),
-        notes: Vec::new(),
+        ..ClusterProblems::default()
     };
     if let Some(hosts) = hosts_with(|answer| matches!(answer, Answer::Silent)) {
         let problem = Problem::warning("hosts", format!("no answer from {hosts}"))
@@ -64,6 +69,15 @@ pub(super) fn document(
             .run("sidecar members");
         document.problems.insert(0, problem.into());
     }
+    let statuses = Vec::from_iter(reports.iter().flat_map(|(_, report)| &report.statuses));
+    let is_reported = |id: &str| {
+        reports
+            .iter()
+            .flat_map(|(_, report)| &report.problems)
+            .any(|problem| problem.subject == id)
+    };
+    let in_transition = differences::report(&statuses, &is_reported, &mut document);
+    running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
     releases::judge(&running, now, &mut document);
     if let Some(hosts) =
         hosts_with(|answer| matches!(answer, Answer::Report(HostReport { releases: None, .. })))
@@ -115,6 +129,7 @@ mod tests {
             Answer::Report(HostReport {
                 problems: problems.iter().copied().cloned().collect(),
                 releases: Some(Vec::new()),
+                statuses: Vec::new(),
             })
         };
         let [everywhere, twice] =

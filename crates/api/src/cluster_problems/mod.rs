@@ -3,9 +3,11 @@
 //! - `merge`: the document, from the answers
 //! - `left_hosts`: hosts that can no longer be asked, and are missed
 //! - `releases`: the rule by which hosts run the same release
+//! - `differences`: unfinished deploys, and services that do not run
 //! - `deploys`: this host's last deploy of each project
 
-mod deploys;
+pub(crate) mod deploys;
+mod differences;
 mod left_hosts;
 mod merge;
 mod releases;
@@ -19,19 +21,19 @@ use cluster::{
     member_meta,
     peer_query::{self, Topic},
 };
-use discovery::docker::images::{self, ServiceImage};
-use host::{files::state_file::StateDirectory, task::blocking};
+use documents::deploys::ServiceStatus;
+use host::files::state_file::StateDirectory;
 use memberlist::{Handle, JoinErrorKind};
 use problem::Problem;
 use routes::View;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex, watch},
-    time::{Instant, timeout},
+    time::Instant,
 };
 
 use self::{
-    deploys::{Deploy, Deploys},
+    deploys::{DEPLOY_TIMEOUT, Deploys, ENGINE_TIMEOUT},
     merge::{Answer, HostReport},
 };
 use crate::{
@@ -40,11 +42,10 @@ use crate::{
     schema::{ClusterProblems, encode},
 };
 
-/// Time for a member, and the part of it for its engine.
+/// Time for a member.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for the engine after a deploy, when it may be busy.
-const NOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of services in an answer. Those with a difference come first.
+const STATUSES_MAX: usize = 256;
 /// Time for each host during which readers share a document. So the rate of questions does not grow with either.
 const SHARED_PER_HOST: Duration = Duration::from_millis(40);
 
@@ -53,6 +54,9 @@ const SHARED_PER_HOST: Duration = Duration::from_millis(40);
 pub struct PeerQuestion {
     /// Maximum number of problems in the answer.
     problems: usize,
+    /// Asks only for the comparison of this project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    project: Option<String>,
 }
 
 impl peer_query::Question for PeerQuestion {
@@ -66,9 +70,7 @@ impl peer_query::Question for PeerQuestion {
 pub struct ProblemReader {
     gossip: Handle,
     views_rx: watch::Receiver<Arc<View>>,
-    engine: Option<Engine>,
-    directory: StateDirectory,
-    deploys: Mutex<Deploys>,
+    pub deploys: Deploys,
     /// The latest document, and the end of its use.
     latest: Mutex<Option<(String, Instant)>>,
 }
@@ -81,21 +83,33 @@ impl ProblemReader {
         engine: Option<Engine>,
         directory: StateDirectory,
     ) -> Self {
-        let source = directory.clone();
-        let deploys = blocking(move || source.load_json(deploys::FILE)).await;
         Self {
             gossip,
+            deploys: Deploys::load(views_rx.clone(), engine, directory).await,
             views_rx,
-            engine,
-            directory,
-            deploys: Mutex::new(deploys.unwrap_or_default()),
             latest: Mutex::default(),
         }
     }
 
     /// Returns this host's report. Of a confidential problem, only the headline leaves its host.
     pub async fn answer(&self, question: &PeerQuestion) -> HostReport {
-        let images = Box::pin(self.images(ENGINE_TIMEOUT)).await;
+        let project = question.project.as_deref();
+        let images = async {
+            if project.is_some() {
+                None
+            } else {
+                self.deploys.images().await
+            }
+        };
+        let (images, statuses) =
+            tokio::join!(images, self.deploys.compare(project, ENGINE_TIMEOUT));
+        let releases = match images.zip(statuses.as_ref()) {
+            Some((images, statuses)) => Some(self.deploys.releases(images, statuses).await),
+            None => None,
+        };
+        let mut statuses = statuses.unwrap_or_default();
+        statuses.sort_by_key(|status| status.difference.is_none());
+        statuses.truncate(STATUSES_MAX);
         let problems = problem::current()
             .into_iter()
             .take(question.problems.min(merge::OF_HOST_MAX));
@@ -106,15 +120,10 @@ impl ProblemReader {
                 .run("sidecar doctor"),
             None => problem,
         };
-        let deploys = self.deploys.lock().await;
         HostReport {
             problems: problems.map(conceal).collect(),
-            releases: images.map(|images| {
-                images
-                    .into_iter()
-                    .map(|image| deploys.release_of(image))
-                    .collect()
-            }),
+            releases,
+            statuses,
         }
     }
 
@@ -142,11 +151,10 @@ impl ProblemReader {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && member_meta::is_ours(&member.meta));
-        if members.is_empty() {
-            return (ClusterProblems::default(), 1);
-        }
+
         let question = PeerQuestion {
             problems: merge::OF_HOST_MAX,
+            project: None,
         };
         let (own, others) = tokio::join!(
             self.answer(&question),
@@ -168,41 +176,31 @@ impl ProblemReader {
         )
     }
 
-    /// Notes that the running images of a project are those of a commit. Returns whether that is on disk, or `None` if the
-    /// engine does not answer.
-    pub(crate) async fn note_deploy(
+    /// Compares a project on this host, and with `asks_peers` on the other hosts of its deploy that answer. Returns `None` if this
+    /// host's engine does not answer.
+    pub(crate) async fn compare(
         &self,
-        project: String,
-        commit: Option<String>,
-    ) -> Option<bool> {
-        let images = Box::pin(self.images(NOTE_TIMEOUT)).await?.into_iter();
-        let images = images
-            .filter(|image| image.project == project)
-            .map(|image| image.id)
-            .collect();
-        let mut deploys = self.deploys.lock().await;
-        deploys.add(Deploy {
-            project,
-            commit,
-            at: SystemTime::now().into(),
-            images,
-        });
-        Some(self.directory.save_json(deploys::FILE, &*deploys).await)
-    }
-
-    /// Returns `None` if the engine does not answer. That of a host without projects is not asked.
-    async fn images(&self, within: Duration) -> Option<Vec<ServiceImage>> {
-        let catalog = self.views_rx.borrow().catalog.clone();
-        let own = catalog.hosts.get(&*catalog.hostname);
-        let has_project =
-            own.is_some_and(|own| own.live().any(|record| record.traits.is_in_project()));
-        match self.engine.as_ref().filter(|_| has_project) {
-            Some(engine) => timeout(within, images::running(&engine.endpoint, &engine.resolver))
-                .await
-                .ok()?
-                .ok(),
-            None => Some(Vec::new()),
-        }
+        project: &str,
+        asks_peers: bool,
+    ) -> Option<Vec<ServiceStatus>> {
+        let own_name = self.views_rx.borrow().catalog.hostname.to_string();
+        let (hosts, mut members) = (self.deploys.hosts(project).await, self.gossip.members());
+        members
+            .retain(|member| asks_peers && member.name != own_name && hosts.contains(&member.name));
+        let question = PeerQuestion {
+            problems: 0,
+            project: Some(project.to_owned()),
+        };
+        let (own, others) = tokio::join!(
+            self.deploys.compare(Some(project), DEPLOY_TIMEOUT),
+            peer_query::ask(&self.gossip, &own_name, members, &question)
+        );
+        let reports = others.into_iter().filter_map(|(_, report)| report.ok());
+        Some(
+            own?.into_iter()
+                .chain(reports.flat_map(|report| report.statuses))
+                .collect(),
+        )
     }
 }
 

@@ -21,7 +21,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    access::ClientAddresses, request_handler::RequestHandler, response::StreamingResponse,
+    access::ClientAddresses,
+    request_body::{BODY_BYTES_MAX, RequestBody},
+    request_handler::RequestHandler,
+    response::StreamingResponse,
 };
 
 /// Timeout for a request head, and for an idle connection between requests.
@@ -30,8 +33,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
 /// Most header lines of a request.
 const HEADERS_MAX: usize = 64;
-/// Largest request body that is accepted. No request needs one.
-const BODY_BYTES_MAX: u64 = 64 * 1024;
+
 /// Timeout for a client that does not read its response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -53,6 +55,8 @@ pub(super) async fn serve(
                 head.extensions.insert(client);
             }
             let announced = body.size_hint().lower();
+            head.extensions
+                .insert(RequestBody::new(axum::body::Body::new(body)));
             let response = if announced > BODY_BYTES_MAX {
                 RequestHandler::too_large(announced, BODY_BYTES_MAX)
             } else {

@@ -28,7 +28,7 @@ const V2: &str = "/api/v2/";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl RequestHandler {
-    /// Answers one request from its head; request bodies are ignored.
+    /// Answers one request from its head.
     pub(super) async fn handle(&self, head: &Parts) -> Response {
         let path = head.uri.path();
         match resolve(&head.method, path) {
@@ -97,7 +97,11 @@ impl RequestHandler {
             ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters(&view().routes)),
             ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners(&view().routes, envoy)),
             ApiEndpoint::Profile => profile::handle_profile(&self.api, head).await?,
-            ApiEndpoint::Metrics => body(StatusCode::OK, PROMETHEUS, (self.api.metrics)()),
+            ApiEndpoint::Metrics => body(
+                StatusCode::OK,
+                PROMETHEUS,
+                (self.api.metrics)() + &*problems::metrics(&self.api).await,
+            ),
             ApiEndpoint::Health => json("{\"status\":\"ok\"}"),
             ApiEndpoint::Ready => self.ready(),
         })
@@ -117,7 +121,8 @@ impl RequestHandler {
             Command::EndTurn(name) => turns::end(member, name, head).await,
             Command::TakeHold(name) => holds::take(member, name, head).await,
             Command::EndHold(name) => holds::end(member, name, head).await,
-            Command::NoteDeploy(name) => problems::note_deploy(member, name, head).await,
+            Command::NoteDeploy(name) => problems::note_deploy(member, &name, head).await,
+            Command::NoteDeployEvent(name) => problems::note_event(member, &name, head).await,
             Command::DrainHost => host_drain::drain(api, member, head).await,
             Command::UndrainHost => host_drain::undrain(api, member, head).await,
             Command::ChangeKeys(order) => key_commands::handle(member, order, head).await,

@@ -39,6 +39,7 @@ mod problems;
 mod profile;
 mod proxy_document;
 mod query;
+mod request_body;
 mod request_handler;
 mod response;
 mod router;
@@ -62,10 +63,21 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use access::Access;
+use access::ClientAddresses;
 use catalog::{Service, Snapshot, Status};
+pub use envoy_v1::EnvoyV1;
 use futures_util::future::{join_all, select_all};
+use host::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
+pub use host_drain::await_withdrawal;
+pub use key_commands::JoinRequest;
+use limits::Limits;
 use net::http_connection::Stream;
+pub use profile::Profiler;
+use request_handler::RequestHandler;
+use routes::View;
 use socket2::{SockRef, TcpKeepalive};
+pub use tls::{Reloader, Tls, TlsFiles};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc, watch as channel},
@@ -73,6 +85,8 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
+pub use ui::Page;
+pub use v2::{CHANGES_MAX, EventLog, Hosts, poll_status};
 
 use crate::{
     audience::{Audience, HIDDEN},
@@ -80,19 +94,6 @@ use crate::{
     local_status::LocalStatus,
     schema::{Failures, Plane},
 };
-pub use access::Access;
-use access::ClientAddresses;
-pub use envoy_v1::EnvoyV1;
-use host::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
-pub use host_drain::await_withdrawal;
-pub use key_commands::JoinRequest;
-use limits::Limits;
-pub use profile::Profiler;
-use request_handler::RequestHandler;
-use routes::View;
-pub use tls::{Reloader, Tls, TlsFiles};
-pub use ui::Page;
-pub use v2::{CHANGES_MAX, EventLog, Hosts, poll_status};
 
 /// Timeout for open connections to finish after the agent stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);

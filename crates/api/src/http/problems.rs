@@ -1,53 +1,130 @@
-//! `/api/v2/problems`, and the command by which `sidecar deploy` notes its commit for that document.
+//! `/api/v2/problems`, and the requests by which a deploy records its progress and checks its result.
 
 use axum::http::{StatusCode, request::Parts};
+use documents::deploys::{DeployEvent, DeployGoal, DeployStatus, ProjectRevision};
+use traffic::Question;
 
 use super::{
     Api, MemberCommands,
     query::{Query, invalid},
+    request_body::RequestBody,
     response::{Outcome, json, reject},
 };
-use crate::schema::{ClusterProblems, DeployNoted, encode};
+use crate::{
+    cluster_problems::{ProblemReader, deploys::ENGINE_TIMEOUT},
+    metrics::deploys,
+    schema::{ClusterProblems, DeployNoted, encode},
+};
 
 /// Maximum length of a project's name, and of a commit.
 const WORD_BYTES_MAX: usize = 255;
+/// The time over which the calls of new containers are counted.
+const CALLS_WINDOW_SECONDS: u64 = 60;
+const NO_LISTING: &str = "the engine does not list the project's containers";
 
-/// That of a guest is empty.
+/// A guest has none, so its documents are empty.
+fn reader(api: &Api) -> Option<&ProblemReader> {
+    api.commands().ok()?.problems.as_deref()
+}
+
 pub(super) async fn document(api: &Api) -> String {
-    match api
-        .commands()
-        .ok()
-        .and_then(|member| member.problems.as_ref())
-    {
+    match reader(api) {
         Some(reader) => Box::pin(reader.document()).await,
         None => encode(&ClusterProblems::default()),
     }
 }
 
-pub(super) async fn note_deploy(member: &MemberCommands, project: String, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["commit"])?;
-    let commit = query.get("commit");
-    for (name, word) in [
-        ("project", &*project),
-        ("commit", commit.unwrap_or_default()),
-    ] {
-        if word.len() > WORD_BYTES_MAX || !word.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(invalid(
-                name,
-                word,
-                "one word of at most 255 ASCII characters",
-            ));
+/// The metrics that need the engine.
+pub(super) async fn metrics(api: &Api) -> String {
+    let Some(reader) = reader(api) else {
+        return String::new();
+    };
+    deploys::render(
+        &reader
+            .deploys
+            .compare(None, ENGINE_TIMEOUT)
+            .await
+            .unwrap_or_default(),
+    )
+}
+
+pub(super) async fn deploy_status(api: &Api, project: &str, head: &Parts) -> Outcome<DeployStatus> {
+    let asks_peers = Query::of(head, &["peers"])?.flag("peers")?;
+    let Some(reader) = reader(api) else {
+        return Ok(DeployStatus::default());
+    };
+    let Some(mut services) = Box::pin(reader.compare(project, asks_peers)).await else {
+        return reject(StatusCode::SERVICE_UNAVAILABLE, NO_LISTING);
+    };
+    if services.iter().any(|status| status.calls.is_some()) {
+        let catalog = api.views_rx.borrow().catalog.clone();
+        // It has the instances of all services with errors.
+        let summary = api
+            .traffic
+            .summary(&catalog, Question::new(CALLS_WINDOW_SECONDS, None))
+            .await;
+        for instance in summary
+            .services
+            .iter()
+            .flat_map(|service| &service.instances)
+        {
+            let status = services
+                .iter_mut()
+                .find(|status| status.has_new_container(&instance.id));
+            if let Some(calls) = status.and_then(|status| status.calls.as_mut()) {
+                calls.total += instance.total;
+                calls.errors += instance.errors;
+            }
         }
     }
+    Ok(DeployStatus { services })
+}
+
+pub(super) async fn note_event(member: &MemberCommands, project: &str, head: &Parts) -> Outcome {
+    Query::of(head, &[])?;
+    apply(member, project, vec![RequestBody::json(head).await?]).await
+}
+
+/// The only note of a deploy by version 0.6.0, which names no services.
+pub(super) async fn note_deploy(member: &MemberCommands, project: &str, head: &Parts) -> Outcome {
+    let commit = Query::of(head, &["commit"])?
+        .get("commit")
+        .map(str::to_owned);
+    require_word("commit", commit.as_deref().unwrap_or_default())?;
+    let goal = DeployGoal {
+        revision: Some(ProjectRevision {
+            commit,
+            checksum: None,
+        }),
+        ..DeployGoal::default()
+    };
+    apply(
+        member,
+        project,
+        vec![DeployEvent::Began(goal), DeployEvent::Finished],
+    )
+    .await
+}
+
+async fn apply(member: &MemberCommands, project: &str, events: Vec<DeployEvent>) -> Outcome {
+    require_word("project", project)?;
     let saved = match &member.problems {
-        Some(reader) => Box::pin(reader.note_deploy(project, commit.map(str::to_owned))).await,
+        Some(reader) => Box::pin(reader.deploys.apply(project, events)).await,
         None => Some(false),
     };
     match saved {
         Some(saved) => Ok(json(encode(&DeployNoted { saved }))),
-        None => reject(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the engine does not list the project's containers",
-        ),
+        None => reject(StatusCode::SERVICE_UNAVAILABLE, NO_LISTING),
     }
+}
+
+fn require_word(name: &str, word: &str) -> Outcome<()> {
+    if word.len() > WORD_BYTES_MAX || !word.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(invalid(
+            name,
+            word,
+            "one word of at most 255 ASCII characters",
+        ));
+    }
+    Ok(())
 }

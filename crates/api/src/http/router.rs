@@ -4,7 +4,6 @@
 
 use axum::http::Method;
 use data_encoding::HEXLOWER_PERMISSIVE;
-
 use keys::rotation::KeyChange;
 
 use super::{
@@ -80,6 +79,8 @@ pub(super) enum Command {
     EndHold(String),
     /// Notes a deploy of a project on this host.
     NoteDeploy(String),
+    /// Records the progress of such a deploy.
+    NoteDeployEvent(String),
     /// Drains the whole host.
     DrainHost,
     /// Undrains the whole host.
@@ -164,6 +165,9 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         ["api", "v2", "holds", name, "end"] => post(Command::EndHold(decode(name)?)),
         ["api", "v2", "deploys", name] if !name.is_empty() => {
             post(Command::NoteDeploy(decode(name)?))
+        }
+        ["api", "v2", "deploys", name, "events"] if !name.is_empty() => {
+            post(Command::NoteDeployEvent(decode(name)?))
         }
         ["api", "v2", "host", "join"] => post(Command::Join),
         ["api", "v2", "invitations"] => post(Command::Invite),

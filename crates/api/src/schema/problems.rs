@@ -1,5 +1,7 @@
 //! Problems beyond those of one agent.
 
+use std::collections::BTreeSet;
+
 use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -8,10 +10,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ClusterProblems {
-    /// Members that did not answer, the problems of the others, and releases that differ between hosts.
+    /// Members that did not answer, the problems of the others, unfinished deploys, services that do not run, and releases that differ between hosts.
     pub problems: Vec<ClusterProblem>,
     /// Sentences about what could not be judged.
     pub notes: Vec<String>,
+    /// The services that a running deploy is replacing, so that their instances stop and start on purpose.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub replacing: BTreeSet<String>,
 }
 
 /// A problem of other hosts, or of the cluster.

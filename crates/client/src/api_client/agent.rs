@@ -42,6 +42,12 @@ pub(crate) struct Agent {
     client: HttpClient,
 }
 
+enum Method {
+    Get,
+    /// With a JSON body, or none.
+    Post(Option<String>),
+}
+
 /// Response of an agent, which should be a `T`.
 #[derive(Debug)]
 pub(crate) struct Document<T> {
@@ -97,7 +103,9 @@ impl Agent {
     pub(crate) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Error> {
         let path = "/api/v2/events?topics=changes";
         let after = after.and_then(|id| HeaderValue::from_str(id).ok());
-        let response = self.request(path, false, after, Duration::ZERO).await?;
+        let response = self
+            .request(path, Method::Get, after, Duration::ZERO)
+            .await?;
         if response.status != 200 {
             let problem = self.unexpected(path, "it did not return an event stream");
             return Err(problem.into());
@@ -107,7 +115,7 @@ impl Agent {
 
     /// Sends a query.
     pub(super) async fn get<T>(&self, path: &str) -> Result<Document<T>, Error> {
-        Ok(self.document(path, self.text(path, false, Duration::ZERO).await?))
+        Ok(self.document(path, self.text(path, Method::Get, Duration::ZERO).await?))
     }
 
     /// Sends a query that the agent may answer up to `patience` later than others.
@@ -116,7 +124,7 @@ impl Agent {
         path: &str,
         patience: Duration,
     ) -> Result<Document<T>, Error> {
-        Ok(self.document(path, self.text(path, false, patience).await?))
+        Ok(self.document(path, self.text(path, Method::Get, patience).await?))
     }
 
     /// Sends a command, with a timeout that is `patience` longer than that of a query.
@@ -125,7 +133,17 @@ impl Agent {
         path: &str,
         patience: Duration,
     ) -> Result<Document<T>, Error> {
-        Ok(self.document(path, self.text(path, true, patience).await?))
+        self.post(path, None, patience).await
+    }
+
+    /// Like [`Agent::command`], with a JSON body.
+    pub(super) async fn post<T>(
+        &self,
+        path: &str,
+        json: Option<String>,
+        patience: Duration,
+    ) -> Result<Document<T>, Error> {
+        Ok(self.document(path, self.text(path, Method::Post(json), patience).await?))
     }
 
     fn document<T>(&self, path: &str, text: String) -> Document<T> {
@@ -137,13 +155,8 @@ impl Agent {
     }
 
     /// Returns the body of a successful response.
-    async fn text(
-        &self,
-        path: &str,
-        is_command: bool,
-        patience: Duration,
-    ) -> Result<String, Error> {
-        let response = self.request(path, is_command, None, patience).await?;
+    async fn text(&self, path: &str, method: Method, patience: Duration) -> Result<String, Error> {
+        let response = self.request(path, method, None, patience).await?;
         self.body(response, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
             .await
     }
@@ -152,7 +165,7 @@ impl Agent {
     async fn request(
         &self,
         path: &str,
-        is_command: bool,
+        method: Method,
         last_event: Option<HeaderValue>,
         patience: Duration,
     ) -> Result<Answer, Error> {
@@ -162,7 +175,11 @@ impl Agent {
         headers.extend(place.token.clone().map(|token| (AUTHORIZATION, token)));
         let (url, deadline) = (place.url(path), Deadline::after(ANSWER_WITHIN + patience));
         let client = &self.client;
-        let response = client.open_directly(&url, is_command, headers, deadline);
+        let (is_command, json) = match method {
+            Method::Get => (false, None),
+            Method::Post(json) => (true, json),
+        };
+        let response = client.open_directly(&url, is_command, json, headers, deadline);
         let response = response.await.map_err(|error| self.unreachable(&error))?;
         let status = response.status;
         if (200..300).contains(&status) {

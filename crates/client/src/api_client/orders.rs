@@ -2,8 +2,6 @@
 
 use std::{fmt, time::Duration};
 
-#[cfg(target_os = "linux")]
-use api::schema::DeployNoted;
 use api::schema::{
     ChangeReport, Commanded, Expelled, ForgottenHost, Guest, HomeChange, HostCommanded, Invitation,
     Joined, encode,
@@ -23,9 +21,6 @@ use super::{
 const HOST_DRAIN_PATIENCE: Duration = Duration::from_secs(10);
 /// Extra time for the agent to tell all others to forget a host.
 const FORGET_PATIENCE: Duration = Duration::from_secs(30);
-/// Extra time for the agent to list the images of a project.
-#[cfg(target_os = "linux")]
-const NOTE_PATIENCE: Duration = Duration::from_secs(10);
 /// Time for a change of the keys to reach all hosts.
 const KEYS_PATIENCE: Duration = Duration::from_secs(60);
 
@@ -93,20 +88,6 @@ impl Agent {
         ];
         let path = with_query(&format!("/api/v2/host/{action}"), &query);
         self.command(&path, patience).await
-    }
-
-    /// Notes that the agent's host has just deployed a project.
-    #[cfg(target_os = "linux")]
-    pub(crate) async fn note_deploy(
-        &self,
-        project: &str,
-        commit: Option<&str>,
-    ) -> Result<(), Error> {
-        let path = format!("/api/v2/deploys/{}", percent_encoded(project));
-        let path = with_query(&path, &[("commit", commit)]);
-        self.command::<DeployNoted>(&path, NOTE_PATIENCE)
-            .await
-            .map(drop)
     }
 
     pub(crate) async fn forget_host(&self, host: &str) -> Result<Document<ForgottenHost>, Error> {

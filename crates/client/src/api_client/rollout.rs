@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use api::schema::{Commanded, Hold, Instance, Turn, Waited};
+use api::schema::{
+    Commanded, DeployNoted, Hold, Instance, Turn, Waited,
+    deploys::{DeployEvent, DeployStatus, ServiceStatus},
+    encode,
+};
 use catalog::Status;
 use compose::deploy::effects::{self, Calls, Check};
 use net::percent_encoded;
@@ -17,6 +21,49 @@ use crate::api_client::{
 
 /// Extra time for the agent to ask the hosts that grant a turn.
 const TURN_PATIENCE: Duration = Duration::from_secs(30);
+/// Extra time for the agent to ask its engine, and then all hosts for their calls.
+const ENGINE_PATIENCE: Duration = Duration::from_secs(15);
+
+impl Agent {
+    pub(crate) async fn note_deploy(
+        &self,
+        project: &str,
+        event: &DeployEvent,
+    ) -> Result<(), Error> {
+        let path = format!("/api/v2/deploys/{}/events", percent_encoded(project));
+        self.post::<DeployNoted>(&path, Some(encode(event)), ENGINE_PATIENCE)
+            .await
+            .map(drop)
+    }
+
+    /// The only note that an agent with version 0.6.0 takes.
+    pub(crate) async fn note_commit(
+        &self,
+        project: &str,
+        commit: Option<&str>,
+    ) -> Result<(), Error> {
+        let path = format!("/api/v2/deploys/{}", percent_encoded(project));
+        self.command::<DeployNoted>(&with_query(&path, &[("commit", commit)]), ENGINE_PATIENCE)
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn compare(
+        &self,
+        project: &str,
+        asks_peers: bool,
+    ) -> Result<Vec<ServiceStatus>, Error> {
+        let path = format!(
+            "/api/v2/deploys/{}/status?peers={asks_peers}",
+            percent_encoded(project)
+        );
+        Ok(self
+            .get_later::<DeployStatus>(&path, ENGINE_PATIENCE)
+            .await?
+            .read()?
+            .services)
+    }
+}
 
 pub(crate) struct LocalAgent<'a> {
     pub(crate) api: &'a Agent,
@@ -50,7 +97,6 @@ impl effects::Agent for LocalAgent<'_> {
             total: instance.total,
             errors: instance.errors,
             error_share: instance.error_share,
-            is_failing: instance.failing,
         });
         Ok(calls.collect())
     }
@@ -100,6 +146,14 @@ impl effects::Agent for LocalAgent<'_> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
         self.api.command::<Hold>(&path, Duration::ZERO).await?;
         Ok(())
+    }
+
+    async fn note(&self, project: &str, event: &DeployEvent) -> Result<(), Error> {
+        self.api.note_deploy(project, event).await
+    }
+
+    async fn compare(&self, project: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error> {
+        self.api.compare(project, asks_peers).await
     }
 
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error> {

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use api::schema::{
     EngineIdentity, HomeChange, Homes, HostState, Instance, Inventories, StandInDirectory, Waited,
+    deploys::{DeployEvent, DeployGoal, ServiceStatus},
 };
 use catalog::{HomeReason, Status};
 use cluster::data_homes::older_agents_problem;
-use compose::{console::Console, plan::ClusterFacts, preparation::Cluster};
+use compose::{
+    console::Console, deploy::effects::is_away, plan::ClusterFacts, preparation::Cluster,
+};
 use discovery::SourceName;
 use docker::EngineKind;
 use fleet::{messages::Description, session::machine::Member};
@@ -30,6 +33,12 @@ const START: Retry = Retry {
 /// The agent refuses to forget a home until it has noticed that the service is gone.
 const FORGET: Retry = Retry {
     within: Duration::from_secs(10),
+    interval: Duration::from_millis(200),
+};
+
+/// The wait for an agent that restarts during a deploy.
+const RESTART: Retry = Retry {
+    within: Duration::from_secs(60),
     interval: Duration::from_millis(200),
 };
 
@@ -182,13 +191,37 @@ impl Member for Connection {
         agent.wait(id, Goal::default(), timeout).await?.read()
     }
 
-    async fn note_deploy(&self, project: &str, commit: Option<&str>) {
-        let noted = async { Agent::of(self)?.note_deploy(project, commit).await };
+    async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool {
+        let event = DeployEvent::Began(goal);
+        let noted = RESTART
+            .run(
+                async || Agent::of(self)?.note_deploy(project, &event).await,
+                is_away,
+            )
+            .await;
         // An older agent lacks the path.
-        if let Some(error) = noted.await.err().filter(|error| !error.is_not_found()) {
+        if let Some(error) = noted.as_ref().err().filter(|error| !error.is_not_found()) {
             tell(&format!(
-                "`sidecar status` will not know the commit of this release: {error}"
+                "the agent cannot record this deploy, so a service that fails later may go unnoticed: {error}"
             ));
         }
+        noted.is_ok()
+    }
+
+    async fn note_deploy(&self, project: &str, event: DeployEvent) {
+        let _ = async { Agent::of(self)?.note_deploy(project, &event).await }.await;
+    }
+
+    async fn note_commit(&self, project: &str, commit: Option<&str>) {
+        let _ = async { Agent::of(self)?.note_commit(project, commit).await }.await;
+    }
+
+    async fn compare(&self, project: &str) -> Result<Vec<ServiceStatus>, Error> {
+        RESTART
+            .run(
+                async || Agent::of(self)?.compare(project, false).await,
+                is_away,
+            )
+            .await
     }
 }

@@ -24,6 +24,8 @@ pub struct Changes {
     pub(crate) snapshots: Vec<Snapshot>,
     /// The listening TCP sockets of the containers whose processes are visible, by their IDs.
     pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
+    /// The share of failed calls that was accepted of each watched service.
+    pub(crate) error_limits: HashMap<String, f64>,
     pub(crate) memory: Memory,
     pub(crate) shared_networks: Vec<SharedNetwork>,
 }

@@ -8,8 +8,11 @@ use std::{
     time::Duration,
 };
 
-use documents::{Commanded, Instance, Turn, Waited};
-use problem::Error;
+use documents::{
+    Commanded, Instance, Turn, Waited,
+    deploys::{DeployEvent, ServiceStatus},
+};
+use problem::{Code, Error, Exit};
 
 use super::{record::Record, snapshots::Snapshot};
 use crate::{
@@ -28,6 +31,8 @@ pub trait Engine {
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error>;
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
     fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
+    /// Whether the last completed run of a container did some work, and then exited with 0.
+    async fn has_exited_cleanly(&self, id: &str) -> bool;
     /// The end of a container's log; empty if its log driver has none.
     async fn last_lines(&self, id: &str) -> Vec<String>;
     /// Runs `up` for these services alone.
@@ -95,6 +100,9 @@ pub trait Agent {
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error>;
     async fn release_lock(&self, service: &str) -> Result<(), Error>;
+    async fn note(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
+    /// Compares this host's services with the goal of the deploy, and with `asks_peers` those of its other hosts.
+    async fn compare(&self, project: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error>;
 }
 
 #[derive(Debug)]
@@ -112,8 +120,6 @@ pub struct Calls {
     pub total: u64,
     pub errors: u64,
     pub error_share: Option<f64>,
-    /// By the rule of `top`.
-    pub is_failing: bool,
 }
 
 /// The number of the task while there is only one.
@@ -147,4 +153,9 @@ impl Ending<'_> {
     pub(crate) fn of<T>(outcome: &Result<T, Error>) -> Self {
         outcome.as_ref().map_or(Self::Failed, |_| Self::Done)
     }
+}
+
+/// Whether an error says that the agent is away or busy, as in a restart.
+pub fn is_away(error: &Error) -> bool {
+    error.exit == Exit::Unreachable || error.problem.code == Some(Code::Unavailable)
 }

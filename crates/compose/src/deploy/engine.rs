@@ -15,6 +15,7 @@ use problem::Error;
 
 use super::{
     effects::{Engine, Existing},
+    logs,
     record::Record,
     snapshots::{self, Snapshot},
 };
@@ -25,9 +26,6 @@ use crate::{
     programs::process::{CommandLine, run_to_end},
     project::{ComposeService, LocalContainer},
 };
-
-/// Number of lines of a failed container's log that are shown.
-const LOG_LINES: usize = 15;
 
 /// The engine of this host, and Compose with all files of one project.
 #[derive(Debug)]
@@ -97,9 +95,12 @@ impl Engine for DockerEngine {
         engine::listeners(container)
     }
 
+    async fn has_exited_cleanly(&self, id: &str) -> bool {
+        self.docker.last_run(id).await.is_clean()
+    }
+
     async fn last_lines(&self, id: &str) -> Vec<String> {
-        let log = self.docker.log(id, LOG_LINES).await;
-        log.unwrap_or_default().lines().map(str::to_owned).collect()
+        logs::last_lines(&self.docker, id).await
     }
 
     async fn up(&self, services: &[&str], mut existing: Existing) -> Result<(), Error> {

@@ -12,9 +12,11 @@ pub mod changes;
 pub mod effects;
 pub mod engine;
 pub(crate) mod forecast;
+mod goal;
 pub mod images;
 pub mod inspect;
-pub mod lock;
+pub mod logs;
+
 mod memory;
 pub(crate) mod neighbours;
 pub(crate) mod ports;
@@ -25,6 +27,8 @@ mod settings;
 pub mod snapshots;
 mod stage;
 mod steps;
+
+pub use net::linux::project_lock as lock;
 
 pub use self::{
     changes::Changes,

@@ -41,6 +41,21 @@ pub enum Step<'a> {
     Remove { service: &'a str, kept: usize },
 }
 
+impl<'a> Step<'a> {
+    pub fn services(&self) -> Vec<&'a str> {
+        match self {
+            Self::Start(services) | Self::Check(services) => services.clone(),
+            Self::Job(service) | Self::Retire(service) | Self::Remove { service, .. } => {
+                vec![service]
+            }
+            Self::Replace(together) => together
+                .iter()
+                .flat_map(|one| one.services.clone())
+                .collect(),
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replacement<'a> {
     /// A service, and after it those that can change only with it.

@@ -6,16 +6,13 @@ use host::text::values::parse_duration;
 
 use crate::project::{
     ComposeService,
-    sections::{Condition, FailureAction, Order, unescaped},
+    sections::{Condition, FailureAction, Order},
 };
 
 /// Docker's default for `stop_grace_period`.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Swarm's default for `update_config.monitor`.
 const MONITOR: Duration = Duration::from_secs(5);
-const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
-/// A shorter value, such as `true`, occurs in any log.
-const SECRET_BYTES_MIN: usize = 6;
 
 impl ComposeService {
     /// Number of containers to replace at a time.
@@ -45,19 +42,6 @@ impl ComposeService {
             dependency.condition == Condition::Healthy && dependency.is_required()
         });
         healthy.map(|(name, _)| name.as_str())
-    }
-
-    /// The values of the variables that are named like secrets.
-    pub(super) fn secret_values(&self) -> impl Iterator<Item = String> {
-        let named = self.environment.iter().filter(|(name, _)| {
-            SECRET_WORDS
-                .iter()
-                .any(|word| name.to_uppercase().contains(word))
-        });
-        named
-            .filter_map(|(_, value)| value.as_str())
-            .filter(|value| value.len() >= SECRET_BYTES_MIN)
-            .map(unescaped)
     }
 
     pub(super) fn order(&self) -> Order {

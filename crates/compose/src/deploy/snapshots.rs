@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use discovery::docker::project::SNAPSHOT;
 use docker::{Description, DockerClient, EngineError, Filter};
 use documents::selection::short_id;
 use problem::Error;
@@ -23,8 +24,6 @@ use crate::{
 const REPOSITORY: &str = "sidecar-previous";
 /// Repository of the names that keep images. The tag is the ID of a container.
 const KEPT: &str = "sidecar-in-use";
-/// Label with the description of the container.
-const LABEL: &str = "SidecarPrevious";
 
 /// A container as it was.
 #[derive(Debug, Clone, Default)]
@@ -45,7 +44,7 @@ pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Sna
         let image = docker.image(&name).await.context(what)?;
         snapshots.extend(Snapshot::parse(
             &name,
-            image.label(LABEL).unwrap_or_default(),
+            image.label(SNAPSHOT).unwrap_or_default(),
         ));
     }
     Ok(snapshots)
@@ -110,7 +109,9 @@ impl Snapshot {
         let tag = if tag.is_empty() { "latest" } else { tag };
         let repository = format!("{REPOSITORY}/{id}");
         let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
-        docker.commit(id, &repository, tag, (LABEL, &label)).await?;
+        docker
+            .commit(id, &repository, tag, (SNAPSHOT, &label))
+            .await?;
         Ok(snapshot)
     }
 
@@ -176,7 +177,7 @@ impl Snapshot {
         if !self.container.is_stand_in {
             settings["Image"] = json!(self.image);
         }
-        settings["Labels"][LABEL] = json!("");
+        settings["Labels"][SNAPSHOT] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();
         // The engine has filled these in, and rejects them from a container that joins another.
@@ -213,7 +214,7 @@ mod tests {
     fn snapshots_of_released_versions_give_their_container() {
         for (release, labels) in host::released::files("snapshot-labels.json") {
             let labels: Value = serde_json::from_str(&labels).unwrap();
-            let snapshot = Snapshot::parse("saved", labels[LABEL].as_str().unwrap()).unwrap();
+            let snapshot = Snapshot::parse("saved", labels[SNAPSHOT].as_str().unwrap()).unwrap();
             let (settings, _) = snapshot.settings(&BTreeMap::new());
             assert_eq!(
                 [

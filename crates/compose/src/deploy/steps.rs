@@ -131,7 +131,16 @@ impl<'a> Release<'a> {
     fn steps_of(&self, name: &'a str, changes: &Changes) -> Vec<Step<'a>> {
         let (containers, wanted) = (self.containers(name), self.replicas(name));
         let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
-        let serving = containers.clone().filter(|container| container.is_up());
+        // Such as a failed migration between two restarts. Its successor may exit, unlike that of a container that has worked.
+        let never_worked = self.plan.project.may_end(name)
+            && changes
+                .record
+                .unfinished
+                .get(name)
+                .is_some_and(Vec::is_empty);
+        let serving = containers
+            .clone()
+            .filter(|container| container.is_up() && !(never_worked && container.restarts > 0));
         let (old, current): (Vec<_>, Vec<_>) =
             serving.partition(|container| is_outdated(container));
         // A stand-in has no calls to finish, and must not stay beside its service.

@@ -139,6 +139,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
     let file = first_file.file_name().unwrap_or_default();
     let mut body = ChoiceBody {
         file: file.to_string_lossy().into_owned(),
+        has_explicit_name: plan.project.has_explicit_name,
         local: plan.local.iter().map(owned).chain(kept.clone()).collect(),
         tools: tools.map(owned).collect(),
         has_data: services

@@ -15,6 +15,9 @@ use super::{
 #[serde(default)]
 pub struct Manifest {
     pub project: String,
+    /// Whether the user has named the project, as opposed to its directory.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_explicit_name: bool,
     /// The values of `-f` and `--env-file`.
     pub files: Vec<String>,
     pub env_files: Vec<String>,
@@ -75,6 +78,17 @@ pub(super) struct LinkedEntry {
 impl Manifest {
     pub fn entry(&self, path: &str) -> Option<&Entry> {
         Some(&self.entries[self.position(path).ok()?])
+    }
+
+    /// A short checksum of all that hosts get. It is too short to reveal a secret.
+    pub fn checksum(&self) -> String {
+        let files = Vec::from_iter(
+            self.entries
+                .iter()
+                .map(|entry| (&entry.path, &entry.content.id)),
+        );
+        let all = host::json::encode(&(files, &self.labels, &self.environment));
+        format!("{:06x}", host::fnv1a(all) >> 40)
     }
 
     pub(super) fn position(&self, path: &str) -> Result<usize, usize> {

@@ -145,6 +145,9 @@ pub fn is_passed(
 /// Warnings for the services that no host runs, while a project with the same services does.
 pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
+    if project.has_explicit_name {
+        return Vec::new();
+    }
     let services = project.services.keys().cloned().collect();
     let mut warnings = Vec::new();
     let is_first_call = plan.is_first_call();

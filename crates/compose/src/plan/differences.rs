@@ -7,9 +7,17 @@ use std::collections::BTreeSet;
 use catalog::Protocol;
 use host::text::some_of;
 
-use crate::plan::Plan;
+use crate::{
+    plan::Plan,
+    project::{ComposeService, is_in_host_name},
+};
 
 const FTP_PORT: u16 = 21;
+/// Parts of the flags and variables that list the members of a cluster.
+const CLUSTER_WORDS: [&str; 11] = [
+    "cluster", "join", "master", "node", "peer", "quorum", "replica", "routes", "seed", "sentinel",
+    "slave",
+];
 /// The way to do without stand-ins.
 const DIRECT: &str = "run it on the host of its callers, with the label SidecarDirect=true";
 
@@ -59,7 +67,10 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
         for callee in project.callees(name) {
             if project.services[callee].image == service.image
                 && passes_stand_in(plan, callee)
-                && project.names(name, callee)
+                && project
+                    .host_names(callee)
+                    .iter()
+                    .any(|host| names_as_peer(service, host))
             {
                 members.extend([name.as_str(), callee]);
             }
@@ -72,6 +83,23 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
             some_of(members)
         )
     })
+}
+
+/// A worker also names the server whose image it shares, but not in a setting for a cluster.
+fn names_as_peer(service: &ComposeService, host: &str) -> bool {
+    let variables = service
+        .environment
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
+    variables
+        .chain([service.command.to_string()])
+        .any(|setting| {
+            let lowercase = setting.to_lowercase();
+            setting
+                .split(|char| !is_in_host_name(char))
+                .any(|word| word == host)
+                && CLUSTER_WORDS.iter().any(|word| lowercase.contains(word))
+        })
 }
 
 fn passes_stand_in(plan: &Plan<'_>, name: &str) -> bool {

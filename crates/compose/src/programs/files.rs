@@ -54,6 +54,15 @@ pub struct OverrideFile {
 }
 
 impl Files {
+    /// Whether one of the user's files has the top-level key `name`.
+    pub(crate) fn name_project(&self) -> bool {
+        let mut texts = self
+            .of_user
+            .iter()
+            .filter_map(|path| fs::read_to_string(path).ok());
+        texts.any(|text| text.lines().any(|line| line.starts_with("name:")))
+    }
+
     pub fn find(flagged: &[PathBuf], variables: &Variables) -> Result<Self, Error> {
         let (mut of_user, selection) = match compose_file_variable(variables) {
             _ if !flagged.is_empty() => (flagged.to_vec(), Selection::Flags),

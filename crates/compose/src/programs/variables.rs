@@ -31,6 +31,15 @@ impl Variables {
         value.filter(|value| !value.is_empty())
     }
 
+    /// Whether the user sets the project's name. Compose lists that variable in any case.
+    pub(crate) fn name_project(&self) -> bool {
+        const NAME: &str = "COMPOSE_PROJECT_NAME";
+        env::var(NAME)
+            .ok()
+            .or_else(|| self.in_files(NAME))
+            .is_some_and(|name| !name.is_empty())
+    }
+
     fn in_files(&self, name: &str) -> Option<String> {
         let default = [PathBuf::from(".env")];
         let paths = match self.env_files.is_empty() {

@@ -53,6 +53,9 @@ pub struct Project {
     /// The variables that Compose has replaced with an empty string, since they are not set.
     #[serde(skip)]
     pub unset_variables: BTreeSet<String>,
+    /// Whether the user has named it, as opposed to its directory.
+    #[serde(skip)]
+    pub has_explicit_name: bool,
     /// The text from which it was parsed.
     #[serde(skip)]
     pub document: String,
@@ -663,6 +666,6 @@ fn host_of_url(text: &str) -> Option<&str> {
     address.split(|char| !is_in_host_name(char)).next()
 }
 
-fn is_in_host_name(char: char) -> bool {
+pub(crate) fn is_in_host_name(char: char) -> bool {
     char.is_alphanumeric() || "-_.".contains(char)
 }

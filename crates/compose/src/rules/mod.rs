@@ -3,6 +3,7 @@
 mod check;
 pub mod data;
 pub mod order;
+pub mod verification;
 
 pub use self::{
     check::{CheckId, Code, FailedCheck},

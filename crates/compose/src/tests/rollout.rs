@@ -20,7 +20,7 @@ use crate::{
         neighbours::last_addresses,
     },
     files::Event,
-    options::DeployOptions,
+    options::{DeployOptions, Stage},
 };
 
 const WATCH: Duration = Duration::from_millis(200);
@@ -70,6 +70,10 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
             ..DeployOptions::default()
         },
         record: world.record.clone(),
+        stage: world.peer_fails_at.map(|_| Stage {
+            subjects: project.services.keys().cloned().collect(),
+            ..Stage::default()
+        }),
         snapshots: world.snapshots.clone(),
         ..Changes::default()
     };
@@ -104,6 +108,7 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
         changes: RefCell::new(changes),
         is_interrupted: &fake.is_interrupted,
         is_unconfirmed: Cell::new(false),
+        is_tracked: true,
     };
     let outcome = tokio::select! {
         outcome = rollout.run(&steps) => Some(outcome),
@@ -455,5 +460,30 @@ async fn server_that_leaves_its_pid_file_returns_from_its_image() {
         )
         .await;
         assert_eq!(run.world.serving(name), [IGNORES_STOP], "{run:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_container_stays_or_returns_if_another_host_fails_during_the_watch() {
+    for name in ["api", "worker"] {
+        let services = json!({ name: {} });
+        let (mut world, new) = (running(&services).await, with_image(&services, "new"));
+        world.peer_fails_at = Some(usize::MAX);
+        let healthy = deploy(&world, &new, None).await;
+        assert!(healthy.has_succeeded(), "{healthy:?}");
+        let last_health_check = healthy
+            .calls
+            .iter()
+            .rposition(|call| *call == "check")
+            .unwrap();
+        for at in 0..=last_health_check {
+            world.peer_fails_at = Some(at);
+            let run = deploy(&world, &new, None).await;
+            assert!(
+                run.error().to_string().contains("has failed on peer"),
+                "{run:?}"
+            );
+            assert_eq!(run.world.serving(name), ["old"], "{run:?}");
+        }
     }
 }

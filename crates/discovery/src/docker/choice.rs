@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{Coverage, LocalProjects, Timestamp, Traits, Uncovered};
+pub use docker::CHOICE_PREFIX as VOLUME_PREFIX;
 use docker::{Container, Volume};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,6 @@ use serde_json::Value;
 
 use super::{compose, project};
 use crate::parse_switch;
-pub use docker::CHOICE_PREFIX as VOLUME_PREFIX;
 
 /// Label of the volume, with a [`StoredChoice`] as JSON.
 pub const LABEL: &str = "SidecarComposeChoice";
@@ -49,6 +49,9 @@ pub struct StoredChoice {
 pub struct ChoiceBody {
     /// Name of the project's first file, without its directory. Other files beside it have the same project name by default.
     pub file: String,
+    /// Whether the user has named the project, so that it is not a misnamed part of another one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_explicit_name: bool,
     /// Services that run on this host.
     pub local: BTreeSet<String>,
     /// Services that are meant for `docker compose run`.
@@ -143,6 +146,8 @@ pub(super) struct Projects {
     containers: BTreeMap<String, Container>,
     /// Projects that were seen with the labels of an override file. Version 0.4.0 stores no choice.
     once_spread: BTreeSet<String>,
+    /// See [`LocalProjects::finished`].
+    finished: BTreeSet<String>,
 }
 
 impl Projects {
@@ -150,6 +155,8 @@ impl Projects {
     pub(super) fn listed<'a>(&mut self, containers: impl Iterator<Item = &'a Container> + Clone) {
         let existing = BTreeSet::from_iter(containers.clone().filter_map(compose::name_in_compose));
         self.once_spread.retain(|name| existing.contains(&**name));
+        let services = BTreeSet::from_iter(containers.clone().filter_map(project::name));
+        self.finished.retain(|name| services.contains(&**name));
         self.containers.clear();
         containers.for_each(|container| self.update(container));
     }
@@ -162,9 +169,17 @@ impl Projects {
             self.once_spread.insert(name.to_owned());
         }
         if !container.is_stopped() && !compose::is_one_off(container) {
+            self.finished
+                .remove(project::name(container).unwrap_or_default());
             self.containers
                 .insert(container.id.clone(), container.clone());
         }
+    }
+
+    /// Notes that a running container has exited with 0, without a stop signal.
+    pub(super) fn note_finished(&mut self, id: &str) {
+        let name = self.containers.get(id).and_then(project::name);
+        self.finished.extend(name.map(str::to_owned));
     }
 
     pub(super) fn ended(&mut self, id: &str) {
@@ -208,7 +223,10 @@ impl Projects {
             let name = compose::name_in_compose(container).unwrap_or_default();
             by_project.entry(name).or_default().push(container);
         }
-        let mut facts = LocalProjects::default();
+        let mut facts = LocalProjects {
+            finished: self.finished.clone(),
+            ..LocalProjects::default()
+        };
         for (name, containers) in by_project {
             let choice = self.choices.get(name);
             if choice.is_none() && !self.once_spread.contains(name) {
@@ -229,7 +247,12 @@ impl Projects {
                     if container.health().is_some() {
                         facts.blocking.insert(service.clone());
                     }
-                    facts.awaited.insert(service, known);
+                    if !project
+                        .choice
+                        .is_some_and(|choice| choice.has_explicit_name)
+                    {
+                        facts.awaited.insert(service, known);
+                    }
                 }
                 facts
                     .stand_ins

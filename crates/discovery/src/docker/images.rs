@@ -1,7 +1,6 @@
 //! The images that the services of projects run. Records have only the tag, which a new release may keep.
 
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id};
-use net::resolver::Resolver;
+use docker::{Container, DockerClient, EngineError, short_id};
 use serde::{Deserialize, Serialize};
 
 use super::{compose, labels, project};
@@ -31,11 +30,7 @@ pub struct ServiceImage {
 ///
 /// # Errors
 /// When the engine does not answer.
-pub async fn running(
-    endpoint: &EngineEndpoint,
-    resolver: &Resolver,
-) -> Result<Vec<ServiceImage>, EngineError> {
-    let client = DockerClient::new(endpoint.clone(), resolver.clone());
+pub async fn running(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineError> {
     let containers = client.list_labelled(project::NAME).await?;
     let mut images = Vec::new();
     for container in newest(&containers) {

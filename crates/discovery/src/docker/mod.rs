@@ -23,6 +23,7 @@ mod clients;
 pub mod compose;
 mod control_groups;
 mod correction;
+pub mod deployed;
 mod diagnose;
 pub mod images;
 pub mod inventory;
@@ -51,13 +52,12 @@ use std::{net::IpAddr, time::Duration};
 
 use catalog::LocalHost;
 use docker::DockerClient;
+pub use docker::{Encryption, EngineEndpoint, EngineError, ping_engine};
+use net::resolver::Resolver;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::watcher::DockerWatcher;
-use super::{SourceSender, Sources};
-use net::resolver::Resolver;
-
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
     clients::{ClientContainer, Gateway, client_containers},
@@ -65,7 +65,7 @@ pub use self::{
     labels::LabelRules,
     names::Naming,
 };
-pub use docker::{Encryption, EngineEndpoint, EngineError, ping_engine};
+use super::{SourceSender, Sources};
 
 /// Settings for the discovery of containers.
 #[derive(Debug, Clone)]

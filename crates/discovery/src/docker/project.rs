@@ -26,6 +26,8 @@ pub const INGRESS: &str = "SidecarIngress";
 pub const DIRECT: &str = "SidecarDirect";
 /// Label of a job that takes a lock, with the services that it depends on and commas between them.
 pub const JOB: &str = "SidecarComposeJob";
+/// Label of a snapshot, with the description of its container. A container that a rollback creates has it without a value.
+pub const SNAPSHOT: &str = "SidecarPrevious";
 /// Maximum number of named ports of a container. Each takes a socket in every stand-in.
 pub const PORTS_MAX: usize = 128;
 

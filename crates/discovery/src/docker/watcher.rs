@@ -25,6 +25,11 @@ use docker::{
     Container, DockerClient, EngineError, EngineEvent, EventAction, KILL, Listing, Network,
     Unreadable, is_stop_signal, short_id,
 };
+use host::{
+    backoff::{Backoff, jittered},
+    task::until,
+};
+use net::resolver::Resolver;
 use problem::Reporter;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -39,9 +44,6 @@ use self::{
 };
 use super::{DockerConfig, choice::Projects, looks::Rechecks, observation::Turns, stop, summary};
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
-use host::backoff::{Backoff, jittered};
-use host::task::until;
-use net::resolver::Resolver;
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -284,6 +286,9 @@ impl DockerWatcher {
             }
             EventAction::Removed(id) if self.outlasts_removal(short_id(&id)) => {}
             EventAction::Ended(id) | EventAction::Removed(id) => {
+                if !self.is_stopping(&id) {
+                    self.spread.note_finished(&id);
+                }
                 self.tracked.entry(&id).is_stopped = true;
                 self.handle_end(&id, None, event.at).await?;
             }

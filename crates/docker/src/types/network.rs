@@ -57,6 +57,11 @@ pub struct Pool {
 }
 
 impl Network {
+    /// Only the description of a single network tells this.
+    pub fn has_containers(&self) -> bool {
+        self.containers.as_ref().is_some_and(|all| !all.is_empty())
+    }
+
     pub fn label(&self, name: &str) -> Option<&str> {
         self.labels.as_ref()?.get(name)?.as_deref()
     }

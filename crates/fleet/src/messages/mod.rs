@@ -14,6 +14,7 @@ use compose::{
     files::{Conflict, Manifest, Mount},
     rules::{Action, Data, FailedCheck},
 };
+use documents::deploys::ProjectRevision;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +103,15 @@ pub enum Request {
     FinishTeardown,
     /// Answers with an ID of the content that each of these paths will have; `None` for an unreadable file.
     Identify(Vec<PathBuf>),
+    /// Has the agent record what the host should run. `hosts` are the names of all members that take part.
+    Begin {
+        revision: ProjectRevision,
+        hosts: Vec<String>,
+    },
+    /// Answers with a [`ServiceStatus`](documents::deploys::ServiceStatus) for each service.
+    Compare,
+    /// Answers with the end of the log of the container with this ID, without secrets.
+    LastLines(String),
 }
 
 /// A host, before it has seen the release.

@@ -4,6 +4,7 @@ use compose::{
     options::{DeployOptions, Stage},
     rules::{Action, Data, HostFacts},
 };
+use documents::deploys::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{
@@ -48,6 +49,8 @@ pub struct Host {
     /// The files whose content this run has sent to it.
     pub received: Vec<String>,
     pub work: Work,
+    /// From the last comparison with what it should run.
+    pub statuses: Vec<ServiceStatus>,
     pub teardown: Teardown,
 }
 

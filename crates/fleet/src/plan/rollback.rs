@@ -11,7 +11,8 @@ use super::{facts::Host, moves::Move, schedule::RunStep};
 pub struct FailedRun<'a> {
     pub completed: &'a [RunStep],
     /// A failed stage has stored its placement too. A failed move undoes itself.
-    pub failed: &'a RunStep,
+    /// `None` if a check between two steps has failed.
+    pub failed: Option<&'a RunStep>,
 }
 
 impl<'a> FailedRun<'a> {
@@ -39,7 +40,7 @@ impl<'a> FailedRun<'a> {
 
     /// The stage that gives a host its services and stand-ins after some moves were `reverted`; `None` if it has them.
     pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
-        let mut steps = self.completed.iter().chain([self.failed]).rev();
+        let mut steps = self.completed.iter().chain(self.failed).rev();
         let last = steps.find_map(|step| stage_for(host, step));
         let applied = BTreeSet::from_iter(
             last.map_or(&hosts[host].description.services, |stage| &stage.services),

@@ -313,6 +313,7 @@ impl<'a> Scheduler<'a> {
             kind,
             subjects,
             restarted: host.work.restarted.clone(),
+            ..Stage::default()
         }
     }
 }

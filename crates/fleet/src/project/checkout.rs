@@ -16,7 +16,11 @@ use compose::files::{
 use host::{files::user_file, text::some_of};
 use problem::Problem;
 
-use super::{references::References, settings::Settings, yaml::FILE_BYTES_MAX};
+use super::{
+    references::{NameSource, References},
+    settings::Settings,
+    yaml::FILE_BYTES_MAX,
+};
 
 const FILES_MAX: usize = 100_000;
 
@@ -86,6 +90,7 @@ impl Checkout {
         } = &self.references;
         let mut manifest = Manifest {
             project: name.clone(),
+            has_explicit_name: self.references.name_source != NameSource::Directory,
             files: self.settings.files.clone(),
             env_files: self.settings.env_files.clone(),
             labels: self.settings.labels.clone(),

@@ -5,6 +5,7 @@ use std::time::Instant;
 use problem::{Error, Problem, Severity};
 use serde::de::DeserializeOwned;
 
+use super::interruption::Interruption;
 use crate::{
     messages::{Opening, Request},
     plan::{Host, membership},
@@ -38,6 +39,7 @@ pub struct Hosts {
     /// The check after a join does not repeat these warnings.
     printed: Vec<Problem>,
     pub(super) reporter: Reporter,
+    pub interruption: Interruption,
 }
 
 pub fn opening(checkout: &Checkout) -> Opening {
@@ -75,6 +77,7 @@ impl Hosts {
             sessions: Vec::new(),
             problems: checkout.settings.errors.clone(),
             printed: Vec::new(),
+            interruption: Interruption::default(),
             reporter,
         };
         if checkout.settings.hosts.is_empty() || checkout.references.name.is_empty() {
@@ -98,6 +101,7 @@ impl Hosts {
                         has_banner: session.has_banner,
                         ..Host::default()
                     });
+                    hosts.interruption.add(session.connection.input());
                     hosts.sessions.push(session);
                 }
                 Err(error) => hosts.problems.push(*error.problem),

@@ -3,14 +3,16 @@
 //! `up` has the phases of a deploy. Before any change, `preflight` gathers the facts: `files` sends the checkout, and `comparison`
 //! names what that leaves out. `moves` copies data and rolls a move back, and `down` removes a project.
 //!
-//! Nothing here handles signals: a host takes the end of its connection for Ctrl-C.
+//! `verify` compares the hosts with what they should run. An `interruption` closes their input, which they take for Ctrl-C.
 
 mod comparison;
 pub mod down;
 mod files;
 pub mod hosts;
+pub mod interruption;
 mod moves;
 mod preflight;
 #[cfg(test)]
 mod tests;
 pub mod up;
+pub mod verify;

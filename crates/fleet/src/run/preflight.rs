@@ -21,6 +21,8 @@ use crate::{
 
 pub(super) struct Checked {
     pub(super) joining: Joining,
+    /// Of the sent files.
+    pub(super) checksum: String,
     pub(super) transfers: Transfers,
     /// The files that builds will lack.
     pub(super) build_warnings: Vec<Problem>,
@@ -112,6 +114,7 @@ pub(super) fn all(
     let transfers = check_data(hosts, project, options, failed_checks, UNCHANGED)?;
     files::announce(hosts, checkout, &manifest);
     Ok(Checked {
+        checksum: manifest.checksum(),
         joining,
         transfers,
         build_warnings,

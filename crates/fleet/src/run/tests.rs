@@ -1,4 +1,4 @@
-//! `sidecar up` against two fake hosts, with a fault at each request in turn.
+//! `sidecar up` against two fake hosts, with a fault at each request in turn, and with services that break at random.
 
 mod fake;
 
@@ -6,10 +6,16 @@ use std::{
     cell::RefCell,
     fs,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
+use discovery::docker::deployed::RunState;
 use host::lock;
 use problem::Error;
+use proptest::{
+    prelude::*,
+    sample::{Index, select},
+};
 
 use self::fake::{Fault, HOSTS, World};
 use super::{
@@ -52,11 +58,12 @@ impl Scenario {
         };
         let mut options = UpOptions::default();
         options.deploy.move_data = true;
+        options.deploy.timeout = Some(Duration::ZERO);
         let run = || {
             let mut hosts = Hosts::open(&self.checkout, &[], reporter, |_| fake::connect(&world))?;
-            let plan = up::prepare(&mut hosts, &self.checkout, &options)?;
-            let steps = up::join(&mut hosts, plan, "shop", &options)?;
-            up::run(&mut hosts, &steps, &options)
+            let mut plan = up::prepare(&mut hosts, &self.checkout, &options)?;
+            up::join(&mut hosts, &mut plan, "shop", &options)?;
+            up::run(&mut hosts, &plan, &options)
         };
         NAMED.take();
         let outcome = run();
@@ -130,4 +137,55 @@ fn database_that_fails_on_its_new_host_returns_to_the_old_one() {
         after.hosts.map(|host| host.running),
         world.hosts.map(|host| host.running)
     );
+}
+
+const PLACEMENTS: &[&str] = &[
+    "n1: [web, db], n2: [web]",
+    "n1: [web], n2: [db]",
+    "n1: [db], n2: [web]",
+    "n1: [], n2: [web, db]",
+];
+const BROKEN_STATES: &[RunState] = &[
+    RunState::Stopped(Some(1)),
+    RunState::Stopped(Some(0)),
+    RunState::Restarting,
+    RunState::Unhealthy,
+    RunState::Paused,
+];
+
+fn is_status_quiet(world: &World) -> bool {
+    let mut statuses = world.hosts.iter().flat_map(|host| host.compare("", false));
+    statuses.all(|status| status.lasting_difference().is_none())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn success_and_a_quiet_status_mean_that_the_new_revision_works(
+        (before, after, version) in (select(PLACEMENTS), select(PLACEMENTS), 1..=2_u32),
+        (host, service) in (0..HOSTS.len(), select(&["web", "db"][..])),
+        state in select(BROKEN_STATES),
+        disconnects in prop::bool::weighted(0.2),
+        moment in any::<Index>(),
+    ) {
+        let (world, _) = Scenario::new(before, 1).up(&World::default(), None);
+        let scenario = Scenario::new(after, version);
+        let requests = scenario.up(&world, None).0.requests;
+        let begun = 1 + requests.iter().rposition(|(_, text)| text.starts_with("Begin")).unwrap();
+        let at = begun + moment.index(requests.len() - begun);
+        let fault = if disconnects { Fault::LostRequest } else { Fault::Breaks(host, service, state) };
+
+        let (world, outcome) = scenario.up(&world, Some((fault, at)));
+        let is_deployed = scenario.is_deployed(&world);
+        let works = is_deployed && world.hosts.iter().all(fake::FakeHost::works);
+        match outcome {
+            Ok(()) => prop_assert!(is_deployed && world.worked_at_last_check == [true; 2], "{world:#?}"),
+            Err(error) => prop_assert!(disconnects || !works, "{error}: {world:#?}"),
+        }
+        prop_assert_eq!(is_status_quiet(&world), works, "{:#?}", world);
+
+        let (repaired, outcome) = scenario.up(&world, None);
+        prop_assert!(outcome.is_ok() && is_status_quiet(&repaired), "{outcome:?}: {repaired:#?}");
+    }
 }

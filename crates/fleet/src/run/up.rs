@@ -1,12 +1,17 @@
 //! `sidecar up` in its three phases: [`prepare`], [`join`] and [`run`].
 
-use compose::options::Stage;
+use compose::{
+    options::{Stage, StageKind},
+    rules::verification::Scope,
+};
+use documents::deploys::ProjectRevision;
 use problem::{Code, Error};
 
 use super::{
     hosts::{Hosts, with_host},
     moves,
     preflight::{self, Checked},
+    verify,
 };
 use crate::{
     messages::Request,
@@ -21,6 +26,7 @@ use crate::{
 /// The changes of a run.
 #[derive(Debug)]
 pub struct RunPlan {
+    pub revision: ProjectRevision,
     pub joining: Joining,
     pub steps: Vec<RunStep>,
 }
@@ -32,6 +38,7 @@ pub fn prepare(
     options: &UpOptions,
 ) -> Result<RunPlan, Error> {
     let Checked {
+        checksum,
         joining,
         transfers,
         build_warnings,
@@ -58,18 +65,26 @@ pub fn prepare(
     }
     hosts.conclude("no container was changed")?;
     let steps = transfers.schedule(&hosts.facts, options);
-    Ok(RunPlan { joining, steps })
+    let revision = ProjectRevision {
+        commit: options.commit.clone(),
+        checksum: Some(checksum),
+    };
+    Ok(RunPlan {
+        revision,
+        joining,
+        steps,
+    })
 }
 
-/// Joins the hosts to one cluster. Returns the steps, which may change with what the new members learn.
+/// Joins the hosts to one cluster. The steps may change with what the new members learn.
 pub fn join(
     hosts: &mut Hosts,
-    RunPlan { joining, steps }: RunPlan,
+    RunPlan { joining, steps, .. }: &mut RunPlan,
     project: &str,
     options: &UpOptions,
-) -> Result<Vec<RunStep>, Error> {
+) -> Result<(), Error> {
     let Some(inviter) = joining.inviter else {
-        return Ok(steps);
+        return Ok(());
     };
     // A single host needs an invitation too, which gives it a key.
     for number in 0..joining.joiners.len().max(1) {
@@ -86,29 +101,31 @@ pub fn join(
     hosts.describe();
     hosts.conclude("no container was changed")?;
     if joining.joiners.is_empty() {
-        return Ok(steps);
+        return Ok(());
     }
     let transfers = preflight::after_join(hosts, project, options)?;
-    Ok(transfers.schedule(&hosts.facts, options))
+    *steps = transfers.schedule(&hosts.facts, options);
+    Ok(())
 }
 
-/// Runs the steps. If one fails, its host rolls it back, and this function rolls back the unconfirmed moves.
-pub fn run(hosts: &mut Hosts, steps: &[RunStep], options: &UpOptions) -> Result<(), Error> {
+/// Runs the steps, and checks their result. If one fails, its host rolls it back, and this function rolls back the unconfirmed
+/// moves.
+pub fn run(
+    hosts: &mut Hosts,
+    RunPlan {
+        revision, steps, ..
+    }: &RunPlan,
+    options: &UpOptions,
+) -> Result<(), Error> {
+    verify::begin(hosts, revision)?;
     for (position, step) in steps.iter().enumerate() {
-        let outcome = match step {
-            RunStep::Copy(planned) => moves::copy_input(hosts, planned).map_err(with_host),
-            RunStep::Move(planned) => moves::run(hosts, planned).map_err(with_host),
-            RunStep::Release(stages) => {
-                let requests = stages
-                    .iter()
-                    .map(|(host, stage)| (*host, Request::Release(options.request(stage.clone()))));
-                together(hosts, &requests.collect::<Vec<_>>())
-            }
-        };
-        if let Err(mut error) = outcome {
+        let checked =
+            scope_before(step).map_or(Ok(()), |scope| verify::require(hosts, scope, options));
+        let failed = checked.is_ok().then_some(step);
+        if let Err(mut error) = checked.and_then(|()| run_step(hosts, step, options)) {
             let run = FailedRun {
                 completed: &steps[..position],
-                failed: step,
+                failed,
             };
             let mut sentences = moves::roll_back(hosts, &run, options);
             sentences.extend(Some(error.problem.remedy).filter(|remedy| !remedy.is_empty()));
@@ -116,9 +133,42 @@ pub fn run(hosts: &mut Hosts, steps: &[RunStep], options: &UpOptions) -> Result<
             return Err(error);
         }
     }
-    if !options.services.is_empty() {
-        return Ok(());
+    if options.services.is_empty() {
+        finish(hosts, options)?;
     }
+    verify::require(hosts, Scope::All, options)
+}
+
+/// What has to work before a step that may give up old containers.
+fn scope_before(step: &RunStep) -> Option<Scope<'static>> {
+    match step {
+        RunStep::Copy(_) => None,
+        RunStep::Move(_) => Some(Scope::Crashes),
+        RunStep::Release(stages) => match stages.first()?.1.kind {
+            StageKind::Start | StageKind::Check => None,
+            StageKind::Release => Some(Scope::Crashes),
+            StageKind::Remove => Some(Scope::Placed),
+        },
+    }
+}
+
+fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<(), Error> {
+    hosts.interruption.set_step(Some(step), &hosts.facts);
+    let outcome = match step {
+        RunStep::Copy(planned) => moves::copy_input(hosts, planned).map_err(with_host),
+        RunStep::Move(planned) => moves::run(hosts, planned).map_err(with_host),
+        RunStep::Release(stages) => {
+            let requests = stages
+                .iter()
+                .map(|(host, stage)| (*host, Request::Release(options.request(stage.clone()))));
+            together(hosts, &requests.collect::<Vec<_>>())
+        }
+    };
+    hosts.interruption.set_step(None, &hosts.facts);
+    outcome
+}
+
+fn finish(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
     let last = hosts.facts.iter().map(|host| {
         Request::Finish(options.request(Stage {
             services: host.placement.clone(),

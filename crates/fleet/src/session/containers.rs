@@ -80,20 +80,25 @@ pub(super) fn serves_directly(container: &LocalContainer) -> bool {
     container.is_up() && is_reachable && listens
 }
 
+/// The services that leave this host, each with its container, and those that come to it.
+fn moving<'a>(
+    plan: &'a Plan<'_>,
+) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {
+    let all = plan
+        .names()
+        .map(|name| (name, plan.service_container(name)));
+    all.filter(|(name, container)| plan.local.contains(name.as_str()) == container.is_none())
+}
+
 /// Returns the pulled images of the services that come to this host or leave it.
 pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec<ServiceImage> {
     let mut images = Vec::new();
-    for (name, service) in plan
-        .project
-        .services
-        .iter()
-        .filter(|(_, service)| service.build.is_none())
-    {
-        let container = plan.service_container(name);
-        let (reference, id) = match (plan.local.contains(name.as_str()), container) {
-            (true, None) => (&service.image, None),
-            (false, Some(container)) => (&container.image, Some(&container.image_id)),
-            _ => continue,
+    for (name, container) in moving(plan) {
+        let service = &plan.project.services[name];
+        let (reference, id) = match container {
+            _ if service.build.is_some() => continue,
+            None => (&service.image, None),
+            Some(container) => (&container.image, Some(&container.image_id)),
         };
         let Some(reference) = reference.clone() else {
             continue;
@@ -118,14 +123,10 @@ pub(super) async fn data_variables(
     plan: &Plan<'_>,
 ) -> BTreeMap<String, BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
-    for name in plan.names() {
-        let variables = match (
-            plan.local.contains(name.as_str()),
-            plan.service_container(name),
-        ) {
-            (true, None) => image_check::data_variables(docker, plan.project, name).await,
-            (false, Some(container)) => container.path_variables.clone(),
-            _ => continue,
+    for (name, container) in moving(plan) {
+        let variables = match container {
+            None => image_check::data_variables(docker, plan.project, name).await,
+            Some(container) => container.path_variables.clone(),
         };
         all.insert(name.clone(), variables.into_iter().collect());
     }

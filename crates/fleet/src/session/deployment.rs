@@ -4,11 +4,13 @@ use std::{
     env,
     fs::File,
     io,
+    os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
 use compose::{
+    deploy::{lock, logs},
     files::{
         Directory, Event, Manifest, Scratch, Upload,
         content::{make_private_directory, quick_id},
@@ -16,9 +18,14 @@ use compose::{
     },
     options::StageKind,
 };
+use documents::deploys::{DeployEvent, DeployGoal, ProjectRevision};
 use problem::Error;
 
-use super::description::PROJECTS;
+use super::{
+    description::PROJECTS,
+    machine::{Machine, Member},
+    preflight::Prepared,
+};
 use crate::{
     messages::{
         Description, HostFile, HostReport, Opening, Request, Service, Work, compat::StageRequest,
@@ -35,6 +42,12 @@ pub(super) struct Deployment {
     /// From the check.
     services: Vec<Service>,
     is_override_outdated: bool,
+    /// From the build until the deploy begins.
+    goal: Option<DeployGoal>,
+    /// Whether the agent has recorded that goal.
+    pub(super) is_tracked: bool,
+    rollout_mark: Option<UnixDatagram>,
+    secrets: Vec<String>,
 }
 
 impl Deployment {
@@ -73,6 +86,10 @@ impl Deployment {
             upload,
             services: Vec::new(),
             is_override_outdated: false,
+            goal: None,
+            is_tracked: false,
+            rollout_mark: None,
+            secrets: Vec::new(),
         })
     }
 
@@ -130,11 +147,54 @@ impl Deployment {
             .ok_or_else(|| io::Error::other("the release is not checked"))?;
         let answer = ask(&mut child, &Frame::of(&Request::Prepare));
         inbox.wait(child)?;
-        let work: Work = answer?
+        let Prepared {
+            work,
+            goal,
+            secrets,
+        } = answer?
             .message()
             .map_err(|error| self.without_scratch(error))?;
         self.is_override_outdated = work.is_override_outdated;
+        self.goal = Some(goal);
+        self.secrets = secrets;
         Ok(work)
+    }
+
+    /// Has the agent record the goal, once.
+    pub(super) async fn begin(
+        &mut self,
+        machine: &Machine<impl Member>,
+        revision: ProjectRevision,
+        hosts: Vec<String>,
+    ) {
+        if let Some(goal) = self.goal.take() {
+            let (project, revision) = (&machine.opening.project, Some(revision));
+            self.rollout_mark = lock::mark_rollout(project);
+            self.is_tracked = machine
+                .agent
+                .begin_deploy(
+                    project,
+                    DeployGoal {
+                        revision,
+                        hosts,
+                        ..goal
+                    },
+                )
+                .await;
+        }
+    }
+
+    /// A laptop with version 0.6.0 sends no request for that.
+    async fn begin_unasked(&mut self, machine: &Machine<impl Member>, request: &StageRequest) {
+        let revision = ProjectRevision {
+            commit: request.commit.clone(),
+            checksum: None,
+        };
+        self.begin(machine, revision, Vec::new()).await;
+    }
+
+    pub(super) async fn last_lines(&self, machine: &Machine<impl Member>, id: &str) -> Vec<String> {
+        logs::redacted(logs::last_lines(&machine.docker, id).await, &self.secrets)
     }
 
     /// A service as the preflight checks have reported it.
@@ -171,24 +231,43 @@ impl Deployment {
         Directory::open(&self.upload.directory.root)
     }
 
-    pub(super) fn release(&mut self, request: &StageRequest, inbox: &Inbox) -> Result<(), Error> {
+    pub(super) async fn release(
+        &mut self,
+        machine: &Machine<impl Member>,
+        mut request: StageRequest,
+        inbox: &Inbox,
+    ) -> Result<(), Error> {
+        self.begin_unasked(machine, &request).await;
+        request.stage.is_tracked = self.is_tracked;
         let directory = self.install()?;
         self.is_override_outdated = false;
         let mut child = start(&directory.root, None)?;
         inbox.supervise(&child);
-        let answer = ask(&mut child, &Frame::of(request));
+        let answer = ask(&mut child, &Frame::of(&request));
         inbox.wait(child)?;
         answer?.message()
     }
 
-    pub(super) fn finish(&mut self, request: &StageRequest, inbox: &Inbox) -> Result<(), Error> {
+    pub(super) async fn finish(
+        &mut self,
+        machine: &Machine<impl Member>,
+        request: &StageRequest,
+        inbox: &Inbox,
+    ) -> Result<(), Error> {
+        self.begin_unasked(machine, request).await;
         // The override file has to fit the new files.
         if self.upload.is_due() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = StageKind::Remove;
-            self.release(&last, inbox)?;
+            self.release(machine, last, inbox).await?;
         }
         self.install()?.follow(Event::Success, None)?;
+        let (agent, project) = (&machine.agent, &machine.opening.project);
+        if self.is_tracked {
+            agent.note_deploy(project, DeployEvent::Finished).await;
+        } else {
+            agent.note_commit(project, request.commit.as_deref()).await;
+        }
         Ok(())
     }
 }

@@ -10,6 +10,7 @@ use compose::{
     preparation::Source,
 };
 use docker::DockerClient;
+use documents::deploys::DeployEvent;
 use problem::{Error, Problem};
 
 use super::{
@@ -93,6 +94,10 @@ impl Down {
     }
 
     pub(super) async fn finish(&self, machine: &Machine<impl Member>) -> Result<(), Error> {
+        machine
+            .agent
+            .note_deploy(&machine.opening.project, DeployEvent::Withdrawn)
+            .await;
         self.removal.finish().await?;
         let released = snapshots::release_images(&machine.docker).await;
         machine.console.warn_if_failed(released);

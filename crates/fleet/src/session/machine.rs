@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use compose::{console::Console, engine, preparation::Cluster, project::LocalContainer};
 use docker::DockerClient;
-use documents::{Homes, Instance, Waited};
+use documents::{
+    Homes, Instance, Waited,
+    deploys::{DeployEvent, DeployGoal, ServiceStatus},
+};
 use problem::Error;
 
 use crate::messages::{Description, Opening};
@@ -24,8 +27,14 @@ pub trait Member: Cluster {
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Waits until all hosts route to an instance.
     async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
-    /// Records the commit of a finished deploy for `sidecar status`. A failure is only printed.
-    async fn note_deploy(&self, project: &str, commit: Option<&str>);
+    /// Records what this host should run. Returns whether the agent has done so; a failure is only printed.
+    async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool;
+    /// Records a later event. The agent also copes without it.
+    async fn note_deploy(&self, project: &str, event: DeployEvent);
+    /// For an agent with version 0.6.0, which records only the commit of a finished deploy.
+    async fn note_commit(&self, project: &str, commit: Option<&str>);
+    /// Compares this host's services with what it should run.
+    async fn compare(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
 }
 
 /// What every request works with.

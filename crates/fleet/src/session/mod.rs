@@ -29,6 +29,7 @@ use std::{
 };
 
 use compose::{console::Console, deploy::lock, files::privileged::as_root};
+use documents::deploys::ServiceStatus;
 use problem::{Error, Exit};
 use serde::Serialize;
 
@@ -138,10 +139,20 @@ impl State {
             Request::RequireRoot => privileges::require_sudo("to join the hosts")?,
             Request::Invite => return framed(programs::invite(&mut as_root()?)),
             Request::Join(line) => programs::join(&mut as_root()?, &line, machine.console)?,
-            Request::Release(request) => deployment?.release(&request, inbox)?,
-            Request::Finish(request) => {
-                deployment?.finish(&request, inbox)?;
-                agent.note_deploy(project, request.commit.as_deref()).await;
+            Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
+            Request::Release(request) => deployment?.release(machine, request, inbox).await?,
+            Request::Finish(request) => deployment?.finish(machine, &request, inbox).await?,
+            // The agent's record would be that of an earlier deploy.
+            Request::Compare
+                if deployment
+                    .as_ref()
+                    .is_ok_and(|deployment| !deployment.is_tracked) =>
+            {
+                return Ok(Frame::of(&Vec::<ServiceStatus>::new()));
+            }
+            Request::Compare => return framed(agent.compare(project).await),
+            Request::LastLines(id) => {
+                return Ok(Frame::of(&deployment?.last_lines(machine, &id).await));
             }
             Request::Measure(mount) => {
                 return framed(data::measure(deployment?, &mount, &path_of(&mount).await?));

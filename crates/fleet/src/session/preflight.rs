@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use compose::{
     console::Console,
     data::{doubts::doubts, homes::accept_copies},
-    deploy::{Release, effects::Progress, images, inspect},
+    deploy::{Release, effects::Progress, images, inspect, logs},
     engine::image,
     image_check,
     invocation::Invocation,
@@ -13,14 +13,25 @@ use compose::{
     override_file::renewal::renew_stand_ins,
     preparation::{Cluster, Facts, Source},
 };
+use documents::deploys::DeployGoal;
 use problem::{Error, Exit};
+use serde::{Deserialize, Serialize};
 
 use super::{containers, inputs::Inspector, preview, report};
 use crate::{
-    messages::{HostReport, Request},
+    messages::{HostReport, Request, Work},
     name,
     transport::Frame,
 };
+
+/// The second answer. Only the work leaves the host.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Prepared {
+    pub(super) work: Work,
+    pub(super) goal: DeployGoal,
+    /// The values to hide in logs.
+    pub(super) secrets: Vec<String>,
+}
 
 /// Answers with a report. If the session goes on, it provides the images, and answers with the work.
 pub async fn run(
@@ -106,7 +117,9 @@ pub async fn run(
     {
         outdated.remove(&container.id);
     }
-    let mut work = report::work(&release, &release.steps(&mut changes));
+    let steps = release.steps(&mut changes);
+    let goal = release.goal(&steps, &changes, named);
+    let mut work = report::work(&release, &steps);
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
@@ -114,7 +127,12 @@ pub async fn run(
     work.warnings = notes::deploy_warnings(&release, &changes);
     plan.recreated.retain(|name, _| is_named(name));
     work.warnings.extend(notes::for_up(&plan));
-    answer(&Frame::of(&work))?;
+    let secrets = logs::secrets(plan.project);
+    answer(&Frame::of(&Prepared {
+        work,
+        goal,
+        secrets,
+    }))?;
     Ok(Exit::Ok)
 }
 

@@ -133,20 +133,13 @@ pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
     // A renamed service takes the place of its orphan, which has to return if it fails.
     let retires = steps.iter().any(|step| matches!(step, Step::Retire(_)));
     for step in steps {
-        let (action, names) = match step {
-            Step::Start(names) if retires => (Action::Replace, names.clone()),
-            Step::Start(names) => (Action::Start, names.clone()),
-            Step::Check(names) => (Action::Check, names.clone()),
-            Step::Job(name) => (Action::Run, vec![*name]),
-            Step::Replace(together) => (
-                Action::Replace,
-                together
-                    .iter()
-                    .flat_map(|one| one.services.clone())
-                    .collect(),
-            ),
-            Step::Retire(service) | Step::Remove { service, .. } => {
-                (Action::Replace, vec![*service])
+        let names = step.services();
+        let action = match step {
+            Step::Start(_) if !retires => Action::Start,
+            Step::Check(_) => Action::Check,
+            Step::Job(_) => Action::Run,
+            Step::Start(_) | Step::Replace(_) | Step::Retire(_) | Step::Remove { .. } => {
+                Action::Replace
             }
         };
         if matches!(step, Step::Remove { service, .. } if !release.project.services.contains_key(*service))

@@ -1,6 +1,6 @@
 //! The user's end of a session: requests and answers, over any connection.
 
-use std::{fmt::Debug, io};
+use std::{fmt::Debug, io, sync::Arc};
 
 use problem::{Error, Problem};
 use serde::de::DeserializeOwned;
@@ -12,7 +12,11 @@ use crate::messages::{Request, Revision};
 pub trait Connection: Debug + Send {
     fn write(&self, frame: &Frame) -> io::Result<()>;
     fn read(&mut self) -> io::Result<Frame>;
-    /// Ends the host's input.
+    fn input(&self) -> Arc<dyn Input>;
+}
+
+/// The host's input, which any thread can end.
+pub trait Input: Debug + Send + Sync {
     fn close(&self);
 }
 
@@ -69,6 +73,6 @@ impl Session {
 
     /// Ends the session. The host undoes an unfinished step.
     pub fn close(&self) {
-        self.connection.close();
+        self.connection.input().close();
     }
 }

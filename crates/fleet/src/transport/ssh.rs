@@ -1,7 +1,9 @@
 //! The connection to a host, through the system's `ssh`.
 
 use std::{
+    env,
     io::{self, BufRead, BufReader, IsTerminal as _, Read as _, Write},
+    path::Path,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{Arc, Mutex},
     thread::{self, JoinHandle},
@@ -17,12 +19,13 @@ use rustix::{
 
 use super::{
     frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
-    session::{Connection, Session},
+    session::{Connection, Input, Session},
 };
 use crate::messages::{Opening, Revision};
 
 /// Without these, a dead host takes minutes to notice.
 const TIMEOUTS: [&str; 2] = ["-oConnectTimeout=15", "-oServerAliveInterval=15"];
+const SHELL: &str = "/bin/sh";
 /// Longer lines are divided.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// Number of lines that a login may print.
@@ -123,23 +126,41 @@ pub fn open_all(
     opening: &Opening,
     print: Printer,
 ) -> Vec<Result<Session, Error>> {
-    let start = |destination, flags: &[&str]| {
-        Ssh::start(destination, command(destination, flags, opening), print)
-    };
     let mut sessions = Vec::new();
     for batch in destinations.chunks(LOGINS_MAX) {
         let started: Vec<_> = batch
             .iter()
-            .map(|destination| start(destination, &["-T", "-oBatchMode=yes"]))
+            .map(|destination| {
+                let ssh = command(destination, &["-T", "-oBatchMode=yes"], opening);
+                Ssh::start(destination, ignoring_ctrl_c(ssh), print)
+            })
             .collect();
         sessions.extend(started.into_iter().map(|session| session?.greeted()));
     }
     for (session, destination) in sessions.iter_mut().zip(destinations) {
         if session.is_err() && io::stdin().is_terminal() {
-            *session = start(destination, &["-T"]).and_then(Ssh::greeted);
+            *session = Ssh::start(destination, command(destination, &["-T"], opening), print)
+                .and_then(Ssh::greeted);
         }
     }
     sessions
+}
+
+/// The terminal sends Ctrl-C to `ssh` too, which has to stay to show the rollback. It still ends with its input.
+fn ignoring_ctrl_c(ssh: Command) -> Command {
+    let path = env::var_os("PATH").unwrap_or_default();
+    // The shell would report a missing `ssh` as a host reports a missing `sidecar`.
+    if !Path::new(SHELL).exists()
+        || !env::split_paths(&path).any(|directory| directory.join(ssh.get_program()).exists())
+    {
+        return ssh;
+    }
+    let mut shell = Command::new(SHELL);
+    shell
+        .args(["-c", r#"trap '' INT; exec "$0" "$@""#])
+        .arg(ssh.get_program())
+        .args(ssh.get_args());
+    shell
 }
 
 impl Ssh {
@@ -230,7 +251,7 @@ impl Ssh {
 
     /// Returns the exit code.
     fn wait(&mut self) -> Option<i32> {
-        self.close();
+        self.input.close();
         // A host that is sending must not wait for a reader.
         let _ = io::copy(&mut self.output, &mut io::sink());
         let status = self.ssh.wait();
@@ -255,8 +276,14 @@ impl Connection for Ssh {
         Frame::read(&mut self.output)
     }
 
+    fn input(&self) -> Arc<dyn Input> {
+        self.input.clone()
+    }
+}
+
+impl Input for Mutex<Option<ChildStdin>> {
     fn close(&self) {
-        *lock(&self.input) = None;
+        *lock(self) = None;
     }
 }
 

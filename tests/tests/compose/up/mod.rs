@@ -1,6 +1,7 @@
 //! `sidecar up`, `down`, `ps`, `logs` and `exec`, through real OpenSSH servers.
 
 mod database;
+mod desired_state;
 mod differential;
 mod down;
 mod inputs;

@@ -49,6 +49,8 @@ paths! {
     ApiEndpoint::V2(V2Endpoint::Inventories(_)) => "/api/v2/inventories/{name}",
     ApiEndpoint::V2(V2Endpoint::Problems) => "/api/v2/problems",
     ApiEndpoint::Command(Command::NoteDeploy(_)) => "/api/v2/deploys/{name}",
+    ApiEndpoint::Command(Command::NoteDeployEvent(_)) => "/api/v2/deploys/{name}/events",
+    ApiEndpoint::V2(V2Endpoint::DeployStatus(_)) => "/api/v2/deploys/{name}/status",
     ApiEndpoint::V2(V2Endpoint::Engine) => "/api/v2/engine",
     ApiEndpoint::V2(V2Endpoint::Homes) => "/api/v2/homes",
     ApiEndpoint::Command(Command::TakeTurn(_)) => "/api/v2/turns/{service}/take",

@@ -74,6 +74,8 @@ pub(super) enum V2Endpoint {
     Homes,
     /// The traces of a project's data on all hosts, by its name.
     Inventories(String),
+    /// The services of a project, compared with its last deploy.
+    DeployStatus(String),
     /// The identity of this host's container engine.
     Engine,
     /// Invitations and expulsions.
@@ -123,6 +125,7 @@ pub(super) fn resolve(
         ["hosts"] => V2Endpoint::Hosts,
         ["homes"] => V2Endpoint::Homes,
         ["inventories", name] => V2Endpoint::Inventories(some(name)?),
+        ["deploys", name, "status"] => V2Endpoint::DeployStatus(some(name)?),
         ["engine"] => V2Endpoint::Engine,
         ["admissions"] => V2Endpoint::Admissions,
         ["routes"] => V2Endpoint::Routes,
@@ -159,6 +162,9 @@ impl RequestHandler {
             V2Endpoint::Homes => homes::list(&self.api, head).await,
             V2Endpoint::Inventories(project) => Ok(uncached_json(encode(
                 &inventories::collect(&self.api, &project).await,
+            ))),
+            V2Endpoint::DeployStatus(project) => Ok(uncached_json(encode(
+                &problems::deploy_status(&self.api, &project, head).await?,
             ))),
             V2Endpoint::Engine => Ok(uncached_json(encode(&inventories::engine(&self.api).await))),
             V2Endpoint::Admissions => {

@@ -3,12 +3,11 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
-use super::*;
-use crate::{http::tests::passed_check, webhooks::ListenerStatus};
 use control::{
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
 };
+use documents::deploys::{Difference, ServiceStatus};
 use health::{CheckResults, Checks};
 use host::released;
 use proxy::{
@@ -17,6 +16,9 @@ use proxy::{
     },
     plane::{Detail, Report, Reports},
 };
+
+use super::*;
+use crate::{http::tests::passed_check, webhooks::ListenerStatus};
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/api.md");
 
@@ -150,7 +152,11 @@ async fn full_scrape() -> String {
     let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     datagrams.send_to(b"\xff", address).await.unwrap();
     scraped(&metrics, "sidecar_gossip_malformed_total{").await;
-    metrics.render()
+    let differing = ServiceStatus {
+        difference: Some(Difference::default()),
+        ..ServiceStatus::default()
+    };
+    metrics.render() + &deploys::render(&[differing])
 }
 
 /// Splits `name{label,label}` into the name and the labels.

@@ -6,6 +6,7 @@
 mod options;
 pub(super) mod report;
 
+use api::schema::deploys::DeployEvent;
 use clap::Args;
 use compose::{
     engine::{Store, image},
@@ -16,6 +17,7 @@ use compose::{
     preparation::{self, Facts, Source},
     programs::Selection,
 };
+use fleet::session::machine::Member as _;
 use host::text::some_of;
 use problem::{Error, Exit, Problem};
 
@@ -39,6 +41,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let source = Source::find(invocation).await?;
     if options.off {
         preparation::require_own_engine(&source.docker, connection).await?;
+        connection
+            .note_deploy(&source.project.name, DeployEvent::Withdrawn)
+            .await;
         return turn_off(&source, output).await;
     }
     let facts = Facts::gather(source, invocation, connection, CONSOLE).await?;
@@ -55,6 +60,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let provide_image = async { image::provide(docker).await };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let moved = facts.commit(&plan, draft, connection).await?;
+    // From here on, the user decides what runs.
+    connection
+        .note_deploy(&project.name, DeployEvent::Withdrawn)
+        .await;
     // The labels in the file stand for the new files, and plain Compose would not put them in place.
     if let Some(mut sent) = facts.source.sent.clone() {
         sent.follow(Event::Start, None)?;

@@ -5,6 +5,7 @@ use std::{
     os::unix::net::UnixDatagram,
 };
 
+use api::schema::deploys::{DeployGoal, ProjectRevision};
 use compose::{
     deploy::{
         Changes, DockerEngine, Release, Rollout, Step,
@@ -90,6 +91,27 @@ pub(super) async fn deploy(
         progress.lines(&[report::unread_file(&source.target)]);
     }
 
+    let project = &source.project.name;
+    let _mark = lock::mark_rollout(project);
+    let is_tracked = match stage {
+        Some(stage) => stage.is_tracked,
+        None if facts.cluster.is_guest => false,
+        None => {
+            let revision = commit.clone().map(|commit| ProjectRevision {
+                commit,
+                checksum: None,
+            });
+            connection
+                .begin_deploy(
+                    project,
+                    DeployGoal {
+                        revision,
+                        ..release.goal(&steps, &changes, &[])
+                    },
+                )
+                .await
+        }
+    };
     interruption.has_begun_steps.set(true);
     let rollout = Rollout {
         release,
@@ -102,12 +124,11 @@ pub(super) async fn deploy(
         changes: RefCell::new(changes),
         is_interrupted: &interruption.is_requested,
         is_unconfirmed: Cell::new(false),
+        is_tracked,
     };
     let exit = roll_out(&rollout, &steps, &facts, progress).await?;
-    if let Some(commit) = commit {
-        connection
-            .note_deploy(&source.project.name, commit.as_deref())
-            .await;
+    if let Some(commit) = commit.filter(|_| !is_tracked) {
+        connection.note_commit(project, commit.as_deref()).await;
     }
     Ok(exit)
 }
@@ -160,20 +181,24 @@ async fn roll_out(
         });
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
-        let instances = rollout
-            .agent
-            .api
-            .instances()
-            .await
-            .map(|all| all.instances)
-            .unwrap_or_default();
         CONSOLE.warn(report::direct_callers(release, &containers));
-        progress.table(&report::versions(
-            release,
-            &containers,
-            &rollout.changes.borrow().outdated,
-            &instances,
-        ));
+        // A stage does not know what earlier ones have replaced, so `sidecar up` prints its own table.
+        if is_whole {
+            let instances = rollout
+                .agent
+                .api
+                .instances()
+                .await
+                .map(|all| all.instances)
+                .unwrap_or_default();
+
+            progress.table(&report::versions(
+                release,
+                &containers,
+                &rollout.changes.borrow().outdated,
+                &instances,
+            ));
+        }
     }
     if error.exit == Exit::Unhealthy && is_whole {
         progress.lines(&[report::UP_INSTALLS_IT.to_owned()]);

@@ -73,7 +73,7 @@ async fn read(agent: &Agent) -> Result<Documents, Error> {
             Problem::warning("cluster", "the problems of other hosts are unknown").because(failure);
         Some(ClusterProblems {
             problems: vec![problem.into()],
-            notes: Vec::new(),
+            ..ClusterProblems::default()
         })
     });
     Ok(Documents {

@@ -37,6 +37,21 @@ pub(super) struct Documents {
     pub(super) bound: Vec<SocketAddr>,
 }
 
+impl Documents {
+    /// Whether a running deploy explains why a service lacks instances.
+    fn is_being_replaced(&self, name: &str) -> bool {
+        self.cluster.replacing.contains(name)
+    }
+
+    fn down(&self) -> Vec<String> {
+        let mut names = self.failing.down(&self.services);
+        names.retain(|name| {
+            !self.is_being_replaced(name) || self.failing.of_service(name).is_some()
+        });
+        names
+    }
+}
+
 /// Keys are added, never changed.
 #[derive(Debug, Serialize)]
 pub(super) struct Report<'a> {
@@ -109,7 +124,7 @@ impl<'a> Report<'a> {
             page: page(place, own.and_then(Host::ip), documents),
             up: count(Condition::Up),
             degraded: count(Condition::Degraded),
-            down: documents.failing.down(services).len(),
+            down: documents.down().len(),
             projects: hosts_by_project(documents),
             problems: problems.into_iter().map(Finding::from).collect(),
             next_step,
@@ -122,7 +137,7 @@ impl<'a> Report<'a> {
 pub(super) fn referral(documents: &Documents) -> Option<Problem> {
     let count =
         of_hosts(documents).len() + of_services(documents).len() + of_members(documents).count();
-    let what = match &documents.failing.down(&documents.services)[..] {
+    let what = match &documents.down()[..] {
         [] if count == 0 => return None,
         [] => format!("the cluster has {}", counted(count, "problem")),
         [name] => format!("service {name} is down"),
@@ -321,7 +336,7 @@ fn of_services(documents: &Documents) -> Vec<Problem> {
         services::causes(service, documents.checks.get(&service.name), failing)
     };
     let mut problems = Vec::new();
-    for name in failing.down(services) {
+    for name in documents.down() {
         let service = services.iter().find(|service| service.name == name);
         let cause = service.map_or_else(|| Cause::UNLISTED.to_owned(), causes);
         problems.push(about(
@@ -338,7 +353,9 @@ fn of_services(documents: &Documents) -> Vec<Problem> {
             _ if failing.of_service(name).is_some() => {
                 Problem::failed("calls", format!("{name} is failing"))
             }
-            Condition::Degraded => Problem::warning("services", format!("{name} is degraded")),
+            Condition::Degraded if !documents.is_being_replaced(name) => {
+                Problem::warning("services", format!("{name} is degraded"))
+            }
             _ => continue,
         };
         problems.push(about(name, problem.because(causes(service))));

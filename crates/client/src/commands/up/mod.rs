@@ -4,12 +4,14 @@
 
 pub(super) mod containers;
 pub(super) mod down;
+mod failure;
 mod options;
 pub(crate) mod report;
+mod signals;
 
 use std::time::Instant;
 
-use fleet::run::{hosts, up};
+use fleet::run::{hosts, up, verify};
 use problem::{Error, Exit};
 
 pub(super) use self::options::Options;
@@ -33,7 +35,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     let mut hosts = args
         .target
         .connect(&checkout, &opening, report::print_progress)?;
-    let schedule = up::prepare(&mut hosts, &checkout, options)?;
+    let mut schedule = up::prepare(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
         output.table(&report::plan(
             &hosts.facts,
@@ -44,17 +46,38 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         return Ok(Exit::Ok);
     }
 
-    let steps = up::join(&mut hosts, schedule, project, options)?;
-    let outcome = up::run(&mut hosts, &steps, options);
-    hosts.describe();
+    up::join(&mut hosts, &mut schedule, project, options)?;
+    let interruption = hosts.interruption.clone();
+    signals::forward(interruption.clone());
+    let mut outcome = up::run(&mut hosts, &schedule, options);
+    if outcome.is_err() && interruption.is_requested() {
+        // The interruption has ended the sessions, and the summary needs new ones.
+        hosts.close();
+        hosts = args.target.connect(
+            &checkout,
+            &hosts::opening(&checkout),
+            report::print_progress,
+        )?;
+    } else {
+        hosts.describe();
+    }
+    if let Err(error) = &mut outcome {
+        verify::explain(&mut hosts, error);
+    }
     hosts.close();
-    // The exit code is that of the release, also if the reader of the output has gone.
+    // The exit code is that of the deploy, also if the reader of the output has gone.
+    if let Err(error) = outcome {
+        let _ = output.table(&report::revisions(&hosts.facts, project));
+        if interruption.is_requested() {
+            signals::exit(&failure::interrupted(&hosts.facts));
+        }
+        return Err(failure::with_next_step(error, &hosts.facts));
+    }
     let _ = output.table(&report::containers(&hosts.facts, project, &[]));
-    outcome?;
     output.lines([&report::summary(
         project,
         &hosts.facts,
-        !steps.is_empty(),
+        !schedule.steps.is_empty(),
         options,
         began.elapsed(),
     )])?;

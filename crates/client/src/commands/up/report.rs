@@ -16,6 +16,8 @@ use crate::terminal::{
     text::{printable_log, printable_message},
 };
 
+const COLUMNS: [&str; 6] = ["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS", "REVISION"];
+
 /// Errors are ignored. A release must not stop halfway because its reader has gone.
 pub(super) fn print_progress(host: &str, line: &str) {
     if !line.is_empty() {
@@ -40,7 +42,11 @@ pub(super) fn print_problems(problems: &[Problem]) {
 }
 
 /// The output of `--dry-run`.
-pub(super) fn plan(hosts: &[Host], RunPlan { joining, steps }: &RunPlan, builds: bool) -> Table {
+pub(super) fn plan(
+    hosts: &[Host],
+    RunPlan { joining, steps, .. }: &RunPlan,
+    builds: bool,
+) -> Table {
     let build = |host: &Host| {
         let built = host
             .report
@@ -153,7 +159,29 @@ pub(super) fn services<'a>(hosts: &'a [Host], project: &'a str) -> BTreeSet<&'a 
 
 /// What runs where, and what the file has but no container. Without `names`, it shows all services.
 pub(crate) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Table {
-    let mut table = Table::new(["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS"]);
+    container_table(hosts, project, names, &COLUMNS[..COLUMNS.len() - 1])
+}
+
+/// The same with the revision of each container, after a failure.
+pub(super) fn revisions(hosts: &[Host], project: &str) -> Table {
+    let mut table = container_table(hosts, project, &[], &COLUMNS);
+    table.prefer(&["SERVICE", "HOST", "STATUS", "REVISION"]);
+    table
+}
+
+fn revision(host: &Host, container: &str) -> Option<String> {
+    host.statuses.iter().find_map(|status| {
+        let found = status
+            .containers
+            .iter()
+            .find(|other| other.name == container)?;
+        Some(status.describe_revision(found))
+    })
+}
+
+fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&str]) -> Table {
+    let mut table = Table::new(columns.iter().copied());
+    let mut add = |cells: [&str; COLUMNS.len()]| table.row(&cells[..columns.len()]);
     let mut all = services(hosts, project);
     all.extend(
         hosts
@@ -171,7 +199,7 @@ pub(crate) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Tab
                 .filter(|container| container.service == service)
                 .peekable();
             if own.peek().is_none() && host.listed.iter().any(|name| name == service) {
-                table.row([service, &host.destination, "no container", "", ""]);
+                add([service, &host.destination, "no container", "", "", ""]);
             }
             for container in own {
                 let mut status = container.status.clone();
@@ -181,12 +209,13 @@ pub(crate) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Tab
                         .iter()
                         .map(|home| format!(", outdated: its home is {home}")),
                 );
-                table.row([
+                add([
                     service,
                     &host.destination,
                     &status,
                     &container.image,
                     &container.ports,
+                    &revision(host, &container.name).unwrap_or_default(),
                 ]);
             }
         }

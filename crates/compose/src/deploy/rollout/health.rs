@@ -11,10 +11,10 @@ use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
         effects::{Agent, Check, Ending, Engine},
-        ports,
+        logs, ports,
         release::services_of,
     },
-    project::{ComposeService, LocalContainer},
+    project::LocalContainer,
 };
 
 /// Time for a container without a `healthcheck` to become healthy.
@@ -166,6 +166,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         patience: Patience,
     ) -> Option<Symptom> {
         if let Some(reason) = end_of(earlier, container) {
+            if self.restarts_on_purpose(container).await {
+                return None;
+            }
             // The successor of a renamed service replaces one that has worked, and that is down meanwhile.
             let is_successor = !self.is_outdated(container)
                 && self
@@ -264,7 +267,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn require_running(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let present = self.refresh(containers).await?;
         for (earlier, container) in containers.iter().zip(&present) {
-            if let Some(reason) = end_of(earlier, container) {
+            if let Some(reason) = end_of(earlier, container)
+                && !self.restarts_on_purpose(container).await
+            {
                 return Err(self.fail_with_logs(container, &reason).await);
             }
         }
@@ -344,24 +349,27 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Shows the end of a failed container's log, and returns the failure.
     pub(super) async fn fail_with_logs(&self, container: &LocalContainer, reason: &str) -> Error {
-        let mut log = self.engine.last_lines(&container.id).await;
-        // This output ends in the log of a pipeline, which more people read than that of a host.
-        for secret in self
-            .release
-            .project
-            .services
-            .values()
-            .flat_map(ComposeService::secret_values)
-        {
-            for line in &mut log {
-                *line = line.replace(&secret, "***");
-            }
-        }
         self.end(Ending::Failed);
-        self.rollout.progress.show_log(&container.name, &log);
+        self.show_log(&container.id, &container.name).await;
         let problem =
             Problem::failed("deploy", format!("{} has failed", container.name)).because(reason);
-        Error::new(Exit::Unhealthy, problem)
+        Error::new(Exit::Unhealthy, problem.about(&container.id))
+    }
+
+    pub(super) async fn show_log(&self, id: &str, name: &str) {
+        let lines = logs::redacted(
+            self.engine.last_lines(id).await,
+            &logs::secrets(self.release.plan.project),
+        );
+        self.rollout.progress.show_log(name, &lines);
+    }
+
+    /// Many workers exit after some time or some jobs, and rely on their restart policy.
+    async fn restarts_on_purpose(&self, container: &LocalContainer) -> bool {
+        container.is_running
+            && container.restarts > 0
+            && self.required_ports(container).is_nothing()
+            && self.engine.has_exited_cleanly(&container.id).await
     }
 }
 

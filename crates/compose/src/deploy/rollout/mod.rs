@@ -2,17 +2,19 @@
 //!
 //! Each step is a `task`, or one for each service that it replaces. `replacement` and `job` have their sequences. Old containers
 //! go and return only through `rollback`. `health` and `trial` judge new ones, `addresses` gives them those of the old ones, and `routing` has the
-//! requests to the agent.
+//! requests to the agent. `verify` checks the services that have already passed, and `newcomers` those that come from other hosts.
 
 mod addresses;
 mod health;
 mod job;
+mod newcomers;
 mod predecessors;
 mod replacement;
 mod rollback;
 mod routing;
 mod task;
 mod trial;
+mod verify;
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,7 +30,7 @@ use super::{
     effects::{Agent, Ending, Engine, Existing, Progress},
     release::{Release, Replacement, Step},
 };
-use crate::{files::Event, project::LocalContainer};
+use crate::{files::Event, project::LocalContainer, rules::verification::Scope};
 
 /// One run of the command, from its first change on.
 pub struct Rollout<'a, E, A> {
@@ -42,6 +44,8 @@ pub struct Rollout<'a, E, A> {
     pub is_interrupted: &'a Cell<bool>,
     /// Whether a host has not confirmed that it routes to a new container.
     pub is_unconfirmed: Cell<bool>,
+    /// Whether the agent has recorded the goal of this deploy. A guest or an older agent does not.
+    pub is_tracked: bool,
 }
 
 impl<E, A> fmt::Debug for Rollout<'_, E, A> {
@@ -60,10 +64,21 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
                 task.close_record();
                 Ok(())
             }
-            Err(error) => Err(Box::pin(task.restore_orphans(error)).await),
+            Err(error) => {
+                let error = Box::pin(task.withdraw_newcomers(error)).await;
+                Err(Box::pin(task.restore_orphans(error)).await)
+            }
         };
         task.tolerate(task.store_record().await);
-        outcome
+        let concluded = async {
+            outcome?;
+            task.conclude().await
+        };
+        let Err(error) = concluded.await else {
+            return Ok(());
+        };
+        task.end(Ending::Failed);
+        Err(task.explain(error).await)
     }
 
     /// Each replacement succeeds or is rolled back by itself. The first failure is returned, and the others are shown.
@@ -86,11 +101,17 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn execute_all(&self, steps: &[Step<'_>]) -> Result<(), Error> {
-        for step in steps {
+        for (position, step) in steps.iter().enumerate() {
             self.heed_interruption()?;
+            if position > 0 && matches!(step, Step::Replace(_) | Step::Remove { .. }) {
+                self.verify(Scope::Crashes).await?;
+            }
             self.record_beginning(step).await?;
             match step {
-                Step::Start(services) => self.start(services).await?,
+                Step::Start(services) => {
+                    self.with_holds(&self.newcomers(), &[], Box::pin(self.start(services)))
+                        .await?;
+                }
                 Step::Check(services) => self.check(services).await?,
                 Step::Job(job) => self.run_job(job).await?,
                 Step::Replace(replacements) => self.rollout.replace_all(replacements).await?,
@@ -125,13 +146,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     async fn check(&self, services: &[&str]) -> Result<(), Error> {
         let containers = self.containers(services).await?;
-        self.wait_until_stable(&containers, Patience::Restarts)
-            .await?;
+        let stable = Box::pin(self.wait_until_stable(&containers, Patience::Restarts));
+        self.holding(&self.newcomers(), &[], stable).await?;
         let mut running = self.refresh(&containers).await?;
         running.retain(LocalContainer::is_up);
         let routed = self.guarded(&running, self.await_routes(&running)).await;
         self.tolerate_unconfirmed(routed)?;
-        self.accept(services, &running);
+        self.watch_newcomers(&running).await?;
+        self.accept(services, &running).await;
         Ok(())
     }
 

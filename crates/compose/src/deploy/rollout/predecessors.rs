@@ -146,8 +146,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Records that these services have passed with these containers, and says what their ports leave in doubt.
-    pub(super) fn accept(&self, services: &[&str], containers: &[LocalContainer]) {
+    pub(super) async fn accept(&self, services: &[&str], containers: &[LocalContainer]) {
         self.end(Ending::Done);
+        self.note_passed(services).await;
         self.tolerate(self.engine.change_files(services, Event::Success));
         self.record_addresses(containers);
         for name in services {
@@ -188,7 +189,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ));
         }
         let declared = self.release.declared_ports(name);
-        let meant = if declared.is_empty() {
+        // A worker often inherits `EXPOSE` from the image that it shares with a server.
+        let meant = if declared.is_empty() && !open.is_empty() {
             &container.exposed
         } else {
             &declared

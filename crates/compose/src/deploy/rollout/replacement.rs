@@ -10,6 +10,7 @@ use crate::{
         release::{Replacement, Strategy},
     },
     project::LocalContainer,
+    rules::verification::Scope,
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
@@ -42,7 +43,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         match outcome {
             Ok(new) => {
-                self.accept(services, &new);
+                self.accept(services, &new).await;
                 if replacement.strategy == Strategy::ViaTemporary {
                     Box::pin(self.reclaim_addresses(name)).await?;
                 }
@@ -76,6 +77,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .await?;
             self.guarded(&new, self.await_routes(&new)).await?;
             self.watch_calls(&new).await?;
+            self.guarded(&new, self.verify(Scope::Peers(&[name])))
+                .await?;
             self.retire(batch, &new, Save::No).await?;
             if later.is_empty() {
                 return Ok(new);
@@ -85,6 +88,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Returns the containers of the release.
     async fn stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
+        self.verify(Scope::Peers(services)).await?;
         let before = self.containers(services).await?;
         self.heed_interruption()?;
         let existing = if before.iter().any(|container| self.is_outdated(container)) {
@@ -100,6 +104,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let routed = self.guarded(&new, self.await_routes(&new)).await;
         self.tolerate_unconfirmed(routed)?;
         self.watch_calls(&new).await?;
+        self.guarded(&new, self.verify(Scope::Peers(services)))
+            .await?;
         self.require_running(&new).await?;
         Ok(new)
     }

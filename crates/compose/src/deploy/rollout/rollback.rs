@@ -153,6 +153,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Undoes a replacement, and adds the outcome to its failure.
     pub(super) async fn roll_back(&self, replacement: &Replacement<'_>, error: Error) -> Error {
         self.begin_rollback();
+        self.warn(&format!(
+            "rolling back {}",
+            self.release.subject(&replacement.services)
+        ));
         let undone = self.undo(replacement).await;
         self.with_outcome(error, undone)
     }
@@ -334,7 +338,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.restart(&stopped).await
     }
 
-    fn with_outcome(&self, mut error: Error, undone: Result<String, Error>) -> Error {
+    pub(super) fn with_outcome(&self, mut error: Error, undone: Result<String, Error>) -> Error {
         self.end(Ending::of(&undone));
         let remedy = &mut error.problem.remedy;
         *remedy = match undone {

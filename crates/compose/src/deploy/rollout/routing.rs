@@ -5,7 +5,7 @@ use std::time::Duration;
 use documents::{Instance, TurnOutcome, WaitOutcome};
 use futures_util::future::join_all;
 use host::text::{counted, some_of, values::print_duration};
-use problem::{Code, Error, Exit, Problem};
+use problem::{Error, Exit, Problem};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
@@ -14,7 +14,7 @@ use tokio::{
 use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
-        effects::{Agent, Engine},
+        effects::{Agent, Engine, is_away},
         release::{names_of, services_of},
     },
     project::LocalContainer,
@@ -24,8 +24,10 @@ use crate::{
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The wait for an agent that is away, as in a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for the open calls of the last instance of a service. New calls wait meanwhile.
-const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the open connections of the last instance of a service. They may be idle, and new ones wait meanwhile.
+const LAST_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest time for its open HTTP requests. New ones wait for at most 30 s, in which the next container has to start too.
+const LAST_REQUESTS_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// Longest time for open calls that the agent accepts.
 const CALLS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Time for which a drain outlasts its purpose. Each ends by itself, since this command may be killed.
@@ -65,8 +67,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .any(|other| !is_drained(other) && self.serves(other));
         let idle = grace_period.min(if has_substitute {
             CALLS_TIMEOUT_MAX
+        } else if container.is_http {
+            LAST_REQUESTS_TIMEOUT_MAX
         } else {
-            LAST_CALLS_TIMEOUT
+            LAST_CONNECTIONS_TIMEOUT
         });
         let timeout = CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_MARGIN;
         let drain = || {
@@ -124,6 +128,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         earlier: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
+        let outcome = self.with_holds(services, earlier, task).await?;
+        self.end_holds(services).await?;
+        Ok(outcome)
+    }
+
+    /// Like [`Task::holding`], but leaves the holds in force for the next step.
+    pub(super) async fn with_holds<T>(
+        &self,
+        services: &[&str],
+        earlier: &[LocalContainer],
+        task: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         let earlier: Vec<_> = earlier
             .iter()
             .map(|container| container.id.as_str())
@@ -140,9 +156,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ),
             taken => taken?,
         }
-        let outcome = renewing(hold, task).await?;
-        self.end_holds(services).await?;
-        Ok(outcome)
+        renewing(hold, task).await
     }
 
     pub(super) async fn end_holds(&self, services: &[&str]) -> Result<(), Error> {
@@ -305,7 +319,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Repeats a request while the agent is away.
-    async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    pub(super) async fn retry<T>(
+        &self,
+        request: impl AsyncFn() -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let deadline = Instant::now() + RESTART_TIMEOUT;
         let answer = async || match request().await {
             Err(error) if is_away(&error) && Instant::now() < deadline => {
@@ -336,10 +353,6 @@ async fn renewing<T>(
         }
     };
     tokio::join!(work, renewals).0
-}
-
-fn is_away(error: &Error) -> bool {
-    error.exit == Exit::Unreachable || error.problem.code == Some(Code::Unavailable)
 }
 
 /// There is nothing to end where the agent knows nothing.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use documents::deploys::{CallCount, ServiceStatus};
 use problem::Error;
 use tokio::time::Instant;
 
@@ -12,16 +13,24 @@ use crate::{
         release::services_of,
     },
     project::LocalContainer,
+    rules::verification::{EVIDENCE_TIMEOUT, Evidence, describe_calls, pooled},
 };
 
 /// Longest pause between two questions to all hosts for their calls.
 const ASK_INTERVAL: Duration = Duration::from_millis(1250);
-/// Share of failed calls by which a new instance has to be worse than the others. A service may fail for other reasons, and
-/// the release that mends that must pass.
+/// Share of failed calls by which a new instance has to be worse than the old ones. A service may fail for other reasons, and
+/// the deploy that fixes that must pass.
 const ERROR_SHARE_MARGIN: f64 = 0.25;
 
+/// The calls of the watched containers so far.
+#[derive(Default)]
+struct Tally {
+    total: u64,
+    doubt: Option<String>,
+}
+
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// Lasts for half of the watch, unless nothing can call the containers.
+    /// Lasts for half of the watch, unless nothing can call the containers. After an error, it waits for enough calls to decide.
     pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut callable = containers.to_vec();
         callable.retain(|container| !container.is_stand_in && !self.listens_nowhere(container));
@@ -31,66 +40,101 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         self.begin(&services_of(&callable), "watch under calls");
         let until = Instant::now() + time;
+        let peers = self
+            .agent
+            .compare(&self.release.project.name, true)
+            .await
+            .unwrap_or_default();
         let count = async || {
-            let total = self.judge_calls(&callable).await?;
-            Ok((Instant::now() >= until).then_some(total))
+            let tally = self.judge_calls(&callable, &peers).await?;
+            self.detail(tally.doubt.as_deref().unwrap_or_default());
+            let end = if tally.doubt.is_some() {
+                until + EVIDENCE_TIMEOUT
+            } else {
+                until
+            };
+            Ok((Instant::now() >= end).then_some(tally))
         };
-        let total = self
+        let tally = self
             .guarded(containers, self.wait_until(ASK_INTERVAL.min(time), count))
             .await?;
         let is_published = callable
             .iter()
             .any(|container| !container.published.is_empty());
         let is_direct = callable.iter().any(|container| container.is_direct);
-        self.end(match total {
-            0 if is_direct => Ending::Inconclusive("no calls seen; direct ones bypass sidecar"),
-            0 if is_published => {
+        self.end(match (tally.total, &tally.doubt) {
+            (_, Some(doubt)) => Ending::Inconclusive(doubt),
+            (0, _) if is_direct => {
+                Ending::Inconclusive("no calls seen; direct ones bypass sidecar")
+            }
+            (0, _) if is_published => {
                 Ending::Inconclusive("no calls seen; those at a published port bypass sidecar")
             }
-            0 => Ending::Inconclusive("no calls seen"),
+            (0, _) => Ending::Inconclusive("no calls seen"),
             _ => Ending::Done,
         });
         Ok(())
     }
 
-    /// Returns the number of calls that the containers have had.
-    async fn judge_calls(&self, containers: &[LocalContainer]) -> Result<u64, Error> {
-        let mut sum = 0;
+    async fn judge_calls(
+        &self,
+        containers: &[LocalContainer],
+        peers: &[ServiceStatus],
+    ) -> Result<Tally, Error> {
+        let mut tally = Tally::default();
         for of_service in containers.chunk_by(|one, other| one.service == other.service) {
-            let service = self.release.qualified(&of_service[0].service);
+            let name = &of_service[0].service;
             // Without figures, the checks alone decide.
-            let instances = self.agent.calls(&service).await.unwrap_or_default();
-            let container_of =
-                |instance: &Calls| of_service.iter().find(|new| new.id == instance.id);
-            let is_new = |instance: &Calls| container_of(instance).is_some();
-            if let Some(instance) = failing(&instances, is_new)
-                && let Some(container) = container_of(instance)
-            {
-                let reason = format!(
-                    "{} of its {} calls have failed",
-                    instance.errors, instance.total
-                );
-                return Err(self.fail_with_logs(container, &reason).await);
-            }
-            sum += instances
+            let instances = self
+                .agent
+                .calls(&self.release.qualified(name))
+                .await
+                .unwrap_or_default();
+            let is_watched = |id: &str| of_service.iter().any(|new| new.id == id);
+            let has_passed = |id: &str| {
+                peers
+                    .iter()
+                    .any(|peer| peer.calls.is_some() && peer.has_new_container(id))
+            };
+            let (new, old): (Vec<_>, Vec<_>) = instances
                 .iter()
-                .filter(|instance| is_new(instance))
-                .map(|instance| instance.total)
-                .sum::<u64>();
+                .partition(|one| is_watched(&one.id) || has_passed(&one.id));
+            let error_limit = error_limit(&old);
+            self.changes_mut()
+                .error_limits
+                .insert(name.clone(), error_limit);
+            let count = |instance: &&Calls| CallCount {
+                total: instance.total,
+                errors: instance.errors,
+                error_limit,
+            };
+            for container in of_service {
+                let own = pooled(new.iter().filter(|one| one.id == container.id).map(count));
+                tally.total += own.total;
+                // A version may fail on one host alone, and under light traffic only all hosts together have enough calls.
+                for calls in [own, pooled(new.iter().map(count))] {
+                    match Evidence::of(calls) {
+                        Evidence::Failing => {
+                            return Err(self
+                                .fail_with_logs(container, &describe_calls(calls))
+                                .await);
+                        }
+                        Evidence::Doubtful => {
+                            tally.doubt = Some(describe_calls(calls) + ", too few to decide");
+                        }
+                        Evidence::Acceptable => {}
+                    }
+                }
+            }
         }
-        Ok(sum)
+        Ok(tally)
     }
 }
 
-/// A new instance whose calls fail much more often than those of the best earlier one.
-fn failing(instances: &[Calls], is_new: impl Fn(&Calls) -> bool) -> Option<&Calls> {
-    let earlier = instances.iter().filter(|instance| !is_new(instance));
-    let shares = earlier.filter_map(|instance| instance.error_share);
-    let limit = shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_SHARE_MARGIN;
-    let mut new = instances.iter().filter(|instance| is_new(instance));
-    new.find(|instance| {
-        instance.is_failing && instance.error_share.is_some_and(|share| share > limit)
-    })
+/// The best old instance sets the bar, since another may be that of a failed deploy.
+fn error_limit(old: &[&Calls]) -> f64 {
+    let shares = old.iter().filter_map(|instance| instance.error_share);
+    shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_SHARE_MARGIN
 }
 
 #[cfg(test)]
@@ -99,21 +143,28 @@ mod tests {
 
     #[test]
     fn new_instance_fails_only_if_it_is_clearly_worse_than_the_old_ones() {
-        let instance = |id: &str, share: f64| Calls {
-            id: id.to_owned(),
-            error_share: Some(share),
-            is_failing: share >= 0.05,
-            ..Calls::default()
-        };
-        for (old, new, fails) in [
-            (0.0, 1.0, true),
-            (0.0, 0.1, false),
-            (0.9, 1.0, false),
-            (1.0, 0.5, false),
+        for (old_share, errors, total, expected) in [
+            (0.0, 3, 3, Evidence::Failing),
+            (0.0, 2, 2, Evidence::Doubtful),
+            (0.0, 1, 4, Evidence::Acceptable),
+            (0.0, 0, 0, Evidence::Acceptable),
+            (0.0, 10, 100, Evidence::Acceptable),
+            (0.9, 100, 100, Evidence::Acceptable),
+            (1.0, 50, 100, Evidence::Acceptable),
         ] {
-            let instances = [instance("old", old), instance("new", new)];
-            let found = failing(&instances, |instance| instance.id == "new");
-            assert_eq!(found.is_some(), fails, "{old} {new}");
+            let error_limit = error_limit(&[&Calls {
+                error_share: Some(old_share),
+                ..Calls::default()
+            }]);
+            assert_eq!(
+                Evidence::of(CallCount {
+                    total,
+                    errors,
+                    error_limit
+                }),
+                expected,
+                "{old_share} {errors} {total}"
+            );
         }
     }
 }

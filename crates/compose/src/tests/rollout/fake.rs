@@ -12,7 +12,10 @@ use std::{
 
 use catalog::Timestamp;
 use docker::ContainerState;
-use documents::{Commanded, Instance, Turn, TurnOutcome, WaitOutcome, Waited};
+use documents::{
+    Commanded, DeployProgress, DifferenceKind, Instance, Turn, TurnOutcome, WaitOutcome, Waited,
+    deploys::{DeployEvent, Difference, ServiceStatus},
+};
 use problem::Error;
 use serde_json::json;
 use tokio::{sync::Notify, task::yield_now, time::Instant};
@@ -53,6 +56,8 @@ pub(super) struct World {
     pub(super) placeholders: BTreeSet<IpAddr>,
     /// The last change of the mounted files of each service.
     pub(super) files: BTreeMap<String, Event>,
+    /// Makes the deploy a stage, during which the new containers of another host exit after so many calls.
+    pub(super) peer_fails_at: Option<usize>,
     with_pid_file: BTreeSet<String>,
     /// By service: the exempt IDs, and the end.
     holds: BTreeMap<String, (Vec<String>, Instant)>,
@@ -67,6 +72,7 @@ pub(super) struct Fake<'a> {
     pub(super) calls: RefCell<Vec<&'static str>>,
     pub(super) is_interrupted: Cell<bool>,
     pub(super) killed: Notify,
+    began: Instant,
     /// The services that could not answer every call at some moment.
     pub(super) outages: RefCell<BTreeSet<String>>,
     pub(super) output: RefCell<String>,
@@ -216,6 +222,7 @@ impl<'a> Fake<'a> {
             calls: RefCell::default(),
             is_interrupted: Cell::new(false),
             killed: Notify::new(),
+            began: Instant::now(),
             outages: RefCell::default(),
             output: RefCell::default(),
         }
@@ -297,6 +304,10 @@ impl Engine for Fake<'_> {
         container
             .is_up()
             .then(|| ports.iter().map(|port| ([0; 4], *port).into()).collect())
+    }
+
+    async fn has_exited_cleanly(&self, _: &str) -> bool {
+        false
     }
 
     async fn last_lines(&self, _: &str) -> Vec<String> {
@@ -463,6 +474,8 @@ impl Agent for Fake<'_> {
     /// No fault here: a release that errs passes without these figures.
     async fn calls(&self, _: &str) -> Result<Vec<Calls>, Error> {
         let world = self.world.borrow();
+        // One call in each second, so the watch is over before the second one.
+        let count = 1 + self.began.elapsed().as_secs();
         let erring = world
             .containers
             .iter()
@@ -470,10 +483,9 @@ impl Agent for Fake<'_> {
         Ok(erring
             .map(|container| Calls {
                 id: container.id.clone(),
-                total: 5,
-                errors: 5,
+                total: count,
+                errors: count,
                 error_share: Some(1.0),
-                is_failing: true,
             })
             .collect())
     }
@@ -528,6 +540,32 @@ impl Agent for Fake<'_> {
     async fn end_hold(&self, service: &str) -> Result<(), Error> {
         self.call("end_hold").await?.holds.remove(service);
         Ok(())
+    }
+
+    async fn note(&self, _: &str, _: &DeployEvent) -> Result<(), Error> {
+        Ok(())
+    }
+
+    async fn compare(&self, _: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error> {
+        let fails_at = self.call("compare").await?.peer_fails_at;
+        let has_failed = asks_peers && fails_at.is_some_and(|at| at < self.calls.borrow().len());
+        let failed = |service: &String| ServiceStatus {
+            host: "peer".into(),
+            service: service.clone(),
+            progress: DeployProgress::Passed,
+            difference: Some(Difference {
+                kind: DifferenceKind::Stopped,
+                ..Difference::default()
+            }),
+            ..ServiceStatus::default()
+        };
+        Ok(self
+            .project
+            .services
+            .keys()
+            .filter(|_| has_failed)
+            .map(failed)
+            .collect())
     }
 
     async fn acquire_lock(&self, _: &str) -> Result<Turn, Error> {

@@ -4,7 +4,6 @@ use std::{borrow::Cow, ops::ControlFlow, time::Duration};
 
 use catalog::Port;
 use docker::{Container, Unreadable, short_id};
-
 use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
@@ -28,7 +27,8 @@ impl DockerWatcher {
         let id = short_id(&container.id);
         let event_override = self.tracked.event_override(id, Instant::now());
         if container.is_restarting() {
-            self.note_restart(container, container.exit_code().unwrap_or_default());
+            self.note_restart(container, container.exit_code().unwrap_or_default())
+                .await;
         }
         // An event takes precedence over the listing, which may be older.
         let resumed;

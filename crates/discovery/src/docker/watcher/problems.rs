@@ -113,7 +113,7 @@ impl DockerWatcher {
             && let Ok(listing) = self.client.list_one(id).await
             && let Some(container) = listing.containers.first()
         {
-            self.note_restart(container, code);
+            self.note_restart(container, code).await;
         }
     }
 
@@ -148,8 +148,14 @@ impl DockerWatcher {
     }
 
     /// Notes a container that the engine starts again after it has exited with this code.
-    pub(super) fn note_restart(&mut self, container: &Container, code: i64) {
-        if !self.is_service(container) {
+    pub(super) async fn note_restart(&mut self, container: &Container, code: i64) {
+        // Many workers exit after some time or some jobs, and rely on their restart policy.
+        let is_intended = code == 0
+            && !container.has_port_labels()
+            && Box::pin(self.client.last_run(&container.id))
+                .await
+                .is_clean();
+        if is_intended || !self.is_service(container) {
             return;
         }
         let (subject, service) = (container.subject(), self.config.naming.name(container));

@@ -204,7 +204,7 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
         let (hosts, steps) = two_moves(is_unmanaged);
         let run = FailedRun {
             completed: &steps[..failed],
-            failed: &steps[failed],
+            failed: Some(&steps[failed]),
         };
         let repairs = [0, 1].map(|host| run.repair(&hosts, host, &run.unconfirmed(&hosts)));
         repairs.map(|stage| {

@@ -6,10 +6,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use catalog::Timestamp;
 use compose::{
     options::{Stage, StageKind},
     rules::{Action, Data},
 };
+use discovery::docker::deployed::{DeployedContainer, RunState};
+use documents::deploys::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal, ServiceStatus};
 use host::lock;
 use problem::Error;
 
@@ -17,7 +20,10 @@ use crate::{
     messages::{
         Container, DataMount, Description, Extent, HostReport, Request, Revision, Service, Work,
     },
-    transport::{Frame, Session, session::Connection},
+    transport::{
+        Frame, Session,
+        session::{Connection, Input},
+    },
 };
 
 pub(super) const HOSTS: [&str; 2] = ["n1", "n2"];
@@ -29,6 +35,8 @@ pub(super) enum Fault {
     /// The connection breaks before the host has acted, or after it.
     LostRequest,
     LostAnswer,
+    /// The container of a service on this host gets into this state.
+    Breaks(usize, &'static str, RunState),
 }
 
 #[derive(Debug, Clone, Default)]
@@ -42,12 +50,17 @@ pub(super) struct World {
     version: u32,
     fault: Option<(Fault, usize)>,
     pub(super) requests: Vec<(usize, String)>,
+    /// For each host: whether all its containers worked when it last answered a comparison.
+    pub(super) worked_at_last_check: [bool; 2],
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct FakeHost {
     /// The version of each running service.
     pub(super) running: BTreeMap<String, u32>,
+    /// The state of those that have broken.
+    pub(super) broken: BTreeMap<String, RunState>,
+    record: Option<DeployRecord>,
     placed: Vec<String>,
     volume: Vec<u8>,
     is_unfinished_copy: bool,
@@ -71,6 +84,7 @@ impl World {
             version,
             fault,
             requests: Vec::new(),
+            worked_at_last_check: [false; 2],
             ..self.clone()
         };
         for host in &mut world.hosts {
@@ -91,6 +105,13 @@ impl World {
         let answer = match fault {
             Some((Fault::Error, _)) => vec![Frame::of_error(&Error::msg("injected"))],
             Some((Fault::LostRequest, _)) => Vec::new(),
+            Some((Fault::Breaks(host, service, state), _)) => {
+                let host = &mut self.hosts[host];
+                if host.running.contains_key(service) {
+                    host.broken.insert(service.into(), state);
+                }
+                self.answer(index, request)
+            }
             Some((Fault::LostAnswer, _)) | None => self.answer(index, request),
         };
         for (index, host) in self.hosts.iter().enumerate() {
@@ -161,7 +182,19 @@ impl World {
                 host.restart_database();
                 return vec![Frame::of(&[""; 0])];
             }
-            Request::RequireRoot | Request::RemoveProbe | Request::Finish(_) => {}
+            Request::Begin { revision, .. } => {
+                let goal = DeployGoal {
+                    revision: Some(revision),
+                    ..self.goal(index)
+                };
+                self.hosts[index].note(DeployEvent::Began(goal));
+            }
+            Request::Finish(_) => host.note(DeployEvent::Finished),
+            Request::Compare => {
+                self.worked_at_last_check[index] = host.works();
+                return vec![Frame::of(&host.compare(HOSTS[index], true))];
+            }
+            Request::RequireRoot | Request::RemoveProbe => {}
             other => panic!("`up` does not send {other:?}"),
         }
         vec![Frame::of(&())]
@@ -224,12 +257,43 @@ impl World {
         let host = &self.hosts[index];
         let action = |name: &String| match host.running.get(name) {
             None => Some((name.clone(), Action::Start)),
-            Some(version) => (*version != self.version).then(|| (name.clone(), Action::Replace)),
+            Some(version) => (*version != self.version || host.broken.contains_key(name))
+                .then(|| (name.clone(), Action::Replace)),
         };
         Work {
             actions: host.session.checked.iter().filter_map(action).collect(),
             has_more: host.placed != host.session.checked,
             ..Work::default()
+        }
+    }
+
+    fn goal(&self, index: usize) -> DeployGoal {
+        let (host, work) = (&self.hosts[index], self.work(index));
+        let service = |name: &String| {
+            let is_placed = host.session.checked.contains(name);
+            let old = host
+                .running
+                .get(name)
+                .filter(|version| **version != self.version);
+            let goal = ServiceGoal {
+                replicas: is_placed.into(),
+                has_work: !is_placed || work.actions.iter().any(|(other, _)| other == name),
+                outdated: old
+                    .iter()
+                    .map(|version| format!("{name}-{version}"))
+                    .collect(),
+                ..ServiceGoal::default()
+            };
+            (name.clone(), goal)
+        };
+        DeployGoal {
+            services: host
+                .running
+                .keys()
+                .chain(&host.session.checked)
+                .map(service)
+                .collect(),
+            ..DeployGoal::default()
         }
     }
 
@@ -253,10 +317,17 @@ impl World {
                 _ => self.hosts[index].is_unfinished_copy = false,
             }
             self.hosts[index].running.insert(name.clone(), self.version);
+            self.hosts[index].broken.remove(name);
         }
         let host = &mut self.hosts[index];
         host.running.retain(|name, _| stage.services.contains(name));
         host.placed = stage.services;
+        if stage.kind != StageKind::Start {
+            host.note(DeployEvent::Passed {
+                services: stage.subjects,
+                error_limit: None,
+            });
+        }
     }
 
     fn close(&mut self, index: usize) {
@@ -268,6 +339,36 @@ impl World {
 }
 
 impl FakeHost {
+    pub(super) fn works(&self) -> bool {
+        self.running
+            .keys()
+            .all(|name| !self.broken.contains_key(name))
+    }
+
+    pub(super) fn compare(&self, name: &str, is_deploying: bool) -> Vec<ServiceStatus> {
+        let record = self.record.as_ref();
+        record
+            .map(|record| record.compare(name, &self.containers(), is_deploying))
+            .unwrap_or_default()
+    }
+
+    fn note(&mut self, event: DeployEvent) {
+        let containers = self.containers();
+        self.record
+            .get_or_insert_with(|| DeployRecord::new("shop"))
+            .apply(event, &containers, Timestamp::EPOCH);
+    }
+
+    fn containers(&self) -> Vec<DeployedContainer> {
+        let container = |(name, version): (&String, _)| DeployedContainer {
+            id: format!("{name}-{version}"),
+            service: name.clone(),
+            state: self.broken.get(name).copied().unwrap_or_default(),
+            ..DeployedContainer::default()
+        };
+        self.running.iter().map(container).collect()
+    }
+
     fn checksum(&self) -> Frame {
         Frame::of(&String::from_utf8_lossy(&self.volume))
     }
@@ -279,11 +380,11 @@ impl FakeHost {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct FakeConnection {
     world: Arc<Mutex<World>>,
     index: usize,
-    answers: Mutex<VecDeque<Frame>>,
+    answers: Arc<Mutex<VecDeque<Frame>>>,
 }
 
 pub(super) fn connect(world: &Arc<Mutex<World>>) -> Vec<Result<Session, Error>> {
@@ -292,7 +393,7 @@ pub(super) fn connect(world: &Arc<Mutex<World>>) -> Vec<Result<Session, Error>> 
         let connection = FakeConnection {
             world: Arc::clone(world),
             index,
-            answers: Mutex::new(greeting.into()),
+            answers: Arc::new(Mutex::new(greeting.into())),
         };
         Ok(Session {
             destination: HOSTS[index].into(),
@@ -332,6 +433,12 @@ impl Connection for FakeConnection {
         answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
+    fn input(&self) -> Arc<dyn Input> {
+        Arc::new(self.clone())
+    }
+}
+
+impl Input for FakeConnection {
     fn close(&self) {
         lock(&self.world).close(self.index);
     }

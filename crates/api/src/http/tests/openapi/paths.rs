@@ -1,5 +1,6 @@
 //! The table of all paths of the API.
 
+use documents::deploys::{DeployEvent, DeployStatus};
 use schemars::SchemaGenerator;
 use serde_json::json;
 
@@ -105,6 +106,19 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("query", "commit", "Their Git commit, followed by `-dirty` if the checkout has changes.")
             .json(200, "The deploy is noted", types.subschema_for::<DeployNoted>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
+        Operation::new("POST /api/v2/deploys/{name}/events", "noteDeployEvent", &["commands"])
+            .summary("Record what this host should run of a project, and how far its deploy has come; for `sidecar deploy`")
+            .secured()
+            .text("path", "name", "The name that the project has in Compose.")
+            .with("requestBody", json!({ "required": true, "content": { "application/json": { "schema": types.subschema_for::<DeployEvent>() } } }))
+            .json(200, "The event is recorded", types.subschema_for::<DeployNoted>())
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
+        Operation::new("GET /api/v2/deploys/{name}/status", "deployStatus", &["documents"])
+            .summary("This host's services of a project, compared with its last deploy")
+            .text("path", "name", "The name that the project has in Compose.")
+            .text("query", "peers", "`true` adds the other hosts of that deploy, if they answer within 3 s.")
+            .json(200, "The comparison", types.subschema_for::<DeployStatus>())
+            .or(&["BadQuery", "Unavailable"]),
         Operation::new("GET /api/v2/engine", "engine", &["documents"])
             .summary("The container engine that this agent watches")
             .json(200, "Its identity", types.subschema_for::<EngineIdentity>()),

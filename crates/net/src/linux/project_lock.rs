@@ -30,3 +30,16 @@ pub fn try_take(name: &str) -> Result<Option<UnixDatagram>, Taken> {
         outcome => Ok(outcome.ok()),
     }
 }
+
+/// Shows the agent that a deploy is changing the project's containers, until the result is dropped.
+pub fn mark_rollout(project: &str) -> Option<UnixDatagram> {
+    try_take(&name("rollout", project)).ok()?
+}
+
+/// See [`mark_rollout`].
+pub fn has_rollout(project: &str) -> bool {
+    let address = SocketAddr::from_abstract_name(name("rollout", project));
+    address
+        .and_then(|address| UnixDatagram::unbound()?.connect_addr(&address))
+        .is_ok()
+}

@@ -1,0 +1,133 @@
+//! The warnings for deploys that did not finish, and for placed services that do not run. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use documents::{DeployProgress, DifferenceKind, deploys::ServiceStatus};
+use host::text::{abridged, some_of};
+use problem::Problem;
+
+use crate::schema::ClusterProblems;
+
+/// Maximum number of services in a sentence.
+const NAMED_MAX: usize = 8;
+
+/// Adds the warnings to the document, unless a container `is_reported` already. Returns the projects whose deploy is running or
+/// unfinished.
+pub(super) fn report<'a>(
+    statuses: &[&'a ServiceStatus],
+    is_reported: &dyn Fn(&str) -> bool,
+    document: &mut ClusterProblems,
+) -> Vec<&'a str> {
+    let mut projects = BTreeMap::<&str, Vec<&ServiceStatus>>::new();
+    for status in statuses {
+        projects.entry(&status.project).or_default().push(status);
+    }
+    let mut in_transition = Vec::new();
+    for (project, statuses) in projects {
+        if let Some(status) = statuses.iter().find(|status| status.is_deploying) {
+            let replaced = statuses.iter().filter(|status| {
+                status.is_deploying
+                    && status.was_serving
+                    && status.progress == DeployProgress::Pending
+            });
+            document
+                .replacing
+                .extend(replaced.map(|status| status.qualified.clone()));
+            document
+                .notes
+                .push(format!("{} is in progress", title(status)));
+            in_transition.push(project);
+        } else if let Some(status) = statuses.iter().find(|status| is_unfinished(status)) {
+            let problem = Problem::warning("release", format!("{} did not finish", title(status)))
+                .about(project)
+                .because(revisions(&statuses))
+                .fix("deploy again, with a fix or with the old revision");
+            document.problems.push(problem.into());
+            in_transition.push(project);
+        }
+        let others = statuses.iter().filter(|status| !is_unfinished(status));
+        document.problems.extend(
+            others
+                .filter_map(|status| not_running(status, is_reported))
+                .map(Into::into),
+        );
+    }
+    in_transition
+}
+
+fn title(
+    ServiceStatus {
+        project, revision, ..
+    }: &ServiceStatus,
+) -> String {
+    if revision.is_known() {
+        format!("the deploy of {project} at {revision}")
+    } else {
+        format!("the deploy of {project}")
+    }
+}
+
+fn is_unfinished(status: &ServiceStatus) -> bool {
+    status.lasting_difference().is_some_and(|difference| {
+        status.progress == DeployProgress::Pending || difference.kind == DifferenceKind::Outdated
+    })
+}
+
+/// Says where each service runs which revision, the unfinished ones first.
+fn revisions(statuses: &[&ServiceStatus]) -> String {
+    let mut services = BTreeMap::<_, BTreeMap<String, BTreeSet<&str>>>::new();
+    for status in statuses {
+        let mut states = Vec::from_iter(
+            status
+                .running()
+                .map(|container| status.describe_revision(container)),
+        );
+        if states.is_empty() && status.difference.is_some() {
+            states.push("no container".to_owned());
+        }
+        let is_done = !statuses
+            .iter()
+            .any(|other| other.service == status.service && is_unfinished(other));
+        for state in states {
+            let hosts = services.entry((is_done, &status.service)).or_default();
+            hosts.entry(state).or_default().insert(&status.host);
+        }
+    }
+    let sentences = services.into_iter().map(|((_, service), states)| {
+        let states = states
+            .into_iter()
+            .map(|(state, hosts)| format!("{state} on {}", some_of(hosts)));
+        format!("{service} runs {}", Vec::from_iter(states).join(" and "))
+    });
+    abridged(Vec::from_iter(sentences), NAMED_MAX).join("; ")
+}
+
+fn not_running(status: &ServiceStatus, is_reported: &dyn Fn(&str) -> bool) -> Option<Problem> {
+    let difference = status.lasting_difference()?;
+    if difference.container.as_deref().is_some_and(is_reported) {
+        return None;
+    }
+    let ServiceStatus {
+        qualified, host, ..
+    } = status;
+    let (what, remedy) = match difference.kind {
+        DifferenceKind::Stopped => (
+            format!("{qualified} should be running on {host}"),
+            "deploy again to start it; with `restart: unless-stopped`, it also survives a reboot"
+                .to_owned(),
+        ),
+        _ => (
+            format!("{qualified} is not healthy on {host}"),
+            format!(
+                "read its log with `docker logs {}` on {host}",
+                difference.container.as_deref().unwrap_or_default()
+            ),
+        ),
+    };
+    Some(
+        Problem::warning("release", what)
+            .about(qualified)
+            .because(&difference.text)
+            .fix(remedy),
+    )
+}

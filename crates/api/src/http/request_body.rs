@@ -1,0 +1,49 @@
+//! The body of a request. It is read only by a handler that needs it, and so only after the access check.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, to_bytes},
+    http::{StatusCode, request::Parts},
+};
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use super::response::{Outcome, reject};
+
+/// Largest request body that is accepted.
+pub(super) const BODY_BYTES_MAX: u64 = 64 * 1024;
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An extension of the request's head.
+#[derive(Clone)]
+pub(super) struct RequestBody(Arc<Mutex<Body>>);
+
+impl RequestBody {
+    pub(super) fn new(body: Body) -> Self {
+        Self(Arc::new(Mutex::new(body)))
+    }
+
+    pub(super) async fn json<T: DeserializeOwned>(head: &Parts) -> Outcome<T> {
+        let body = head
+            .extensions
+            .get()
+            .map(|Self(body)| std::mem::take(&mut *host::lock(body)));
+        let reading = to_bytes(body.unwrap_or_default(), BODY_BYTES_MAX as usize);
+        let Ok(Ok(bytes)) = timeout(READ_TIMEOUT, reading).await else {
+            return reject(
+                StatusCode::BAD_REQUEST,
+                format!("expected a complete body of at most {BODY_BYTES_MAX} bytes"),
+            );
+        };
+        host::json::decode(&String::from_utf8_lossy(&bytes)).or_else(|error| {
+            reject(
+                StatusCode::BAD_REQUEST,
+                format!("the body is invalid: {error}"),
+            )
+        })
+    }
+}

@@ -1,0 +1,25 @@
+//! The metric of services that differ from this host's last deploy.
+
+use documents::deploys::ServiceStatus;
+
+use super::{MetricsText, label};
+
+pub(crate) fn render(statuses: &[ServiceStatus]) -> String {
+    let mut text = MetricsText::default();
+    let mut series = text
+        .help("1 for each service that this host does not run as its last deploy intended, with the reason.")
+        .gauge("sidecar_deploy_difference");
+    for status in statuses {
+        if let Some(difference) = status.lasting_difference() {
+            series.add(
+                format_args!(
+                    "service=\"{}\",reason=\"{}\"",
+                    label(&status.qualified),
+                    difference.kind
+                ),
+                1,
+            );
+        }
+    }
+    text.0
+}

@@ -1,0 +1,36 @@
+//! Ctrl-C during the steps of `sidecar up`. Before them, it ends the process as usual.
+
+use std::{process, thread};
+
+use fleet::run::interruption::Interruption;
+use tokio::{runtime, signal::ctrl_c};
+
+use crate::terminal::output::tell;
+
+/// What a shell reports for a process that SIGINT has ended.
+const INTERRUPTED: i32 = 130;
+
+/// The run blocks its own thread, so another one waits for the signal. If that fails, the signal keeps its usual effect.
+pub(super) fn forward(interruption: Interruption) {
+    let listen = async move {
+        ctrl_c().await.ok()?;
+        tell(&format!(
+            "interrupted: {}; press Ctrl-C again to leave that to the hosts",
+            interruption.effect()
+        ));
+        // It waits for a write that a slow host may block.
+        thread::spawn(move || interruption.request());
+        ctrl_c().await.ok()
+    };
+    thread::spawn(move || {
+        let runtime = runtime::Builder::new_current_thread().enable_io().build();
+        if runtime.is_ok_and(|runtime| runtime.block_on(listen).is_some()) {
+            exit("the hosts finish the rollback by themselves; `sidecar ps` shows what runs");
+        }
+    });
+}
+
+pub(super) fn exit(message: &str) -> ! {
+    tell(message);
+    process::exit(INTERRUPTED)
+}

@@ -1,0 +1,53 @@
+//! What this host should run once the steps are done. Pure.
+
+use documents::deploys::{DeployGoal, ServiceGoal};
+
+use super::{
+    changes::Changes,
+    release::{Release, Step},
+};
+
+impl Release<'_> {
+    /// The caller adds the revision and the hosts. `named` are the services of a partial deploy.
+    pub fn goal(&self, steps: &[Step<'_>], changes: &Changes, named: &[String]) -> DeployGoal {
+        let (project, is_partial) = (self.plan.project, !named.is_empty());
+        let mut goal = DeployGoal {
+            is_partial,
+            ..DeployGoal::default()
+        };
+        for name in self
+            .services()
+            .filter(|name| project.services.contains_key(*name) && !self.is_job(name))
+        {
+            let own = self
+                .containers(name)
+                .filter(|container| !container.is_stand_in);
+            let replicas = if self.is_local(name) {
+                self.replicas(name)
+            } else {
+                0
+            };
+            let has_work = steps.iter().any(|step| step.services().contains(&name));
+            let is_included = match replicas {
+                0 => !is_partial && has_work && own.clone().any(|container| container.is_running),
+                _ => !is_partial || named.iter().any(|other| other == name),
+            };
+            if is_included {
+                let outdated = own
+                    .filter(|container| replicas == 0 || changes.outdated.contains(&container.id));
+                goal.services.insert(
+                    name.to_owned(),
+                    ServiceGoal {
+                        qualified: self.qualified(name),
+                        replicas,
+                        is_worker: project.ports(name).is_empty(),
+                        may_finish: project.may_end(name),
+                        has_work,
+                        outdated: outdated.map(|container| container.id.clone()).collect(),
+                    },
+                );
+            }
+        }
+        goal
+    }
+}

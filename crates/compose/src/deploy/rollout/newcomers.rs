@@ -1,0 +1,73 @@
+//! Services that start on this host while another host serves them, as in a move.
+//!
+//! They share the calls of a working version, so they get the checks of a replacement. Their rollback only removes them.
+
+use documents::Instance;
+use problem::Error;
+
+use super::task::Task;
+use crate::{
+    deploy::{
+        effects::{Agent, Engine},
+        release::services_of,
+    },
+    options::StageKind,
+    project::LocalContainer,
+};
+
+impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
+    /// Those of this stage.
+    pub(super) fn newcomers(&self) -> Vec<&'a str> {
+        let (release, changes) = (self.release, self.changes());
+        let Some(stage) = changes
+            .stage
+            .as_ref()
+            .filter(|stage| stage.kind == StageKind::Release)
+        else {
+            return Vec::new();
+        };
+        let is_newcomer = |name: &&str| {
+            stage.subjects.iter().any(|subject| subject == name)
+                && !release.is_job(name)
+                && release.can_roll_back(&[name])
+                && release
+                    .containers(name)
+                    .all(|container| container.is_stand_in)
+                && release.plan.elsewhere(name).any(Instance::is_alive)
+        };
+        release.services().filter(is_newcomer).collect()
+    }
+
+    /// Also watches the services that have come with their data.
+    pub(super) async fn watch_newcomers(&self, running: &[LocalContainer]) -> Result<(), Error> {
+        let (newcomers, moving) = (
+            self.newcomers(),
+            self.changes().stage.clone().unwrap_or_default().moving,
+        );
+        let mut watched = running.to_vec();
+        watched.retain(|container| {
+            let name = &container.service;
+            (newcomers.contains(&&**name) || moving.contains(name))
+                && !self.listens_nowhere(container)
+        });
+        Box::pin(self.watch_calls(&watched)).await
+    }
+
+    /// Removes those that have not passed, and adds the outcome to the failure of a run.
+    pub(super) async fn withdraw_newcomers(&self, error: Error) -> Error {
+        self.begin_rollback();
+        let mut failed = self.newcomers();
+        failed.retain(|name| self.record().unfinished.contains_key(*name));
+        let mut containers = self.containers(&failed).await.unwrap_or_default();
+        containers.retain(|container| !container.is_stand_in);
+        if containers.is_empty() {
+            return error;
+        }
+        let removed = self.discard(&containers).await;
+        let outcome = format!(
+            "the new container was removed, and the other hosts still serve {}",
+            services_of(&containers)
+        );
+        self.with_outcome(error, removed.map(|()| outcome))
+    }
+}

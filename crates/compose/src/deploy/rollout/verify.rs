@@ -1,0 +1,108 @@
+//! The agent's record of this deploy, and the checks of the services that have already passed.
+
+use documents::deploys::DeployEvent;
+use problem::Error;
+use tokio::time::Instant;
+
+use super::task::Task;
+use crate::{
+    deploy::effects::{Agent, Ending, Engine},
+    options::StageKind,
+    rules::verification::{self, Scope, Verification, add_other_failures},
+};
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    /// A lost note only weakens the later checks, and the command has warned if the agent rejects them all.
+    pub(super) async fn note(&self, event: DeployEvent) {
+        if self.rollout.is_tracked {
+            let _ = self
+                .retry(|| self.agent.note(&self.release.project.name, &event))
+                .await;
+        }
+    }
+
+    pub(super) async fn note_passed(&self, services: &[&str]) {
+        let limits = services
+            .iter()
+            .filter_map(|name| self.changes().error_limits.get(*name).copied());
+        let error_limit = limits.max_by(f64::total_cmp);
+        let services = services.iter().map(ToString::to_string).collect();
+        self.note(DeployEvent::Passed {
+            services,
+            error_limit,
+        })
+        .await;
+    }
+
+    /// Ends a run whose steps have succeeded. After a stage, `sidecar up` checks all hosts itself.
+    pub(super) async fn conclude(&self) -> Result<(), Error> {
+        let Some(stage) = self.changes().stage.clone() else {
+            self.note(DeployEvent::Finished).await;
+            return self.verify(Scope::All).await;
+        };
+        // A subject may have needed no step after all.
+        let passed = stage
+            .subjects
+            .iter()
+            .filter(|_| stage.kind != StageKind::Start);
+        self.note(DeployEvent::Passed {
+            services: passed.cloned().collect(),
+            error_limit: None,
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Prints nothing while all is well.
+    pub(super) async fn verify(&self, scope: Scope<'_>) -> Result<(), Error> {
+        let asks_peers = matches!(scope, Scope::Peers(_));
+        if !self.rollout.is_tracked || (asks_peers && self.changes().stage.is_none()) {
+            return Ok(());
+        }
+        let mut verification = Verification::new(scope, self.changes().options.timeout);
+        let (began, mut is_waiting) = (Instant::now(), false);
+        let verdict = async || {
+            let compare = || self.agent.compare(&self.release.project.name, asks_peers);
+            let mut statuses = self.retry(compare).await?;
+            statuses
+                .retain(|status| !asks_peers || status.host != self.release.plan.cluster.hostname);
+            let Some(doubt) = verification.judge(&statuses, began.elapsed())? else {
+                return Ok(Some(()));
+            };
+            if !std::mem::replace(&mut is_waiting, true) {
+                self.begin(
+                    &doubt.status.service,
+                    &format!("wait until it is stable on {}", doubt.status.host),
+                );
+            }
+            self.detail(&doubt.reason);
+            Ok(None)
+        };
+        self.end(Ending::Done);
+        Box::pin(self.wait_until(verification::INTERVAL, verdict)).await?;
+        self.end(Ending::Done);
+        Ok(())
+    }
+
+    /// Names the other failed services in the error of a run, and shows their logs. For a stage, `sidecar up` does that.
+    pub(super) async fn explain(&self, mut error: Error) -> Error {
+        if !self.rollout.is_tracked {
+            return error;
+        }
+        // The agent learns that the project has containers, so that it recognises a later `docker compose down`.
+        let (project, none) = (
+            &self.release.project.name,
+            DeployEvent::Passed {
+                services: Vec::new(),
+                error_limit: None,
+            },
+        );
+        if self.agent.note(project, &none).await.is_ok() && self.changes().stage.is_none() {
+            let statuses = self.agent.compare(project, false).await.unwrap_or_default();
+            for container in add_other_failures(&mut error, &statuses) {
+                self.show_log(container.id, container.name).await;
+            }
+        }
+        error
+    }
+}

@@ -1,0 +1,234 @@
+//! Whether a deploy may go on, or report success, by the agents' comparison of what runs with what should run.
+//!
+//! A stopped container fails the deploy at once. Other differences may pass, as when a worker restarts with its database. For
+//! those the caller asks again, for a bounded time.
+
+use std::{collections::HashMap, time::Duration};
+
+use documents::{
+    DeployProgress, DifferenceKind,
+    deploys::{CallCount, Difference, ServiceStatus},
+};
+use problem::{Error, Exit, Problem};
+
+/// Pause between two comparisons.
+pub const INTERVAL: Duration = Duration::from_millis(500);
+/// Time for a service to recover. It is also that for which a failed call counts.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest wait for further calls after the first ones have failed.
+pub const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Fewer failed calls may be those of impatient clients.
+const ERRORS_MIN: u64 = 3;
+/// Number of further crashes that an unchanged service may have while its dependencies warm up.
+const CRASHES_OF_UNCHANGED_MAX: u64 = 5;
+/// Maximum number of further failures that an error names.
+const NAMED_MAX: usize = 3;
+
+#[derive(Debug, Clone, Copy)]
+pub enum Scope<'a> {
+    /// Between two steps: no service that has passed may crash. Its health and its calls may depend on a later step.
+    Crashes,
+    /// Before a host gives up the old containers of these services: the new ones of the other hosts have to work.
+    Peers(&'a [&'a str]),
+    /// Before services leave their old hosts: all others have to work.
+    Placed,
+    /// Before a deploy reports success.
+    All,
+}
+
+impl Scope<'_> {
+    fn covers(self, status: &ServiceStatus) -> bool {
+        let is_settled = matches!(
+            status.progress,
+            DeployProgress::Passed | DeployProgress::Unchanged
+        );
+        match self {
+            Self::Crashes => {
+                let is_crash = |found: &Difference| {
+                    matches!(
+                        found.kind,
+                        DifferenceKind::Stopped | DifferenceKind::Restarting
+                    )
+                };
+                status.progress == DeployProgress::Passed
+                    && status.difference.as_ref().is_some_and(is_crash)
+            }
+            Self::Peers(services) => is_settled && services.contains(&&*status.service),
+            Self::Placed => is_settled,
+            Self::All => status.progress != DeployProgress::Excluded,
+        }
+    }
+}
+
+/// What some calls say about a new version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Evidence {
+    Acceptable,
+    /// Too many have failed, but they are too few to be sure.
+    Doubtful,
+    Failing,
+}
+
+impl Evidence {
+    pub fn of(calls: CallCount) -> Self {
+        if calls.errors as f64 <= calls.error_limit * calls.total.max(calls.errors) as f64 {
+            Self::Acceptable
+        } else if calls.errors < ERRORS_MIN {
+            Self::Doubtful
+        } else {
+            Self::Failing
+        }
+    }
+}
+
+/// Adds up the calls of several containers.
+pub fn pooled(all: impl IntoIterator<Item = CallCount>) -> CallCount {
+    all.into_iter()
+        .fold(CallCount::default(), |sum, calls| CallCount {
+            total: sum.total + calls.total,
+            errors: sum.errors + calls.errors,
+            error_limit: sum.error_limit.max(calls.error_limit),
+        })
+}
+
+pub fn describe_calls(CallCount { total, errors, .. }: CallCount) -> String {
+    format!("{errors} of its {total} calls have failed")
+}
+
+/// One wait for a verdict.
+#[derive(Debug)]
+pub struct Verification<'a> {
+    scope: Scope<'a>,
+    timeout: Duration,
+    /// The restarts that each failed container had when it was first seen.
+    restarts: HashMap<String, u64>,
+}
+
+/// A reason to wait.
+#[derive(Debug)]
+pub struct Doubt<'a> {
+    pub status: &'a ServiceStatus,
+    pub reason: String,
+}
+
+impl<'a> Verification<'a> {
+    /// `timeout` is the value of `--timeout`.
+    pub fn new(scope: Scope<'a>, timeout: Option<Duration>) -> Self {
+        Self {
+            scope,
+            timeout: timeout.unwrap_or(RECOVERY_TIMEOUT),
+            restarts: HashMap::new(),
+        }
+    }
+
+    /// Returns `None` if the deploy may go on.
+    pub fn judge<'s>(
+        &mut self,
+        statuses: &'s [ServiceStatus],
+        waited: Duration,
+    ) -> Result<Option<Doubt<'s>>, Error> {
+        let covered = Vec::from_iter(statuses.iter().filter(|status| self.scope.covers(status)));
+        let mut doubt = None;
+        for &status in &covered {
+            let (reason, is_final) = if let Some(difference) = &status.difference {
+                (
+                    difference.text.clone(),
+                    self.is_lasting(status, difference) || waited >= self.timeout,
+                )
+            } else {
+                let same = covered
+                    .iter()
+                    .filter(|other| other.service == status.service);
+                let calls = pooled(same.filter_map(|other| other.calls));
+                // The errors of an earlier step may be those of a dependency that a later step has replaced.
+                let is_own_fault =
+                    matches!(self.scope, Scope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
+                match Evidence::of(calls) {
+                    Evidence::Failing => (describe_calls(calls), is_own_fault),
+                    Evidence::Doubtful if waited < EVIDENCE_TIMEOUT => {
+                        (describe_calls(calls), false)
+                    }
+                    Evidence::Doubtful | Evidence::Acceptable => continue,
+                }
+            };
+            if is_final {
+                let problem = Problem::failed(
+                    "deploy",
+                    format!("{} has failed on {}", status.service, status.host),
+                );
+                return Err(Error::new(
+                    Exit::Unhealthy,
+                    problem.about(subject(status)).because(reason),
+                ));
+            }
+            doubt.get_or_insert(Doubt { status, reason });
+        }
+        Ok(doubt)
+    }
+
+    fn is_lasting(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
+        match (&difference.kind, &difference.container) {
+            (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
+            (DifferenceKind::Restarting, Some(id)) => {
+                let earlier = *self
+                    .restarts
+                    .entry(id.clone())
+                    .or_insert(difference.restarts);
+                let allowed = if status.progress == DeployProgress::Unchanged {
+                    CRASHES_OF_UNCHANGED_MAX
+                } else {
+                    0
+                };
+                difference.restarts > earlier + allowed
+            }
+            _ => false,
+        }
+    }
+}
+
+fn subject(status: &ServiceStatus) -> String {
+    format!("{} on {}", status.service, status.host)
+}
+
+/// A container whose log explains a failed deploy.
+#[derive(Debug)]
+pub struct FailedContainer<'a> {
+    pub host: &'a str,
+    pub id: &'a str,
+    pub name: &'a str,
+}
+
+/// Adds the other failed services to an error, since one of them may be its cause: a server may wait for a migration that no
+/// `depends_on` names. Returns the containers whose logs have not been shown.
+pub fn add_other_failures<'a>(
+    error: &mut Error,
+    statuses: &'a [ServiceStatus],
+) -> Vec<FailedContainer<'a>> {
+    let mut failed = Vec::new();
+    for status in statuses.iter().filter(|status| Scope::All.covers(status)) {
+        if failed.len() < NAMED_MAX
+            && let Some(Difference {
+                container: Some(id),
+                text,
+                ..
+            }) = &status.difference
+            && let Some(container) = status
+                .containers
+                .iter()
+                .find(|container| container.id == *id)
+            && error.problem.subject != *id
+        {
+            if error.problem.subject != subject(status) {
+                let cause = &mut error.problem.cause;
+                let separator = if cause.is_empty() { "" } else { "; " };
+                *cause += &format!("{separator}{} has failed too: {text}", subject(status));
+            }
+            failed.push(FailedContainer {
+                host: &status.host,
+                id,
+                name: &container.name,
+            });
+        }
+    }
+    failed
+}

@@ -1,0 +1,196 @@
+//! A host's record of its last deploy of a project. A label with the revision would recreate every container in each deploy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use catalog::{Status, Timestamp};
+use discovery::docker::deployed::{DeployedContainer, RunState};
+use serde::{Deserialize, Serialize};
+
+use super::types::{DeployEvent, DeployGoal, ProjectRevision, ServiceGoal};
+use crate::words::DeployProgress;
+
+/// An entry of `deploys.json`. Version 0.6.0 has the first four keys, which describe the last deploy that finished.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DeployRecord {
+    /// The name that the project has in Compose.
+    pub project: String,
+    commit: Option<String>,
+    pub at: Timestamp,
+    /// Short IDs of the images that ran afterwards.
+    images: Vec<String>,
+    #[serde(default)]
+    revision: ProjectRevision,
+    /// The members that took part.
+    #[serde(default)]
+    pub hosts: Vec<String>,
+    /// Whether the project has had a container since the deploy began.
+    #[serde(default)]
+    pub had_containers: bool,
+    #[serde(default)]
+    pub(super) services: BTreeMap<String, DesiredService>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct DesiredService {
+    pub(super) goal: ServiceGoal,
+    pub(super) revision: ProjectRevision,
+    /// The revision of the outdated containers.
+    previous: ProjectRevision,
+    pub(super) progress: DeployProgress,
+    pub(super) was_serving: bool,
+    /// The images with which it passed. Any other has come by plain Compose, and has no known revision.
+    images: BTreeSet<String>,
+    /// Whether the agent's check succeeded then. A deploy accepts some workers whose default check fails.
+    pub(super) passes_check: bool,
+    /// Whether it has exited with 0 by itself. Unlike a stop signal, that means that its work is done.
+    pub(super) has_finished: bool,
+    pub(super) error_limit: Option<f64>,
+}
+
+impl DesiredService {
+    pub(super) fn is_outdated(&self, container: &DeployedContainer) -> bool {
+        let outdated = &self.goal.outdated;
+        self.goal.replicas == 0
+            || outdated.contains(&container.id)
+            || (container.is_restored && !outdated.is_empty())
+    }
+
+    fn accept(&mut self, containers: &[&DeployedContainer]) {
+        self.goal.outdated.clear();
+        self.images = containers.iter().map(|own| own.image.clone()).collect();
+        self.passes_check |= containers
+            .iter()
+            .any(|own| own.instance == Some(Status::Alive));
+        self.has_finished = !containers.is_empty()
+            && containers
+                .iter()
+                .all(|own| own.state == RunState::Stopped(Some(0)));
+    }
+}
+
+pub(super) fn of_service<'a>(
+    containers: &'a [DeployedContainer],
+    name: &str,
+) -> Vec<&'a DeployedContainer> {
+    containers
+        .iter()
+        .filter(|own| own.service == name)
+        .collect()
+}
+
+impl DeployRecord {
+    pub fn new(project: &str) -> Self {
+        Self {
+            project: project.to_owned(),
+            commit: None,
+            at: Timestamp::EPOCH,
+            images: Vec::new(),
+            revision: ProjectRevision::default(),
+            hosts: Vec::new(),
+            had_containers: false,
+            services: BTreeMap::new(),
+        }
+    }
+
+    pub fn has_services(&self) -> bool {
+        !self.services.is_empty()
+    }
+
+    /// `containers` are those that the project has now.
+    pub fn apply(&mut self, event: DeployEvent, containers: &[DeployedContainer], now: Timestamp) {
+        match event {
+            DeployEvent::Began(goal) => {
+                self.begin(goal, containers);
+                self.at = now;
+            }
+            DeployEvent::Passed {
+                services,
+                error_limit,
+            } => {
+                for (name, service) in &mut self.services {
+                    if services.contains(name) && service.goal.replicas > 0 {
+                        service.accept(&of_service(containers, name));
+                        service.progress = DeployProgress::Passed;
+                        service.error_limit = error_limit.or(service.error_limit);
+                    }
+                }
+            }
+            DeployEvent::Finished => {
+                self.services.retain(|_, service| service.goal.replicas > 0);
+                self.commit.clone_from(&self.revision.commit);
+                let running = containers
+                    .iter()
+                    .filter(|own| !own.is_stopped() && !own.service.is_empty());
+                self.images = running.map(|own| own.image.clone()).collect();
+            }
+            DeployEvent::Withdrawn => self.services.clear(),
+        }
+        self.had_containers |= !containers.is_empty();
+    }
+
+    /// Notes that a service has exited with 0 by itself. Returns whether the record has changed.
+    pub fn note_finished(&mut self, qualified: &str) -> bool {
+        let mut services = self.services.values_mut();
+        let service =
+            services.find(|service| service.goal.qualified == qualified && service.goal.may_finish);
+        service.is_some_and(|service| !std::mem::replace(&mut service.has_finished, true))
+    }
+
+    fn begin(&mut self, goal: DeployGoal, containers: &[DeployedContainer]) {
+        if let Some(revision) = goal.revision {
+            self.revision = revision;
+        }
+        self.hosts = goal.hosts;
+        self.had_containers = false;
+        self.services
+            .retain(|name, _| goal.is_partial || goal.services.contains_key(name));
+        for service in self.services.values_mut() {
+            service.progress = DeployProgress::Excluded;
+        }
+        for (name, goal) in goal.services {
+            let own = of_service(containers, &name);
+            let outdated = own.iter().filter(|own| goal.outdated.contains(&own.id));
+            let old = outdated.min_by_key(|old| old.is_stopped());
+            let mut service = DesiredService {
+                revision: self.revision.clone(),
+                previous: old.map(|old| self.revision_of(old)).unwrap_or_default(),
+                progress: DeployProgress::Pending,
+                was_serving: own.iter().any(|own| {
+                    own.state == RunState::Running && own.instance != Some(Status::Unhealthy)
+                }),
+                goal,
+                ..DesiredService::default()
+            };
+            if !service.goal.has_work {
+                service.accept(&own);
+                service.progress = DeployProgress::Unchanged;
+            }
+            self.services.insert(name, service);
+        }
+    }
+
+    pub(super) fn revision_of(&self, container: &DeployedContainer) -> ProjectRevision {
+        match self.services.get(&container.service) {
+            Some(service) if service.is_outdated(container) => service.previous.clone(),
+            Some(service)
+                if service.images.is_empty() || service.images.contains(&container.image) =>
+            {
+                service.revision.clone()
+            }
+            _ => self.revision_of_image(&container.image),
+        }
+    }
+
+    /// For a service without a goal, as after a deploy by version 0.6.0.
+    pub fn revision_of_image(&self, image: &str) -> ProjectRevision {
+        let commit = self
+            .commit
+            .clone()
+            .filter(|_| self.images.iter().any(|known| known == image));
+        ProjectRevision {
+            commit,
+            checksum: None,
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Ctrl-C during the steps of `sidecar up`. It arrives in another thread, while the run waits for a host.
+
+use std::sync::{Arc, Mutex};
+
+use compose::{options::StageKind, rules::Action};
+use host::{lock, text::some_of};
+
+use crate::{
+    plan::{Host, RunStep},
+    transport::session::Input,
+};
+
+#[derive(Debug, Clone, Default)]
+pub struct Interruption(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    inputs: Vec<Arc<dyn Input>>,
+    /// What an interruption would undo now.
+    effect: Option<String>,
+    is_requested: bool,
+}
+
+impl Interruption {
+    pub(super) fn add(&self, input: Arc<dyn Input>) {
+        lock(&self.0).inputs.push(input);
+    }
+
+    pub(super) fn set_step(&self, step: Option<&RunStep>, hosts: &[Host]) {
+        lock(&self.0).effect = step.and_then(|step| effect(step, hosts));
+    }
+
+    /// Says what [`Interruption::request`] does to the present step.
+    pub fn effect(&self) -> String {
+        let effect = lock(&self.0).effect.clone();
+        effect.unwrap_or_else(|| "stopping, with nothing to roll back".to_owned())
+    }
+
+    /// Ends the input of all hosts. They still print their rollback, and answer the last request.
+    pub fn request(&self) {
+        let mut state = lock(&self.0);
+        state.is_requested = true;
+        state.inputs.iter().for_each(|input| input.close());
+    }
+
+    pub fn is_requested(&self) -> bool {
+        lock(&self.0).is_requested
+    }
+}
+
+fn effect(step: &RunStep, hosts: &[Host]) -> Option<String> {
+    match step {
+        RunStep::Copy(_) => None,
+        RunStep::Move(planned) => Some(format!(
+            "cancelling the move, and restarting {} on {}",
+            some_of(&planned.services),
+            hosts[planned.from].destination
+        )),
+        RunStep::Release(stages) => {
+            let (host, stage) = stages
+                .iter()
+                .find(|(_, stage)| stage.kind == StageKind::Release)?;
+            let (host, services) = (&hosts[*host], some_of(&stage.subjects));
+            Some(match host.action(stage.subjects.first()?) {
+                Some(Action::Run) | None => format!(
+                    "stopping, but {services} keeps running on {}",
+                    host.destination
+                ),
+                Some(_) => format!("rolling back {services} on {}", host.destination),
+            })
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The comparison of all hosts with what they should run: between the steps, at the end, and after a failure.
+//!
+//! Hosts with version 0.6.0 are left out.
+
+use std::{thread, time::Instant};
+
+use compose::rules::verification::{self, Scope, Verification, add_other_failures};
+use documents::deploys::{ProjectRevision, ServiceStatus};
+use problem::Error;
+use serde::de::DeserializeOwned;
+
+use super::hosts::{Hosts, with_host};
+use crate::{
+    messages::{Request, Revision},
+    plan::{Host, UpOptions},
+};
+
+/// Has each host record what it should run.
+pub(super) fn begin(hosts: &mut Hosts, revision: &ProjectRevision) -> Result<(), Error> {
+    let request = Request::Begin {
+        revision: revision.clone(),
+        hosts: hosts
+            .facts
+            .iter()
+            .map(|host| host.description.name.clone())
+            .collect(),
+    };
+    ask(hosts, &request, |_, ()| {})
+}
+
+/// Waits until the services in a scope work.
+pub(super) fn require(
+    hosts: &mut Hosts,
+    scope: Scope<'_>,
+    options: &UpOptions,
+) -> Result<(), Error> {
+    let mut verification = Verification::new(scope, options.deploy.timeout);
+    let (began, mut awaited) = (Instant::now(), None);
+    loop {
+        compare(hosts)?;
+        let statuses = statuses(&hosts.facts);
+        let Some(doubt) = verification.judge(&statuses, began.elapsed())? else {
+            break;
+        };
+        let host = hosts
+            .facts
+            .iter()
+            .find(|host| host.description.name == doubt.status.host);
+        let host = host.map_or(&doubt.status.host, |host| &host.destination);
+        let subject = (
+            host.clone(),
+            format!("{}: wait until it is stable", doubt.status.service),
+        );
+        if awaited.as_ref() != Some(&subject) {
+            (hosts.reporter.line)(host, &format!("… {}: {}", subject.1, doubt.reason));
+            awaited = Some(subject);
+        }
+        thread::sleep(verification::INTERVAL);
+    }
+    if let Some((host, action)) = awaited {
+        hosts.reporter.done(&host, began, &action);
+    }
+    Ok(())
+}
+
+/// Asks the hosts what runs after a failure. Adds the other failed services to the error, and shows their logs.
+pub fn explain(hosts: &mut Hosts, error: &mut Error) {
+    // The summary has the hosts that still answer.
+    let _ = compare(hosts);
+    for container in add_other_failures(error, &statuses(&hosts.facts)) {
+        let mut all = hosts.facts.iter().zip(&mut hosts.sessions);
+        if let Some((host, session)) = all.find(|(host, _)| host.description.name == container.host)
+        {
+            let lines: Vec<String> = session
+                .ask(&Request::LastLines(container.id.to_owned()))
+                .unwrap_or_default();
+            for line in lines {
+                (hosts.reporter.line)(&host.destination, &format!("  {} | {line}", container.name));
+            }
+        }
+    }
+}
+
+fn statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
+    hosts
+        .iter()
+        .flat_map(|host| host.statuses.clone())
+        .collect()
+}
+
+fn compare(hosts: &mut Hosts) -> Result<(), Error> {
+    hosts
+        .facts
+        .iter_mut()
+        .for_each(|host| host.statuses.clear());
+    ask(hosts, &Request::Compare, |host, statuses| {
+        host.statuses = statuses;
+    })
+}
+
+/// Unlike [`Hosts::ask_all`], it keeps a host that fails: the steps refer to hosts by position.
+fn ask<T: DeserializeOwned>(
+    hosts: &mut Hosts,
+    request: &Request,
+    keep: impl Fn(&mut Host, T),
+) -> Result<(), Error> {
+    let all = hosts.facts.iter_mut().zip(&mut hosts.sessions);
+    let recent = Vec::from_iter(all.filter(|(_, session)| session.revision >= Revision::V0_7));
+    recent
+        .iter()
+        .for_each(|(_, session)| session.request(request));
+    let mut outcome = Ok(());
+    for (host, session) in recent {
+        let answered = session.answer().map(|answer| keep(host, answer));
+        outcome = outcome.and(answered);
+    }
+    outcome.map_err(with_host)
+}
