@@ -253,7 +253,7 @@ async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, St
         "Labels": { "SidecarDiscover": "false" },
         "HostConfig": { "NetworkMode": "none", "Binds": [format!("{volume}:{MOUNT}:ro,nocopy")] },
     });
-    has_files_at(docker, settings, MOUNT).await
+    has_files_at(docker, settings, MOUNT, Volumes::Keep).await
 }
 
 /// Whether a volume has files that a new one would lack. Docker fills a new volume with what the image has at `target`.
@@ -270,11 +270,25 @@ pub async fn has_own_files(
         return false;
     }
     let settings = json!({ "Image": image, "Cmd": ["none"], "Labels": { "SidecarDiscover": "false" }, "HostConfig": { "NetworkMode": "none" } });
-    image.is_none() || has_files_at(docker, settings, target).await != Ok(true)
+    image.is_none()
+        || has_files_at(docker, settings, target, Volumes::RemoveAnonymous).await != Ok(true)
+}
+
+/// What happens to the volumes of a temporary container.
+enum Volumes {
+    /// It mounts a user's volume, which may be anonymous.
+    Keep,
+    /// It has only those that its image declares.
+    RemoveAnonymous,
 }
 
 /// Reads a path of a container that never starts.
-async fn has_files_at(docker: &DockerClient, settings: Value, path: &str) -> Result<bool, String> {
+async fn has_files_at(
+    docker: &DockerClient,
+    settings: Value,
+    path: &str,
+    volumes: Volumes,
+) -> Result<bool, String> {
     let cause = |error| cause_of(&error);
     let id = within(TIMEOUT, docker.create("", settings))
         .await
@@ -287,10 +301,11 @@ async fn has_files_at(docker: &DockerClient, settings: Value, path: &str) -> Res
             .map_err(|error| error.to_string())
     };
     let outcome = timeout(TIMEOUT, copy).await;
-    // An image may declare volumes. The container that reads a user's volume never takes any with it.
-    let removed = match path {
-        MOUNT => within(TIMEOUT, docker.remove(&id)).await,
-        _ => within(TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await,
+    let removed = match volumes {
+        Volumes::Keep => within(TIMEOUT, docker.remove(&id)).await,
+        Volumes::RemoveAnonymous => {
+            within(TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await
+        }
     };
     removed.map_err(cause)?;
     let outcome = outcome.map_err(|_| format!("docker cp has not ended within {TIMEOUT:?}"))?;

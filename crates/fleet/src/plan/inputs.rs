@@ -7,7 +7,7 @@ use problem::{Error, Problem};
 
 use super::{
     facts::{Host, UpOptions},
-    moves::{self, Location, Move, Storage, Transfer, size},
+    moves::{self, Location, Move, Storage, Transfer, lack_of_room},
 };
 use crate::messages::{Access, DataMount, HostFiles, Input};
 
@@ -260,12 +260,8 @@ pub(crate) fn preflight(
                     .because(format!("{} has other files", target.source))
                     .fix("move them away, or copy the rest yourself"),
             );
-        } else if existing.free_bytes < needed {
-            errors.push(error.because(format!(
-                "the copy needs {}, and there is room for {}",
-                size(needed),
-                size(existing.free_bytes)
-            )));
+        } else if let Some(cause) = lack_of_room(&target.source, &existing, needed) {
+            errors.push(error.because(cause));
         }
         copies.push(copy);
     }

@@ -230,12 +230,8 @@ impl Preflight<'_> {
             ));
             self.problems
                 .push(offer_both_copies(problem, old, new, &existing, is_shared));
-        } else if existing.free_bytes < *needed {
-            self.problems.push(refusal(format!(
-                "the copy needs {}, and {path} has room for {}",
-                size(*needed),
-                size(existing.free_bytes)
-            )));
+        } else if let Some(cause) = lack_of_room(path, &existing, *needed) {
+            self.problems.push(refusal(cause));
         }
         planned.transfers.push(Transfer {
             source: source.mount.clone(),
@@ -244,6 +240,12 @@ impl Preflight<'_> {
         });
         Ok(())
     }
+}
+
+pub(super) fn lack_of_room(path: &str, target: &Extent, needed: u64) -> Option<String> {
+    let [wanted, free] = [needed, target.free_bytes].map(size);
+    (target.free_bytes < needed)
+        .then(|| format!("the copy needs {wanted}, and {path} has room for {free}"))
 }
 
 fn offer_both_copies(

@@ -1,6 +1,9 @@
 //! Compares what the containers will get on the hosts with what plain Compose would give them on the user's machine.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use compose::{
     files::{Manifest, content::quick_id},
@@ -248,22 +251,22 @@ fn join(path: &Path, file: &str) -> PathBuf {
     path.join(file).components().collect()
 }
 
-/// Names the files that the builds of a host would get from plain Compose, but not from the sent files.
+/// Names the files that the builds would get from plain Compose, but not from the sent files.
 pub(super) fn build_warnings(
-    host: &Host,
+    hosts: &[Host],
     checkout: &Checkout,
     manifest: &Manifest,
     options: &UpOptions,
 ) -> Vec<Problem> {
-    let built = host
-        .report
-        .services
-        .iter()
-        .filter(|service| service.is_local && service.is_built && !options.deploy.no_build);
-    let warnings = built.filter_map(|service| {
-let unsent = checkout.unsent_for_build(&service.name, manifest);
-let what = format!("the build of {} does not get {}, which Git does not track", service.name, some_of(&unsent));
-(!unsent.is_empty()).then(|| Problem::warning(PART, what).fix("if a COPY needs that, list it under `include` in sidecar.yaml; otherwise add it to .dockerignore"))
-});
-    warnings.collect()
+    const REMEDY: &str = "if a COPY needs that, list it under `include` in sidecar.yaml; otherwise add it to .dockerignore";
+    let services = hosts.iter().flat_map(|host| &host.report.services);
+    let built =
+        services.filter(|service| service.is_local && service.is_built && !options.deploy.no_build);
+    let mut warnings = Vec::new();
+    for name in BTreeSet::from_iter(built.map(|service| &service.name)) {
+        let unsent = some_of(checkout.unsent_for_build(name, manifest));
+        let what = format!("the build of {name} does not get {unsent}, which Git does not track");
+        warnings.extend((!unsent.is_empty()).then(|| Problem::warning(PART, what).fix(REMEDY)));
+    }
+    warnings
 }

@@ -102,8 +102,7 @@ pub(super) fn all(
         problems.extend(host.own(&files::conflicts(host, checkout, options)));
     }
     problems.extend(placement::empty_starts(facts, options));
-    let of_host = |host| comparison::build_warnings(host, checkout, &manifest, options);
-    let build_warnings = Vec::from_iter(facts.iter().flat_map(of_host));
+    let build_warnings = comparison::build_warnings(facts, checkout, &manifest, options);
     problems.extend_from_slice(&build_warnings);
     let comparison = Comparison {
         checkout,
