@@ -232,3 +232,71 @@ pub fn add_other_failures<'a>(
     }
     failed
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn passed(kind: Option<DifferenceKind>, restarts: u64, errors: u64) -> ServiceStatus {
+        ServiceStatus {
+            service: "web".into(),
+            progress: DeployProgress::Passed,
+            difference: kind.map(|kind| Difference {
+                kind,
+                restarts,
+                container: Some("a".into()),
+                ..Difference::default()
+            }),
+            calls: Some(CallCount {
+                total: errors,
+                errors,
+                error_limit: 0.25,
+            }),
+            ..ServiceStatus::default()
+        }
+    }
+
+    fn verdict(
+        verification: &mut Verification<'_>,
+        statuses: &[ServiceStatus],
+        seconds: u64,
+    ) -> &'static str {
+        match verification.judge(statuses, Duration::from_secs(seconds)) {
+            Ok(None) => "pass",
+            Ok(Some(_)) => "wait",
+            Err(_) => "fail",
+        }
+    }
+
+    #[test]
+    fn one_crash_is_watched_and_a_second_one_fails() {
+        let verification = &mut Verification::new(Scope::Crashes, None);
+        let restarting = |count| [passed(Some(DifferenceKind::Restarting), count, 0)];
+        assert_eq!(verdict(verification, &restarting(4), 0), "wait");
+        assert_eq!(verdict(verification, &[passed(None, 0, 0)], 5), "pass");
+        assert_eq!(verdict(verification, &restarting(5), 9), "fail");
+    }
+
+    #[test]
+    fn health_and_calls_count_only_where_no_later_step_can_fix_them() {
+        let unhealthy = vec![passed(Some(DifferenceKind::Unhealthy), 0, 0)];
+        let errors = |counts: [u64; 2]| Vec::from(counts.map(|count| passed(None, 0, count)));
+        for (scope, statuses, seconds, expected) in [
+            (Scope::Crashes, unhealthy.clone(), 60, "pass"),
+            (Scope::All, unhealthy.clone(), 59, "wait"),
+            (Scope::All, unhealthy, 60, "fail"),
+            (Scope::Peers(&["web"]), errors([2, 1]), 0, "fail"),
+            (Scope::Peers(&["api"]), errors([2, 1]), 0, "pass"),
+            (Scope::All, errors([2, 1]), 59, "wait"),
+            (Scope::All, errors([2, 1]), 60, "fail"),
+            (Scope::All, errors([1, 1]), 29, "wait"),
+            (Scope::All, errors([1, 1]), 30, "pass"),
+        ] {
+            assert_eq!(
+                verdict(&mut Verification::new(scope, None), &statuses, seconds),
+                expected,
+                "{scope:?} {seconds}"
+            );
+        }
+    }
+}

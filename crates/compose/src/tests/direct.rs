@@ -84,6 +84,11 @@ fn label_is_advised_for_services_of_one_image_that_name_each_other() {
         (&labelled, peer("nats", "seed"), false),
         (&seed, peer("client", "seed"), false),
         (&seed, peer("nats", "other"), false),
+        (
+            &seed,
+            json!({ "image": "nats", "environment": { "INNER_API_URL": "http://seed:5001" } }),
+            false,
+        ),
         (&seed, built, false),
     ] {
         let (project, cluster) = (project(json!({ "seed": seed, "peer": peer })), cluster(&[]));

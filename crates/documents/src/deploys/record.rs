@@ -118,6 +118,14 @@ impl DeployRecord {
             }
             DeployEvent::Finished => {
                 self.services.retain(|_, service| service.goal.replicas > 0);
+                // A service that only lost replicas has had no checks to pass.
+                for service in self
+                    .services
+                    .values_mut()
+                    .filter(|service| service.progress == DeployProgress::Pending)
+                {
+                    service.progress = DeployProgress::Passed;
+                }
                 self.commit.clone_from(&self.revision.commit);
                 let running = containers
                     .iter()
