@@ -210,7 +210,8 @@ export class OverviewView {
     const { cluster, instances } = this.app.store;
     if (!cluster) return [];
     const isListed = ({ hosts, problem }) => !problem.cause && instances.get(instanceKey(hosts[0], problem.subject))?.status === "Unhealthy";
-    const lines = cluster.problems.filter(it => !isListed(it)).map(({ hosts, problem }) => ({
+    const isBeingReplaced = ({ hosts, problem }) => cluster.replacing?.includes(instances.get(instanceKey(hosts[0], problem.subject))?.name);
+    const lines = cluster.problems.filter(it => !isListed(it) && !isBeingReplaced(it)).map(({ hosts, problem }) => ({
       ...problemLine(problem),
       text: hosts.length > 3 ? `${hosts[0]} and ${whole(hosts.length - 1)} more` : hosts.join(", ") || problem.part,
       weight: problem.severity === "failed" ? 2.5 : 4.5,

@@ -290,6 +290,7 @@ fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
         host: name.host,
         id: name.id,
         version: version.to_owned(),
+        waiting: calls.waiting.count(),
         latency: calls.waiting,
         ..InstanceRow::default()
     };
@@ -297,6 +298,7 @@ fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
         sample.open.row(&name.service, unit).add_instance(&row);
     }
     if calls.total > 0 || calls.errors > 0 || calls.latency != Histogram::default() {
+        row.waiting = 0;
         row.total = calls.total;
         row.errors = calls.errors;
         row.latency = calls.latency;

@@ -6,7 +6,6 @@ use std::{
 };
 
 use catalog::Timestamp;
-
 use proxy::calls::{Histogram, Unit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -119,6 +118,8 @@ pub struct InstanceTraffic {
     pub errors: u64,
     /// Their share, from 0 to 1; null if unknown.
     pub error_share: Option<f64>,
+    /// Requests that it has not answered for over a second.
+    pub waiting: u64,
     /// Median time until the head of a response; null if unknown.
     pub p50_ms: Option<f64>,
     /// The same for the 99th percentile.
@@ -323,6 +324,7 @@ impl InstanceTraffic {
             p50_ms: quantile_ms(&row.latency, 0.5),
             p99_ms: quantile_ms(&row.latency, 0.99),
             failing: is_failing(row.errors, error_share),
+            waiting: row.waiting,
         }
     }
 }

@@ -47,6 +47,8 @@ pub(crate) struct InstanceRow {
     pub(crate) errors: u64,
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) unobserved: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) waiting: u64,
     pub(crate) latency: Histogram,
 }
 
@@ -216,6 +218,7 @@ impl InstanceRow {
 
     /// Adds the figures of another row.
     pub(crate) fn add(&mut self, other: &Self) {
+        self.waiting = self.waiting.saturating_add(other.waiting);
         self.total = self.total.saturating_add(other.total);
         self.errors = self.errors.saturating_add(other.errors);
         self.unobserved = self.unobserved.saturating_add(other.unobserved);

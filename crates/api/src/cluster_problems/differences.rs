@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use documents::{DeployProgress, DifferenceKind, deploys::ServiceStatus};
+use documents::{
+    DeployProgress, DifferenceKind,
+    deploys::{ContainerStatus, ServiceStatus},
+};
 use host::text::{abridged, some_of};
 use problem::Problem;
 
@@ -77,11 +80,7 @@ fn is_unfinished(status: &ServiceStatus) -> bool {
 fn revisions(statuses: &[&ServiceStatus]) -> String {
     let mut services = BTreeMap::<_, BTreeMap<String, BTreeSet<&str>>>::new();
     for status in statuses {
-        let mut states = Vec::from_iter(
-            status
-                .running()
-                .map(|container| status.describe_revision(container)),
-        );
+        let mut states = Vec::from_iter(status.running().map(ContainerStatus::describe_revision));
         if states.is_empty() && status.difference.is_some() {
             states.push("no container".to_owned());
         }

@@ -97,6 +97,7 @@ impl effects::Agent for LocalAgent<'_> {
             total: instance.total,
             errors: instance.errors,
             error_share: instance.error_share,
+            waiting: instance.waiting,
         });
         Ok(calls.collect())
     }

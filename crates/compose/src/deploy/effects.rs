@@ -120,6 +120,8 @@ pub struct Calls {
     pub total: u64,
     pub errors: u64,
     pub error_share: Option<f64>,
+    /// The requests that it has not answered for over a second.
+    pub waiting: u64,
 }
 
 /// The number of the task while there is only one.

@@ -9,7 +9,7 @@ use super::{
     record::{DeployRecord, DesiredService, of_service},
     types::{CallCount, ContainerStatus, Difference, ServiceStatus},
 };
-use crate::words::DifferenceKind;
+use crate::words::{DeployProgress, DifferenceKind};
 
 /// A container that ran for longer than this before a restart had finished booting.
 const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
@@ -31,6 +31,8 @@ impl DeployRecord {
                 name: container.name.clone(),
                 revision: self.revision_of(container),
                 is_outdated: service.is_outdated(container),
+                is_new: service.progress != DeployProgress::Excluded
+                    && !service.existing.contains(&container.id),
                 is_running: !container.is_stopped(),
             };
             ServiceStatus {

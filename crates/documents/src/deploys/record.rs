@@ -37,6 +37,8 @@ pub(super) struct DesiredService {
     pub(super) revision: ProjectRevision,
     /// The revision of the outdated containers.
     previous: ProjectRevision,
+    /// The IDs of the containers that existed when the deploy began.
+    pub(super) existing: BTreeSet<String>,
     pub(super) progress: DeployProgress,
     pub(super) was_serving: bool,
     /// The images with which it passed. Any other has come by plain Compose, and has no known revision.
@@ -163,6 +165,7 @@ impl DeployRecord {
             let mut service = DesiredService {
                 revision: self.revision.clone(),
                 previous: old.map(|old| self.revision_of(old)).unwrap_or_default(),
+                existing: own.iter().map(|own| own.id.clone()).collect(),
                 progress: DeployProgress::Pending,
                 was_serving: own.iter().any(|own| {
                     own.state == RunState::Running && own.instance != Some(Status::Unhealthy)

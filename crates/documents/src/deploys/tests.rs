@@ -121,7 +121,7 @@ fn restored_container_keeps_its_revision_through_two_failed_deploys() {
             ..container(restored, RunState::Running)
         }];
         let status = &record.compare("n1", &running, false)[0];
-        assert_eq!(status.describe_revision(&status.containers[0]), "one (old)");
+        assert_eq!(status.containers[0].describe_revision(), "one (old)");
         assert!(status.lasting_difference().is_some());
         assert!(
             record.compare("n1", &running, true)[0]

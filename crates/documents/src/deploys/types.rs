@@ -151,21 +151,6 @@ impl ServiceStatus {
             .any(|container| container.id == id && !container.is_outdated)
     }
 
-    /// Names the revision of a container, and says whether the last deploy has brought it or should have replaced it.
-    pub fn describe_revision(&self, container: &ContainerStatus) -> String {
-        let revision = &container.revision;
-        let age = match self.progress {
-            _ if container.is_outdated => "old",
-            DeployProgress::Pending | DeployProgress::Passed => "new",
-            _ => "unchanged",
-        };
-        if revision.is_known() {
-            format!("{revision} ({age})")
-        } else {
-            format!("the {age} version")
-        }
-    }
-
     /// The difference, unless a running deploy is about to remove it.
     pub fn lasting_difference(&self) -> Option<&Difference> {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
@@ -181,8 +166,26 @@ pub struct ContainerStatus {
     pub name: String,
     pub revision: ProjectRevision,
     pub is_outdated: bool,
+    /// Whether it was created since the last deploy began.
+    pub is_new: bool,
     /// Also true while it is paused, or waits for a restart.
     pub is_running: bool,
+}
+
+impl ContainerStatus {
+    /// Names its revision, and says whether the last deploy has brought it or should have replaced it.
+    pub fn describe_revision(&self) -> String {
+        let age = match (self.is_outdated, self.is_new) {
+            (true, _) => "old",
+            (false, true) => "new",
+            (false, false) => "unchanged",
+        };
+        if self.revision.is_known() {
+            format!("{} ({age})", self.revision)
+        } else {
+            format!("the {age} version")
+        }
+    }
 }
 
 /// The reason why a service does not run as it should.

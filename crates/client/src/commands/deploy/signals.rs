@@ -16,6 +16,8 @@ pub(super) struct Interruption {
     pub(super) has_begun_steps: Cell<bool>,
     /// Whether the present step is being undone. Another signal ends the command at once.
     pub(super) is_requested: Cell<bool>,
+    /// Whether `sidecar up` has got the signal, and explains it itself.
+    pub(super) is_remote: bool,
 }
 
 pub(super) async fn interruptible(
@@ -46,7 +48,9 @@ pub(super) async fn interruptible(
                 "interrupted in the middle of a step; repeat the command to repair that",
             ));
         }
-        progress.warn("undoing the present step; a second signal ends the command at once");
+        if !interruption.is_remote {
+            progress.warn("undoing the present step; a second signal ends the command at once");
+        }
         interruption.is_requested.set(true);
     };
     progress.fail_all();

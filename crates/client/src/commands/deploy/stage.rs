@@ -24,7 +24,11 @@ pub struct StageOptions {
 pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, Error> {
     let request: StageRequest = Frame::read(&mut io::stdin())?.message()?;
     let mut output = Output::stderr();
-    let (progress, interruption) = (Printer::new(&mut output), Interruption::default());
+    let progress = Printer::new(&mut output);
+    let interruption = Interruption {
+        is_remote: true,
+        ..Interruption::default()
+    };
     let task = async {
         let mut invocation = Invocation {
             options: request.options()?,

@@ -260,14 +260,19 @@ fn of_members(documents: &Documents) -> impl Iterator<Item = &ClusterProblem> {
     reported.filter(|entry| !is_in_line_of_service(&entry.problem, documents))
 }
 
-/// Whether a warning is about an unhealthy instance, and adds nothing to the line of its service.
+/// Whether a warning is about an unhealthy instance, and adds nothing to the line of its service or of a running deploy.
 fn is_in_line_of_service(problem: &Problem, documents: &Documents) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;
     }
-    let mut instances = documents.instances.iter();
-    let instance =
-        instances.find(|instance| instance.id == problem.subject && instance.is_unhealthy());
+    let instance = documents
+        .instances
+        .iter()
+        .find(|instance| instance.id == problem.subject);
+    if instance.is_some_and(|instance| documents.is_being_replaced(&instance.name)) {
+        return true;
+    }
+    let instance = instance.filter(|instance| instance.is_unhealthy());
     let service = instance.and_then(|instance| {
         documents
             .services

@@ -21,7 +21,7 @@ pub(super) fn with_next_step(mut error: Error, hosts: &[Host]) -> Error {
 
 pub(super) fn interrupted(hosts: &[Host]) -> String {
     let rollback =
-        old_commit(hosts).map(|commit| format!("; to roll back, check out {commit} first"));
+        old_commit(hosts).map(|commit| format!("; to keep {commit} instead, check it out first"));
     format!(
         "the deploy was interrupted; to finish it, run `{}`{}",
         typed_command(),

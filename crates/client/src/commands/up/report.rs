@@ -170,13 +170,11 @@ pub(super) fn revisions(hosts: &[Host], project: &str) -> Table {
 }
 
 fn revision(host: &Host, container: &str) -> Option<String> {
-    host.statuses.iter().find_map(|status| {
-        let found = status
-            .containers
-            .iter()
-            .find(|other| other.name == container)?;
-        Some(status.describe_revision(found))
-    })
+    let mut all = host.statuses.iter().flat_map(|status| &status.containers);
+    Some(
+        all.find(|other| other.name == container)?
+            .describe_revision(),
+    )
 }
 
 fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&str]) -> Table {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use docker::{ContainerState, HealthState};
-use host::text::values::print_duration;
+use host::text::{counted, values::print_duration};
 use problem::{Error, Exit, Problem};
 use tokio::time::{Instant, timeout};
 
@@ -333,7 +333,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     async fn give_up(&self, container: &LocalContainer, symptom: Symptom) -> Error {
         let limit = print_duration(self.changes().options.timeout.unwrap_or(TIMEOUT));
-        let late = |reason| format!("it is not healthy after {limit}: {reason}");
+        let late = |reason| match container.restarts {
+            0 => format!("it is not healthy after {limit}: {reason}"),
+            count => format!(
+                "it is not healthy after {limit}: {reason} (it has exited {})",
+                counted(count, "time")
+            ),
+        };
         let (reason, remedy) = match symptom {
             Symptom::Final(reason) => (reason, ""),
             Symptom::Pending(reason) => (late(reason), ""),

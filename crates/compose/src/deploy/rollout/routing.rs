@@ -26,7 +26,9 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for the open connections of the last instance of a service. They may be idle, and new ones wait meanwhile.
 const LAST_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest time for its open HTTP requests. New ones wait for at most 30 s, in which the next container has to start too.
+/// Time for its HTTP responses that have begun. An event stream or a WebSocket never ends.
+const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest time for its unanswered requests. New ones wait for at most 30 s, in which the next container has to start too.
 const LAST_REQUESTS_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// Longest time for open calls that the agent accepts.
 const CALLS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
@@ -65,25 +67,34 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let has_substitute = instances
             .iter()
             .any(|other| !is_drained(other) && self.serves(other));
-        let idle = grace_period.min(if has_substitute {
+        let mut idle = grace_period.min(if has_substitute {
             CALLS_TIMEOUT_MAX
         } else if container.is_http {
-            LAST_REQUESTS_TIMEOUT_MAX
+            LAST_RESPONSES_TIMEOUT
         } else {
             LAST_CONNECTIONS_TIMEOUT
         });
         let timeout = CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_MARGIN;
-        let drain = || {
+        let drain = |idle| {
             self.agent
                 .drain(&container.id, timeout, CONFIRMATION_TIMEOUT, idle)
         };
-        let commanded = match self.retry(drain).await {
+        let mut commanded = match self.retry(|| drain(idle)).await {
             // It is no instance, so no host routes to it.
             Err(error) if error.is_not_found() => return Ok(()),
             response => response?,
         };
+        let unconfirmed = commanded.applied.take().unwrap_or_default().unconfirmed;
+        while unconfirmed.is_empty()
+            && idle < grace_period.min(LAST_REQUESTS_TIMEOUT_MAX)
+            && commanded.connections.is_some_and(|count| count > 0)
+            && self.has_unanswered_requests(container).await
+        {
+            commanded = self.retry(|| drain(LAST_CONNECTIONS_TIMEOUT)).await?;
+            idle += LAST_CONNECTIONS_TIMEOUT;
+        }
         let name = &container.name;
-        let unconfirmed = commanded.applied.unwrap_or_default().unconfirmed;
+
         if !unconfirmed.is_empty() {
             self.warn(&format!(
                 "{} may still send calls to {name}: the drain is not confirmed",
@@ -98,6 +109,17 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ));
         }
         Ok(())
+    }
+
+    async fn has_unanswered_requests(&self, container: &LocalContainer) -> bool {
+        let calls = self
+            .agent
+            .calls(&self.release.qualified(&container.service))
+            .await
+            .unwrap_or_default();
+        calls
+            .iter()
+            .any(|calls| calls.id == container.id && calls.waiting > 0)
     }
 
     pub(super) async fn undrain(&self, container: &LocalContainer) -> Result<(), Error> {

@@ -486,6 +486,7 @@ impl Agent for Fake<'_> {
                 total: count,
                 errors: count,
                 error_share: Some(1.0),
+                waiting: 0,
             })
             .collect())
     }
