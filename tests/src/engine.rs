@@ -378,7 +378,7 @@ impl Engine {
     /// the interface of a container in place and give its address to another one.
     pub(crate) fn crash(&self, host: &Host) {
         self.end(Signal::KILL, SETTLED);
-        host.delete_links("master docker0");
+        host.delete_links("type bridge_slave");
     }
 
     /// Ends dockerd by a signal and prevents its restart.
@@ -452,8 +452,13 @@ impl Engine {
         self.kill();
         let dir = directory(lab, host);
         fs::remove_dir_all(dir.join("exec"))
-            .and_then(|()| fs::remove_file(dir.join("pid")))
             .unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+        // A killed engine leaves the first file, and a stopped one the second.
+        for file in [&dir.join("pid"), &self.down] {
+            if file.exists() {
+                fs::remove_file(file).expect("the lab's directory is writable");
+            }
+        }
         *self = Self::launch(lab, host, &[]);
     }
 

@@ -1,4 +1,4 @@
-//! The client of hosts and containers. It asks all services in all their protocols, on new and on kept connections, and
+//! The client of hosts, containers and the laptop. It asks all services in all their protocols, on new and on kept connections, and
 //! appends each [`Request`] to a file as a line of JSON. It never retries.
 
 use std::{
@@ -32,17 +32,35 @@ const FIRST_PORT: u64 = 20_000;
 const PORTS: u64 = 10_000;
 
 /// Sends requests until it is killed. Each flow pauses for `pause_ms` on average.
-pub(super) fn ask(host: usize, places: &[Place], pause_ms: usize, file: &str) -> io::Result<()> {
+pub(super) fn ask(
+    host: usize,
+    places: &[Place],
+    address: impl Fn(Flow) -> SocketAddr,
+    pause_ms: usize,
+    file: &str,
+) -> io::Result<()> {
     let file = &File::options().create(true).append(true).open(file)?;
     thread::scope(|scope| {
         let flows = Flow::all().filter(|flow| flow.host == host && places.contains(&flow.place));
-        let threads = flows.map(|flow| scope.spawn(move || run(flow, pause_ms, file)));
+        let threads = flows.map(|flow| {
+            let to = address(flow);
+            scope.spawn(move || run(flow, to, pause_ms, file))
+        });
         let mut threads = Vec::from_iter(threads).into_iter();
         threads.try_for_each(|thread| thread.join().expect("a flow does not panic"))
     })
 }
 
-fn run(flow: Flow, pause_ms: usize, mut file: &File) -> io::Result<()> {
+/// Address that a client calls on its own host.
+pub(super) fn local_address(flow: Flow) -> SocketAddr {
+    SocketAddr::from(match (flow.place, flow.protocol) {
+        (Place::StandIn, Protocol::Udp) => (Ipv4Addr::LOCALHOST, DATAGRAM_PORT),
+        (Place::StandIn, _) => (Ipv4Addr::LOCALHOST, STREAM_PORT),
+        _ => (PROXY_IP, SERVICES[flow.service].port),
+    })
+}
+
+fn run(flow: Flow, to: SocketAddr, pause_ms: usize, mut file: &File) -> io::Result<()> {
     let mut random = Random(now().subsec_nanos().into());
     let mut kept: Option<(Socket, Answer)> = None;
     let mut session = Session::default();
@@ -58,7 +76,7 @@ fn run(flow: Flow, pause_ms: usize, mut file: &File) -> io::Result<()> {
             };
         }
         let last_in_session = session.last.clone();
-        let socket = socket.map_or_else(|| Socket::open(flow), Ok);
+        let socket = socket.map_or_else(|| Socket::open(flow, to), Ok);
         let result = socket.and_then(|socket| Ok((socket.exchange(&mut session.cookie)?, socket)));
         let outcome = match result {
             Ok((instance, socket)) => {
@@ -115,12 +133,7 @@ enum Transport {
 }
 
 impl Socket {
-    fn open(flow: Flow) -> io::Result<Self> {
-        let to = SocketAddr::from(match (flow.place, flow.protocol) {
-            (Place::StandIn, Protocol::Udp) => (Ipv4Addr::LOCALHOST, DATAGRAM_PORT),
-            (Place::StandIn, _) => (Ipv4Addr::LOCALHOST, STREAM_PORT),
-            _ => (PROXY_IP, SERVICES[flow.service].port),
-        });
+    fn open(flow: Flow, to: SocketAddr) -> io::Result<Self> {
         let transport = match flow.protocol {
             Protocol::Http => Transport::Http(connect(to)?),
             Protocol::Tcp => Transport::Tcp(connect(to)?),

@@ -20,16 +20,18 @@ use super::{
     docker::{Container, IMAGE, PROGRAM, State},
     journal::{Journal, clock},
     judge::{Condition, Running, judge_routes},
-    layout::{HOSTS, Plane, REPLICAS, SERVICES, host_of, is_backup},
+    layout::{HOSTS, LAPTOP, Plane, REPLICAS, SERVICES, host_of, is_backup},
     node::Node,
     now,
+    site::Site,
     store::Store,
 };
-use crate::{API_PORT, Engine, Image, Lab, eventually, sidecar};
+use crate::{API_PORT, Engine, Image, Lab, Process, eventually, sidecar};
 
 #[derive(Debug)]
 pub(super) struct Cluster<'lab> {
     pub(super) lab: &'lab Lab,
+    pub(super) site: Mutex<Site<'lab>>,
     pub(super) store: Mutex<Store<'lab>>,
     /// Containers of each service, by replica.
     pub(super) services: Vec<Mutex<Vec<Container<'lab>>>>,
@@ -60,20 +62,27 @@ impl<'lab> Cluster<'lab> {
     /// Starts engines, containers and agents. `pause_ms` is the mean pause between the requests of a flow.
     pub(super) fn start(lab: &'lab Lab, program: &Path, planes: &[Plane], pause_ms: usize) -> Self {
         let engines = Vec::from_iter(
-            lab.hosts()
+            lab.hosts()[..HOSTS.len()]
                 .iter()
                 .map(|host| Engine::launch(lab, host, &[])),
         );
         let image = Image::of_files(lab, &[(program, PROGRAM)]);
         for engine in &engines {
             engine.wait_within(PATIENCE);
-            engine.import(&image, IMAGE, &[]);
+        }
+        // Separate imports would have different IDs, which `status` reports as different releases of the site.
+        let archive = lab.dir().join("faults-image.tar").display().to_string();
+        engines[0].import(&image, IMAGE, &[]);
+        engines[0].docker(&["save", "--output", &archive, IMAGE]);
+        for engine in &engines[1..] {
+            engine.docker(&["load", "--input", &archive]);
         }
         let line = command(lab, 0, "join-token").expect("the first host creates a key");
         let token = line.trim().trim_start_matches("SIDECAR_JOIN=");
         let node = |(host, &plane)| Mutex::new(Node::new(lab, host, plane, token));
         let cluster = Self {
             lab,
+            site: Mutex::new(Site::new(lab, &engines)),
             store: Mutex::new(Store::start(lab)),
             services: SERVICES.map(|_| Mutex::default()).into(),
             rollout: Mutex::default(),
@@ -105,6 +114,12 @@ impl<'lab> Cluster<'lab> {
                     lock(containers).extend(hosts.map(|at| cluster.run(service, at)));
                 });
             }
+            for node in &cluster.nodes {
+                let mut node = lock(node);
+                node.await_peers();
+                node.await_ready();
+            }
+            cluster.deploy_site(&lock(&cluster.site));
         });
         cluster
     }
@@ -185,6 +200,15 @@ impl<'lab> Cluster<'lab> {
         node.start_client(&self.program, &arguments.each_ref().map(String::as_str));
     }
 
+    /// Starts the laptop's client of the ingress on a host.
+    pub(super) fn start_visitor(&self, host: usize) -> Process {
+        let [program, file] =
+            [&self.program, &self.requests_file()].map(|path| path.display().to_string());
+        let (number, address) = (host.to_string(), self.ingress(host).to_string());
+        let command = [&program, "visit", &number, &address, &file];
+        self.lab.program(LAPTOP, "clients", &command)
+    }
+
     pub(super) fn container_client(&self, host: usize) -> Container<'lab> {
         let arguments = self.client_arguments(host, "ask-in-container");
         let arguments = arguments.each_ref().map(String::as_str);
@@ -195,6 +219,7 @@ impl<'lab> Cluster<'lab> {
     /// containers that are no backups, and `doctor` finds no problem.
     pub(super) fn settle(&self) {
         self.settle_store();
+        self.settle_site();
         let mut running = Vec::new();
         for (service, containers) in self.services.iter().enumerate() {
             for container in lock(containers).iter() {

@@ -10,7 +10,9 @@ use super::{
     cluster::{Cluster, command, lock},
     docker::{Container, State},
     judge::Condition,
-    layout::{HOSTS, Plane, Ports, Protocol, SERVICES, STEADY_HOST, WITH_BACKUPS, service_of},
+    layout::{
+        HOSTS, Plane, Ports, Protocol, SERVICES, SITE_HOSTS, STEADY_HOST, WITH_BACKUPS, service_of,
+    },
     node::Node,
     now,
     schedule::{Change, Event, Fault, Kind},
@@ -24,7 +26,7 @@ const STALE_FOR: Duration = Duration::from_secs(3);
 /// Share of lost packets. Gossip tolerates a third.
 const LOSS_PERCENT: u8 = 20;
 /// Time after the return of a primary in which a replaced proxy closes its connections to a backup. No command waits for that.
-const CLOSED_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const CLOSED_WITHIN: Duration = Duration::from_secs(3);
 /// Local port of a guest.
 const GUEST_PORT: u16 = 11_000;
 
@@ -33,6 +35,7 @@ impl Cluster<'_> {
         match event.kind {
             Kind::Change(change) => self.change(change, event),
             Kind::Fault(fault) => self.fault(fault, event),
+            Kind::Shutdown => self.shut_down_and_boot(event),
         }
     }
 
@@ -81,6 +84,18 @@ impl Cluster<'_> {
             }
             Change::HostGuest => self.host_guest(event),
             Change::Release => self.release(event),
+            Change::Up => self.up_healthy(event),
+            Change::UpBroken => self.up_broken(event),
+            Change::RestartBehindIngress => {
+                let host = SITE_HOSTS[host % SITE_HOSTS.len()];
+                for kind in [Change::RestartAgent, Change::ReplaceProxy].map(Kind::Change) {
+                    self.execute(&Event {
+                        kind,
+                        host,
+                        ..*event
+                    });
+                }
+            }
             Change::MoveStore => self.move_store(event),
             Change::RotateKey => {
                 let _keys = lock(&self.keys);
@@ -220,7 +235,9 @@ impl<'lab> Cluster<'lab> {
     fn roll_out(&self, event: &Event, act: impl FnOnce(&mut Node<'lab>)) {
         let _rollout = lock(&self.rollout);
         let begun = now();
+        self.begin(Condition::AgentRestart);
         self.with_node(event, act);
+        self.end(&Condition::AgentRestart);
         if event.kind != Kind::Change(Change::RestartAgent) {
             lock(&self.journal).span(begun, now() + KEPT_FOR, Condition::OldProxy(event.host));
         }

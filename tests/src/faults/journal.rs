@@ -46,6 +46,12 @@ impl Journal {
         }
     }
 
+    /// Whether a condition has held at any moment since this time.
+    pub(super) fn has_held_since(&self, since: Duration, condition: &Condition) -> bool {
+        let mut spans = self.spans.iter();
+        spans.any(|span| span.condition == *condition && since <= span.to)
+    }
+
     pub(super) fn violation(&mut self, at: Duration, text: String) {
         self.violations.push((at, text));
     }

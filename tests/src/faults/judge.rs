@@ -1,7 +1,7 @@
 //! The invariants of requests and routes. Pure; times count from the Unix epoch.
 //!
 //! A request may fail only in a [`Condition`] for which the manual allows that. No condition excuses an answer of another
-//! service.
+//! service, or of a retired version.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::layout::{
-    HOSTS, Protocol, SERVICES, STORE, WITH_BACKUPS, is_backup, service_of, stood_in_on,
+    HOSTS, Protocol, SERVICES, SITE, SITE_HOSTS, SITE_NUMBER, STORE, Service, WITH_BACKUPS,
+    is_backup, service_of, stood_in_on,
 };
 
 /// A sequence of requests of one client.
@@ -29,6 +30,8 @@ pub(super) enum Place {
     Container,
     /// On the host, with a stand-in in place of the service port.
     StandIn,
+    /// On the laptop, as a visitor of the port that the host publishes.
+    Ingress,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,13 +62,29 @@ impl Flow {
                 }
             }
         }
+        for host in SITE_HOSTS {
+            flows.extend([Connection::New, Connection::Kept].map(|connection| Self {
+                host,
+                place: Place::Ingress,
+                service: SITE_NUMBER,
+                protocol: Protocol::Http,
+                connection,
+            }));
+        }
         flows.into_iter()
+    }
+
+    fn target(self) -> Service {
+        match self.service {
+            SITE_NUMBER => SITE,
+            service => SERVICES[service],
+        }
     }
 }
 
 impl fmt::Display for Flow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (host, service) = (HOSTS[self.host], SERVICES[self.service].name);
+        let (host, service) = (HOSTS[self.host], self.target().name);
         let (place, connection, protocol) = (self.place, self.connection, self.protocol);
         write!(
             f,
@@ -123,6 +142,12 @@ pub(super) enum Condition {
     Ending(String),
     /// All hosts have confirmed the drain of this instance.
     Drained(String),
+    /// This version of the site is broken, or `sidecar up` has replaced it.
+    Retired(String),
+    /// From the stop of this host's engine in a shutdown until its published port answers again.
+    IngressDown(usize),
+    /// A planned restart of an agent. It excuses no request, but `sidecar up` may fail.
+    AgentRestart,
 }
 
 /// The time in which a condition holds.
@@ -145,6 +170,7 @@ pub(super) enum Verdict {
     FailedAsDocumented,
     /// A violation, as are the following ones.
     WrongService,
+    WrongVersion,
     AnsweredAfterDrain,
     SessionMoved,
     BackupBesidePrimary,
@@ -184,12 +210,16 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
     if let Outcome::Answered(instance) = &request.outcome {
         let is_drained = spans_of(Condition::Drained(instance.clone()))
             .any(|span| span.from < request.sent && request.ended < span.to);
+        let is_retired =
+            spans_of(Condition::Retired(instance.clone())).any(|span| span.from < request.sent);
         let is_in_session = session.iter().any(|last| last.instance == *instance);
         let may_move = session
             .iter()
             .all(|last| meets(Condition::Ending(last.instance.clone())));
-        return if service_of(instance) != SERVICES[flow.service].stem() {
+        return if service_of(instance) != flow.target().stem() {
             Verdict::WrongService
+        } else if is_retired {
+            Verdict::WrongVersion
         } else if meets(Condition::Faults) {
             Verdict::AnsweredDuringFaults
         } else if !is_in_session && !may_move && !is_any_interrupted {
@@ -210,6 +240,7 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
         bound_to.is_some_and(|answer| meets(Condition::Ending(answer.instance.clone())));
     let has_met_reload = matches!(request.outcome, Outcome::Closed(_))
         && flow.protocol == Protocol::Http
+        && flow.place != Place::Ingress
         && earlier.is_some()
         && meets(Condition::Reloading(flow.host));
     let is_closed_by_label = matches!(request.outcome, Outcome::Closed(_))
@@ -217,9 +248,15 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
         && (meets(Condition::PrimaryAway)
             || meets(Condition::OldProxy(flow.host))
             || is_any_interrupted);
+    let is_ingress_down = flow.place == Place::Ingress && meets(Condition::IngressDown(flow.host));
     if meets(Condition::Faults) {
         Verdict::FailedDuringFaults
-    } else if is_interrupted || has_lost_instance || has_met_reload || is_closed_by_label {
+    } else if is_interrupted
+        || has_lost_instance
+        || has_met_reload
+        || is_closed_by_label
+        || is_ingress_down
+    {
         Verdict::FailedAsDocumented
     } else if has_to_wait && !matches!(request.outcome, Outcome::TimedOut) {
         Verdict::FailedInsteadOfWaiting
@@ -390,6 +427,37 @@ mod tests {
         assert_eq!(reload(closed(Http)), FailedWithoutFault);
     }
 
+    /// The request as that of a visitor of the site.
+    fn visit(mut request: Request) -> Request {
+        (request.flow.place, request.flow.service) = (Place::Ingress, SITE_NUMBER);
+        request
+    }
+
+    #[test]
+    fn retired_version_answers_only_earlier_requests() {
+        let request = visit(answered(Http, "site-1"));
+        let retired = |name: &str, from| verdict(&request, Retired(name.into()), from, 20);
+        assert_eq!(retired("site-1", 9), WrongVersion);
+        assert_eq!(retired("site-1", 11), Answered);
+        assert_eq!(retired("site-0", 9), Answered);
+    }
+
+    #[test]
+    fn shutdown_excuses_only_the_visitors_of_its_host() {
+        let down = |request, host| verdict(&request, IngressDown(host), 0, 20);
+        assert_eq!(down(visit(failed(Http)), 1), FailedAsDocumented);
+        assert_eq!(down(visit(failed(Http)), 2), FailedWithoutFault);
+        assert_eq!(down(failed(Http), 1), FailedWithoutFault);
+    }
+
+    #[test]
+    fn visitors_keep_their_connections_through_restarts_and_reloads() {
+        let request = visit(after("site-1", closed(Http)));
+        for condition in [AgentRestart, OldProxy(1), Reloading(1)] {
+            assert_eq!(verdict(&request, condition, 0, 20), FailedWithoutFault);
+        }
+    }
+
     #[test]
     fn drained_instance_keeps_only_its_connections() {
         let drain = |request, name: &str, from| verdict(&request, Drained(name.into()), from, 20);
@@ -442,6 +510,7 @@ mod tests {
     fn violations_are_wrong_answers_and_unexcused_failures() {
         let violations = [
             WrongService,
+            WrongVersion,
             AnsweredAfterDrain,
             SessionMoved,
             BackupBesidePrimary,

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Names of the hosts: as many as there are data planes.
 pub(super) const HOSTS: [&str; 5] = ["n0", "n1", "n2", "n3", "n4"];
+/// Machine that deploys and visits the site. It follows the hosts in the lab, and has neither an engine nor an agent.
+pub(super) const LAPTOP: usize = HOSTS.len();
 /// Host whose agent and proxy are never restarted, so that their growth can be measured.
 pub(super) const STEADY_HOST: usize = 0;
 /// Containers of each service, on different hosts.
@@ -36,6 +38,12 @@ const BACKUP_SUFFIX: &str = "-backup";
 /// The service with data, and its service port.
 pub(super) const STORE: &str = "orders/db";
 pub(super) const STORE_PORT: u16 = 10_084;
+/// The service of `sidecar up`. It has no service port: an ingress on each of its hosts publishes this port.
+pub(super) const SITE: Service =
+    Service::new("site/front", 8_080, &[Protocol::Http], Ports::Unpublished);
+pub(super) const SITE_HOSTS: [usize; 2] = [2, 3];
+/// Number of the site in a flow. It is not among [`SERVICES`], whose containers the events manage themselves.
+pub(super) const SITE_NUMBER: usize = SERVICES.len();
 const TCP_AND_UDP: &[Protocol] = &[Protocol::Tcp, Protocol::Udp];
 
 #[derive(Debug, Clone, Copy)]

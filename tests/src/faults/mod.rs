@@ -3,13 +3,16 @@
 //! Five hosts have a Docker engine each, and begin with different data planes. Five services answer with their names, in
 //! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
 //! One has sticky sessions, and one has backups and `OnUnhealthy=close`. A sixth service, the store, has data and takes numbered
-//! writes. Rounds of planned changes, of a single short outage, of faults and of a lost service take turns.
+//! writes. A laptop deploys a seventh, the site, with `sidecar up`, and visits its ingress on two hosts. Rounds of planned
+//! changes, of a shutdown, of a single short outage, of faults and of a lost service take turns.
 //!
 //! | invariant | checked by |
 //! |---|---|
 //! | no answer of another service, ever | `judge` |
 //! | without a fault, no failed request, and none for a drained instance | `judge` |
 //! | without a fault or in a short outage, sessions stay, no backup serves beside its primary, and their clients get no error | `judge` |
+//! | `up` deploys a healthy version and rolls back a broken one; no answer of a broken or replaced version, ever | `site`, `judge` |
+//! | a shutdown ends only the host's ingress and the connections to its instances, and all return at the boot | `shutdown`, `judge` |
 //! | no write to an outdated copy from a host that knows of a newer one | `writes` |
 //! | after each round, right routes and a clean `doctor` on all hosts, and an answer for each client | `cluster`, `run` |
 //! | `status` on each host names a service whose calls have failed for 15 s, and nothing at the start and the end | `status`, `run` |
@@ -29,6 +32,8 @@ mod release;
 mod run;
 mod schedule;
 mod server;
+mod shutdown;
+mod site;
 mod status;
 mod store;
 mod writes;
@@ -45,12 +50,17 @@ pub(crate) use self::schedule::Random;
 use crate::Lab;
 
 /// Names of the hosts that the lab needs.
-pub const HOSTS: &[&str] = &layout::HOSTS;
+pub const HOSTS: &[&str] = &{
+    let [n0, n1, n2, n3, n4] = layout::HOSTS;
+    [n0, n1, n2, n3, n4, "laptop"]
+};
 
 /// Default seed, and that of the full suite.
 const SEED: u64 = 1;
 /// Timeout of each step. A flapping instance stays out of the routes for up to 90 s, and the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(150);
+/// Mean pause between the requests of a visitor. The site has few flows, and each step of a deploy should meet requests.
+const VISITOR_PAUSE_MS: usize = 200;
 
 /// Settings of a run.
 #[derive(Debug, Clone)]
@@ -59,7 +69,7 @@ pub struct Faults {
     seed: u64,
     /// `FAULTS_SECONDS`: time in which further rounds begin. Each run has one of each kind.
     seconds: u64,
-    /// `FAULTS_PER_SECOND`: requests of all clients together.
+    /// `FAULTS_PER_SECOND`: requests of all clients together, apart from the visitors of the site.
     per_second: usize,
     /// `FAULTS_WITHOUT`: kinds of events to leave out, such as `CutPower,Partition`. The others stay the same, which
     /// narrows a failure down.
@@ -113,7 +123,8 @@ pub(crate) fn variable<T: FromStr>(name: &str) -> Option<T> {
     Some(number.unwrap_or_else(|_| panic!("{name} is {value:?}, expected a number")))
 }
 
-/// Entry point of `lab-faults`: `serve NAME`, `store GENERATION FILE`, or `ask-on-host` or `ask-in-container` with `HOST PAUSE_MS FILE`.
+/// Entry point of `lab-faults`: `serve NAME`, `crash NAME`, `store GENERATION FILE`, `visit HOST ADDRESS FILE`, or
+/// `ask-on-host` or `ask-in-container` with `HOST PAUSE_MS FILE`.
 ///
 /// # Errors
 /// When an argument is wrong, a port is in use, or the file cannot be written.
@@ -121,10 +132,27 @@ pub fn main() -> io::Result<()> {
     let arguments = Vec::from_iter(std::env::args().skip(1));
     let number = |text: &str| text.parse::<usize>().map_err(io::Error::other);
     let ask = |places: &[Place], host, pause, file| {
-        client::ask(number(host)?, places, number(pause)?, file)
+        client::ask(
+            number(host)?,
+            places,
+            client::local_address,
+            number(pause)?,
+            file,
+        )
     };
     match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         ["serve", name] => server::serve(name),
+        ["crash", name] => server::crash(name),
+        ["visit", host, address, file] => {
+            let address = address.parse().map_err(io::Error::other)?;
+            client::ask(
+                number(host)?,
+                &[Place::Ingress],
+                |_| address,
+                VISITOR_PAUSE_MS,
+                file,
+            )
+        }
         ["store", generation, file] => writes::store(number(generation)? as u64, file),
         ["ask-on-host", host, pause, file] => {
             let (writer, memory) = (number(host)?, format!("{file}.known-{host}"));

@@ -2,7 +2,9 @@
 
 use std::{
     fs,
+    os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,6 +19,11 @@ use crate::{
     host::ENTER_GROUP,
 };
 
+/// Time for which `sidecar-shutdown.service` waits for the agent.
+const WITHDRAWN_WITHIN: Duration = Duration::from_secs(10);
+/// "At a boot, Docker waits until the agent routes or fails, at most 30 s" (`docs/guides/production.md`).
+const ROUTES_WITHIN: Duration = Duration::from_secs(30);
+
 #[derive(Debug)]
 pub(super) struct Node<'lab> {
     lab: &'lab Lab,
@@ -26,6 +33,8 @@ pub(super) struct Node<'lab> {
     /// Control group for the kernel data plane. Unlike [`Host::control_group`](crate::Host::control_group), it can have the
     /// groups of containers.
     group: PathBuf,
+    /// The agent's `/run/sidecar`.
+    run_dir: PathBuf,
     /// Data plane from the next start on.
     pub(super) plane: Plane,
     /// Threads of the proxy from the next start on. A change replaces the proxy.
@@ -44,11 +53,14 @@ impl<'lab> Node<'lab> {
         let group = Engine::control_group(lab).join(name);
         fs::create_dir_all(group.join("client"))
             .unwrap_or_else(|error| panic!("{}: {error}", group.display()));
+        let run_dir = lab.dir().join(format!("run-{name}"));
+        fs::create_dir(&run_dir).expect("the lab's directory is writable");
         Self {
             lab,
             host,
             token: token.to_owned(),
             group,
+            run_dir,
             plane,
             threads: 1,
             agent: None,
@@ -63,15 +75,39 @@ impl<'lab> Node<'lab> {
     /// Starts the agent, and Envoy if the data plane lacks it.
     pub(super) fn launch(&mut self) {
         self.provide_envoy();
+        self.agent = Some(self.builder().launch());
+    }
+
+    /// Starts the agent before the engine, and waits for its notification to systemd. `/ready` would wait for the engine.
+    pub(super) fn boot(&mut self) {
+        let path = self.run_dir.join("notify").display().to_string();
+        let socket = UnixDatagram::bind(&path).expect("the lab's directory is writable");
+        socket.set_nonblocking(true).expect("the socket is open");
+        self.provide_envoy();
+        self.agent = Some(self.builder().env("NOTIFY_SOCKET", &path).launch());
+        eventually("the agent routes", ROUTES_WITHIN, || {
+            let mut buffer = [0; 1024];
+            let length = socket
+                .recv(&mut buffer)
+                .map_err(|error| error.to_string())?;
+            match String::from_utf8_lossy(&buffer[..length]).trim() {
+                "READY=1" => Ok(()),
+                other => Err(other.to_owned()),
+            }
+        });
+    }
+
+    fn builder(&self) -> AgentBuilder<'lab> {
         let socket = Engine::socket_on(self.lab, self.lab.host(self.host));
         let agent = AgentBuilder::new(self.lab, self.host)
             .without("SIDECAR_SEEDS")
             .without("SIDECAR_CLUSTER_NAME")
             .env("SIDECAR_JOIN", &self.token)
+            .env("RUNTIME_DIRECTORY", &self.run_dir.display().to_string())
             .env("SIDECAR_DISCOVERY", "docker")
             .env("DOCKER_URL", &format!("unix://{}", socket.display()))
             .env("SIDECAR_PROXY_THREADS", &self.threads.to_string());
-        let agent = match self.plane {
+        match self.plane {
             Plane::Builtin => agent,
             Plane::Kernel => agent
                 .env("SIDECAR_PROXY", "kernel")
@@ -79,8 +115,7 @@ impl<'lab> Node<'lab> {
             Plane::Runtime => self.runtime.with_ports(agent, SERVICE_PORTS),
             Plane::Classic => self.classic.driven_by(agent),
             Plane::Envoy => agent.env("SIDECAR_PROXY", "envoy"),
-        };
-        self.agent = Some(agent.launch());
+        }
     }
 
     pub(super) fn provide_envoy(&mut self) {
@@ -139,6 +174,16 @@ impl<'lab> Node<'lab> {
     pub(super) fn stop(&mut self, signal: Signal) {
         self.agent().signal(signal);
         self.agent().ends(PATIENCE);
+    }
+
+    /// Announces a shutdown and waits for the agent, as `sidecar-shutdown.service` does.
+    pub(super) fn withdraw(&mut self) {
+        self.agent().signal(Signal::USR2);
+        eventually(
+            "the agent withdraws its instances",
+            WITHDRAWN_WITHIN,
+            || fs::metadata(self.run_dir.join("withdrawn")).map_err(|error| error.to_string()),
+        );
     }
 
     /// Kills the built-in proxy, HAProxy and Envoy. The agent has to replace the first two.
@@ -204,7 +249,7 @@ impl<'lab> Node<'lab> {
     pub(super) fn forget_programs(&mut self) {
         (self.agent, self.envoy, self.client) = (None, None, None);
         self.stand_in = None;
-        for dir in [self.runtime.dir(), self.classic.dir()] {
+        for dir in [self.runtime.dir(), self.classic.dir(), &self.run_dir] {
             fs::remove_dir_all(dir)
                 .and_then(|()| fs::create_dir(dir))
                 .unwrap_or_else(|error| panic!("{}: {error}", dir.display()));

@@ -17,14 +17,14 @@ use super::{
     Faults, PATIENCE,
     cluster::{Cluster, command, lock},
     docker::State,
-    judge::{Condition, Flow, Request},
-    layout::{HOSTS, Plane, SERVICES, STEADY_HOST},
+    judge::{Condition, Flow, Place, Request},
+    layout::{HOSTS, Plane, SERVICES, SITE_HOSTS, STEADY_HOST},
     leaks::Usage,
     now,
     schedule::{Event, Random, Round, Schedule, Theme},
     status::{Failures, Status},
 };
-use crate::{Lab, eventually};
+use crate::{Lab, Process, eventually};
 
 /// Threads that execute events. They live as long as the run, since a [`Process`](crate::Process) ends with its thread.
 const WORKERS: usize = 16;
@@ -35,7 +35,8 @@ type Job = (Event, mpsc::Sender<()>);
 /// Returns the report of the violations, if there are any.
 pub(super) fn run(settings: &Faults, lab: &Lab, program: &Path) -> Result<(), String> {
     let schedule = Schedule::new(settings.seed);
-    let pause_ms = (Flow::all().count() * 1_000 / settings.per_second.max(1)).max(1);
+    let flows = Flow::all().filter(|flow| flow.place != Place::Ingress);
+    let pause_ms = (flows.count() * 1_000 / settings.per_second.max(1)).max(1);
     let cluster = &attempt(|| Cluster::start(lab, program, &schedule.planes, pause_ms))?;
     let (jobs, queue) = mpsc::sync_channel::<Job>(WORKERS);
     let queue = Mutex::new(queue);
@@ -83,6 +84,7 @@ struct Run<'run, 'lab> {
     settings: &'run Faults,
     cluster: &'run Cluster<'lab>,
     jobs: mpsc::SyncSender<Job>,
+    visitors: Vec<Process>,
     requests: BufReader<File>,
     /// Beginning of a line that a client is still writing.
     line: String,
@@ -107,6 +109,7 @@ impl<'run, 'lab> Run<'run, 'lab> {
             settings,
             cluster,
             jobs,
+            visitors: SITE_HOSTS.map(|host| cluster.start_visitor(host)).into(),
             requests: BufReader::new(file),
             line: String::new(),
             started: Instant::now(),
@@ -142,7 +145,7 @@ impl<'run, 'lab> Run<'run, 'lab> {
         let theme = round.theme;
         cluster.step(format!("round of {theme:?}"));
         match theme {
-            Theme::PlannedChanges => {}
+            Theme::PlannedChanges | Theme::Shutdown => {}
             Theme::ShortOutage => cluster.begin(Condition::ShortOutage),
             Theme::Faults => cluster.begin(Condition::Faults),
         }
@@ -274,8 +277,9 @@ impl<'run, 'lab> Run<'run, 'lab> {
     }
 
     /// Ends the clients and then the agents. Replaced proxies and idle sessions take up to a minute to end.
-    fn find_leaks(&self, beginning: &Usage) {
+    fn find_leaks(&mut self, beginning: &Usage) {
         let cluster = self.cluster;
+        self.visitors.clear();
         self.bring_container_clients(State::Removed);
         cluster
             .nodes

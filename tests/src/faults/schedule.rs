@@ -53,6 +53,12 @@ kinds! {
         FailOver,
         /// `sidecar deploy` replaces a container, is killed, and is repeated.
         Release,
+        /// `sidecar up` deploys a new version of the site.
+        Up,
+        /// `sidecar up` rolls back a broken version, and then runs with the previous one.
+        UpBroken,
+        /// The agent behind an ingress restarts twice: first it keeps its proxy, then it replaces it.
+        RestartBehindIngress,
     }
 }
 
@@ -97,6 +103,8 @@ kinds! {
 pub(super) enum Kind {
     Change(Change),
     Fault(Fault),
+    /// An orderly shutdown of a host, and its next boot.
+    Shutdown,
 }
 
 impl Kind {
@@ -106,15 +114,21 @@ impl Kind {
         };
         matches!(
             self,
-            Self::Change(Change::MoveStore | Change::FailOver | Change::Release)
-                | Self::Fault(
-                    RestoreStore
-                        | ReturnFormerHome
-                        | CleanDirectory
-                        | PauseHost
-                        | CutOneWay
-                        | KillStandIn
-                )
+            Self::Change(
+                Change::MoveStore
+                    | Change::FailOver
+                    | Change::Release
+                    | Change::Up
+                    | Change::UpBroken
+                    | Change::RestartBehindIngress
+            ) | Self::Fault(
+                RestoreStore
+                    | ReturnFormerHome
+                    | CleanDirectory
+                    | PauseHost
+                    | CutOneWay
+                    | KillStandIn
+            )
         )
     }
 
@@ -122,6 +136,7 @@ impl Kind {
         match self {
             Self::Change(change) => format!("{change:?}"),
             Self::Fault(fault) => format!("{fault:?}"),
+            Self::Shutdown => "Shutdown".to_owned(),
         }
     }
 }
@@ -153,6 +168,7 @@ pub(super) struct Round {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Theme {
     PlannedChanges,
+    Shutdown,
     ShortOutage,
     Faults,
 }
@@ -178,8 +194,9 @@ impl Schedule {
         }
     }
 
-    /// A round with every planned change, one for each short outage, and one with every fault. So the shortest run has all kinds.
-    pub(super) fn next_rounds(&mut self) -> [Round; 4] {
+    /// A round with every planned change, one with a shutdown, one for each short outage, and one with every fault.
+    /// So the shortest run has all kinds.
+    pub(super) fn next_rounds(&mut self) -> [Round; 5] {
         let changes = Change::ALL.iter().copied().map(Kind::Change);
         let (inserted, mut changes): (Vec<_>, Vec<_>) =
             changes.partition(|kind| kind.is_inserted());
@@ -191,10 +208,23 @@ impl Schedule {
         let faults = self.round(Theme::Faults, others, inserted);
         [
             planned,
+            self.shutdown(),
             self.outage(Fault::PauseHost),
             self.outage(Fault::CutOneWay),
             faults,
         ]
+    }
+
+    /// A round with one shutdown. Other planned changes would need the host, and faults would excuse all failures.
+    fn shutdown(&mut self) -> Round {
+        let event = Event {
+            pause: Duration::ZERO,
+            ..Self::event(&mut self.inserted_random, Kind::Shutdown)
+        };
+        Round {
+            theme: Theme::Shutdown,
+            events: vec![event],
+        }
     }
 
     /// A round with one outage, at the host where it matters most.
@@ -238,7 +268,7 @@ impl Schedule {
             replica: random.below(REPLICAS),
             plane: Plane::ALL[random.below(Plane::ALL.len())],
             hold: random.millis(match kind {
-                Kind::Change(_) => CHANGE_MS_MAX,
+                Kind::Change(_) | Kind::Shutdown => CHANGE_MS_MAX,
                 Kind::Fault(_) => FAULT_MS_MAX,
             }),
         }
@@ -285,7 +315,7 @@ mod tests {
     fn seed_alone_decides_the_events() {
         assert_eq!(rounds(1), rounds(1));
         assert_ne!(rounds(1), rounds(2));
-        assert_ne!(rounds(1)[0], rounds(1)[4]);
+        assert_ne!(rounds(1)[0], rounds(1)[5]);
     }
 
     #[test]
@@ -294,9 +324,10 @@ mod tests {
             let mut schedule = Schedule::new(seed);
             let planes = schedule.planes;
             assert!(Plane::ALL.iter().all(|plane| planes.contains(plane)));
-            let [planned, .., faults] = schedule.next_rounds();
+            let [planned, shutdown, .., faults] = schedule.next_rounds();
             assert_eq!(planned.events.len(), Change::ALL.len());
             let has = |round: &Round, kind| round.events.iter().any(|event| event.kind == kind);
+            assert!(has(&shutdown, Kind::Shutdown), "{seed}");
             for &change in Change::ALL {
                 assert!(has(&planned, Kind::Change(change)), "{seed}: {change:?}");
             }

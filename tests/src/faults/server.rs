@@ -16,6 +16,16 @@ pub(super) const QUESTION: &str = "?";
 /// Time for which it serves after SIGTERM, so that a stopping engine takes a while. As the first process of a container,
 /// it ignores the other signals.
 const LINGER: Duration = Duration::from_millis(1_500);
+/// Lifetime of a broken version: long enough to pass a check, and to get requests if it were in the routes.
+const CRASH_AFTER: Duration = Duration::from_secs(2);
+
+/// Serves for a moment, and then fails.
+pub(super) fn crash(name: &str) -> io::Result<()> {
+    let name = name.to_owned();
+    thread::spawn(move || serve(&name));
+    thread::sleep(CRASH_AFTER);
+    Err(io::Error::other("this version is broken"))
+}
 
 pub(super) fn serve(name: &str) -> io::Result<()> {
     let name: &'static str = format!("{name}\n").leak();
