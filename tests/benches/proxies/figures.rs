@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blackbox::Lab;
 
 use crate::{
-    idle,
+    idle, instructions,
     rounds::{self, CONNECTIONS, Figures, LARGE, LARGE_MB, Rounds, SMALL, medians},
     ways::{self, Way},
 };
@@ -17,9 +17,12 @@ const REDIRECTING: usize = 1;
 
 pub(crate) fn run() {
     let parts = std::env::var("PROXIES_PARTS")
-        .unwrap_or_else(|_| "small,connections,large,memory".to_owned());
+        .unwrap_or_else(|_| "small,connections,large,memory,instructions".to_owned());
     let parts: Vec<&str> = parts.split(',').collect();
-    if parts.iter().any(|part| *part != "memory") {
+    if parts
+        .iter()
+        .any(|part| !["memory", "instructions"].contains(part))
+    {
         let lab = Lab::alone(&["plain", "redirecting"]);
         // The kernel accounts for the processor time of each group, so all hosts have one.
         for host in lab.hosts() {
@@ -49,6 +52,9 @@ pub(crate) fn run() {
     }
     if parts.contains(&"memory") {
         idle::run();
+    }
+    if parts.contains(&"instructions") {
+        instructions::run();
     }
 }
 

@@ -12,12 +12,13 @@ use blackbox::{
 use crate::envoy;
 
 const BACKEND: &str = env!("CARGO_BIN_EXE_lab-backend");
-const BACKEND_PORT: u16 = 8300;
+pub(crate) const BACKEND_PORT: u16 = 8300;
 const TCP: u16 = 9001;
 const HTTP: u16 = 9002;
 /// Five letters. The line feed makes six bytes.
-const BODY: &str = "hello";
-const STARTED: Duration = Duration::from_secs(20);
+pub(crate) const BODY: &str = "hello";
+/// Enough for a start under callgrind on a busy machine.
+const STARTED: Duration = Duration::from_secs(120);
 /// More connections than any measurement here opens, and fewer than the limit of open files allows a TCP proxy.
 const HAPROXY_CONNECTIONS: usize = 9_800;
 
@@ -49,7 +50,7 @@ pub(crate) fn direct(lab: &Lab, host: usize) -> Way {
     }
 }
 
-fn serves(host: &Host, at: SocketAddr) {
+pub(crate) fn serves(host: &Host, at: SocketAddr) {
     eventually(&format!("{at} answers"), STARTED, || {
         let response = host.get(at, "/").map_err(|error| error.to_string())?;
         (response.body.trim_end() == BODY)
@@ -108,7 +109,7 @@ pub(crate) fn builtin(lab: &Lab, host: usize) -> (Agent, [Way; 2]) {
 }
 
 /// PID of the built-in proxy of a host.
-fn worker(host: &Host) -> u32 {
+pub(crate) fn worker(host: &Host) -> u32 {
     let workers = host.processes("proxy-worker");
     let [worker] = workers[..] else {
         panic!("one process of the proxy, not {workers:?}");
