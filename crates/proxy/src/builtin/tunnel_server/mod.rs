@@ -51,8 +51,13 @@ impl Acceptor {
         let Ok(ip) = tcp.peer_addr().map(|peer| peer.ip().to_canonical()) else {
             return;
         };
+        let slot = self.0.tunnels.handshakes.acquire(ip, stage(&tcp)).await;
+        self.spawn(tcp, ip, slot);
+    }
+
+    /// Not part of [`Self::accept`]: an `async fn` is compiled in the crate that awaits it, which is optimised for size.
+    fn spawn(&self, tcp: TcpStream, ip: IpAddr, slot: Slot) {
         let shared = self.0.clone();
-        let slot = shared.tunnels.handshakes.acquire(ip, stage(&tcp)).await;
         let evicted = slot.evicted.clone();
         self.0.connections.spawn(async move {
             let channel = tokio::select! {
