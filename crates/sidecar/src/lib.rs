@@ -6,6 +6,7 @@ pub mod cli;
 mod help;
 pub mod man_page;
 mod missing_commands;
+pub mod run;
 
 use host::version::Version;
 

@@ -1,0 +1,196 @@
+//! The entry point: parse, resolve, run, exit code.
+
+use std::{env, net::SocketAddr, process::ExitCode};
+
+use clap::CommandFactory as _;
+use client::{commands, keygen, static_check, terminal::Output};
+use config::LogFormat;
+use control::envoy::bootstrap::Bootstrap;
+#[cfg(target_os = "linux")]
+use control::worker;
+use haproxy_api::settings::HaproxyApiFlags;
+use host::process::{self, signals::Signals};
+use problem::{Error, Exit};
+
+use crate::{
+    cli::{self, Cli, Command, StaticAction},
+    man_page,
+};
+
+/// Runs the command line of this process.
+pub fn main() -> ExitCode {
+    let words = || env::args_os().skip(1);
+    // Before the parser of the command line, whose memory every stand-in would keep.
+    #[cfg(all(feature = "deploy", target_os = "linux"))]
+    if let Some(exit) = compose::stand_in::run(words()) {
+        return exit;
+    }
+    if let Some(error) = cli::misplaced_setting(words()) {
+        print_error(&error);
+        return ExitCode::from(cli::usage_exit(words()) as u8);
+    }
+    let exit = match cli::parse() {
+        Ok(cli) => run(&cli).unwrap_or_else(|error| {
+            // Other fatal errors have the exit code 1, as in the original.
+            let exit = error.downcast_ref().map(|error: &Error| error.exit);
+            if exit != Some(Exit::Ok) {
+                print_error(&format!("{error:#}"));
+            }
+            exit.unwrap_or(Exit::No)
+        }),
+        Err(error) => {
+            // Printing fails only if the output is closed, and then there is no place to report it.
+            match cli::complaint(&error, words()) {
+                Some(complaint) => print_error(&complaint),
+                None if error.use_stderr() => drop(Output::stderr().styled(&error.render())),
+                None => drop(Output::stdout().styled(&error.render())),
+            }
+            match error.use_stderr() {
+                true => cli::usage_exit(words()),
+                false => Exit::Ok,
+            }
+        }
+    };
+    ExitCode::from(exit as u8)
+}
+
+fn run(cli: &Cli) -> anyhow::Result<Exit> {
+    if cli.agent.with_parent {
+        process::end_with_parent();
+    }
+    let output = &mut Output::stdout();
+    match &cli.command {
+        None => run_agent(cli)?,
+        Some(Command::Client(command)) => {
+            let running = commands::run(command, &cli.agent, Cli::command, output);
+            return Ok(block_on(running)??);
+        }
+        #[cfg(feature = "deploy")]
+        Some(Command::Deploy(command)) => return Ok(block_on(command.run(output))??),
+        Some(Command::Config { json }) => {
+            block_on(commands::print_config(&cli.agent, *json, output))??;
+        }
+        Some(Command::Keygen { bytes }) => {
+            output.write(&keygen::generate(*bytes)?)?;
+            output.write("\n")?;
+        }
+        Some(Command::Static { action }) => block_on(check_static_file(cli, action, output))??,
+        Some(Command::HaproxyApi(flags)) => run_companion(flags.clone())?,
+        Some(Command::EnvoyBootstrap { sotw, admin }) => {
+            output.json(&bootstrap(cli, *sotw, *admin)?)?;
+        }
+        #[cfg(feature = "demo")]
+        Some(Command::Demo) => block_on(demo::run())??,
+        #[cfg(feature = "simulate")]
+        Some(Command::Simulate(options)) => {
+            let report = simulator::run(options, output.colours)?;
+            if options.json {
+                output.write(&report)?;
+            } else {
+                output.lines(report.lines())?;
+            }
+        }
+        #[cfg(target_os = "linux")]
+        Some(Command::ProxyWorker { settings, succeed }) => {
+            let settings = host::json::decode(settings)?;
+            let outcome = worker::run(&settings, *succeed, |level, format, logs| {
+                logging::start_with(level, format, move || logs.clone());
+            });
+            outcome.map_err(anyhow::Error::from_boxed)?;
+        }
+        Some(Command::Variables) => output.lines(config::variables::help_text().lines())?,
+        Some(Command::ManPage) => output.write(&man_page::render(Cli::command()))?,
+        Some(Command::Version) => output.write(&Cli::command().render_version())?,
+        #[cfg(feature = "demo")]
+        Some(Command::SampleService {
+            listen,
+            name,
+            calls,
+        }) => {
+            let name = name.clone().unwrap_or_else(config::hostname);
+            block_on(demo::sample_service::run(*listen, &name, calls))??;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+fn run_agent(cli: &Cli) -> anyhow::Result<()> {
+    run_until_signal(|signals| {
+        let config = resolve(cli)?;
+        logging::start(config.log_level, config.log_format);
+        Ok(agent::run(config, crate::VERSION, &cli.agent, signals))
+    })
+}
+
+fn run_companion(flags: HaproxyApiFlags) -> anyhow::Result<()> {
+    run_until_signal(|signals| {
+        let settings = haproxy_api::settings::Settings::read(flags, &config::environment())?;
+        logging::start(settings.log_level, LogFormat::Text);
+        Ok(haproxy_api::run(settings, signals))
+    })
+}
+
+/// Runs a daemon on all processors. Signals are handled from the start.
+fn run_until_signal<T: Future<Output = anyhow::Result<()>>>(
+    start: impl FnOnce(Signals) -> anyhow::Result<T>,
+) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
+    let signals = runtime.block_on(async { Signals::listen() })?;
+    let outcome = runtime.block_on(start(signals)?);
+    // A blocking task must not delay the exit.
+    runtime.shutdown_background();
+    logging::flush();
+    outcome
+}
+
+/// Runs a command on this thread.
+fn block_on<T>(task: impl Future<Output = T>) -> std::io::Result<T> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build()?;
+    let outcome = runtime.block_on(task);
+    // An unresponsive name server must not delay the exit.
+    runtime.shutdown_background();
+    Ok(outcome)
+}
+
+fn resolve(cli: &Cli) -> anyhow::Result<config::Config> {
+    cli.agent
+        .resolve()
+        .map_err(|errors| config::unusable(&errors))
+}
+
+async fn check_static_file(
+    cli: &Cli,
+    action: &StaticAction,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let StaticAction::Check { file, json } = action;
+    let config = resolve(cli)?;
+    let file = file.clone().unwrap_or_else(|| config.static_file.clone());
+    let outcome = static_check::check(&config, file).await?;
+    if *json {
+        let printed = output.json(&static_check::json(&outcome)?);
+        outcome?;
+        return Ok(printed?);
+    }
+    Ok(output.lines(&commands::preview_lines(&outcome?, output))?)
+}
+
+fn bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result<String> {
+    let config = resolve(cli)?;
+    let bootstrap = Bootstrap {
+        node: config.node_name,
+        cluster_name: config.cluster_name,
+        port: config.envoy.grpc_port,
+        sotw,
+        admin,
+    };
+    Ok(serde_json::to_string_pretty(&bootstrap.document())?)
+}
+
+/// Prints an error. If that fails, there is no other place to report it.
+fn print_error(text: &str) {
+    let _ = Output::stderr().lines(format!("sidecar: {text}").lines());
+}
