@@ -1,4 +1,5 @@
-//! User-space instructions per request, counted by callgrind. Unlike times, they hardly depend on the load of the machine.
+//! User-space instructions per request, counted by callgrind. The proxy's periodic work counts, too, so an overloaded machine
+//! gives higher figures, most of all for new connections.
 //!
 //! The counters are reset after a warm-up, so start-up and the handshakes of pooled connections do not count. Neither does the
 //! kernel. Under callgrind, that includes reading the clock.
@@ -91,8 +92,8 @@ fn measure(title: &str, sender: &Host, pair: &Pair, route: Route, load: Load) ->
         stream
     };
     let (clients, requests) = match load {
-        Load::Requests(clients) => (clients, 320),
-        Load::Connections => (0, 50),
+        Load::Requests(clients) => (clients, 640),
+        Load::Connections => (0, 100),
     };
     let streams = Vec::from_iter((0..clients).map(|_| connect()));
     let send_requests = || match load {
