@@ -1,6 +1,7 @@
 //! `up` and `status` compare what runs with what should run.
 
 use super::*;
+use crate::fixtures::cluster::run_until;
 
 const SERVER: &str = "exec /bin/busybox httpd -f -h /www";
 const IDLE: &str = "exec /bin/busybox sleep 9999";
@@ -40,7 +41,7 @@ fn late_crash_and_ctrl_c_roll_back_and_status_shows_what_is_left() {
         shop.write(
             "compose.yaml",
             &compose_file(&[["worker", &format!("echo version {version}; {IDLE}"), ""]]),
-        )
+        );
     };
     shop.write("sidecar.yaml", "hosts: {one: [worker], two: [worker]}");
     write("1");
