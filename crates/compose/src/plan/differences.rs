@@ -94,11 +94,11 @@ fn names_as_peer(service: &ComposeService, host: &str) -> bool {
     variables
         .chain([service.command.to_string()])
         .any(|setting| {
-            let lowercase = setting.to_lowercase();
+            let context = setting.replace(host, "").to_lowercase();
             setting
                 .split(|char| !is_in_host_name(char))
                 .any(|word| word == host)
-                && CLUSTER_WORDS.iter().any(|word| lowercase.contains(word))
+                && CLUSTER_WORDS.iter().any(|word| context.contains(word))
         })
 }
 
