@@ -7,9 +7,13 @@ use std::collections::BTreeMap;
 
 use docker::ContainerState;
 use documents::selection::SHORT_ID_CHARS;
+use futures_util::future::try_join_all;
 use problem::{Error, Problem};
 
-use super::{changes::Changes, engine::DockerEngine, images::image_id, release::Release};
+use super::{
+    changes::Changes, effects::Engine as _, engine::DockerEngine, images::image_id,
+    release::Release,
+};
 use crate::{
     errors::program_error, override_file::recreation::has_settings,
     programs::process::run_for_messages, project::LocalContainer,
@@ -51,7 +55,19 @@ pub(super) async fn changes(
             &cause,
         )
     })?;
-    let mut changes = parse(&report, &compared)?;
+    let mut changes = match parse(&report, &compared) {
+        Ok(changes) => changes,
+        // The only running container may have exited since the deploy listed it.
+        Err(_) => {
+            let present = try_join_all(
+                compared
+                    .iter()
+                    .map(|container| engine.inspect(&container.id)),
+            )
+            .await?;
+            parse(&report, &Vec::from_iter(&present))?
+        }
+    };
     // Such a Compose also names the dependents of a changed service. Their calls pass a stand-in, so they can stay.
     if engine.hashes_dependencies {
         for container in compared {
