@@ -62,7 +62,7 @@ event streams | api/src/http/limits.rs WATCHERS_MAX
 changes kept for streams and webhooks | api/src/http/v2/event_log.rs CHANGES_MAX
 request head | api/src/http/connection.rs BUFFER_BYTES_MAX
 request header fields | api/src/http/connection.rs HEADERS_MAX
-request body | api/src/http/connection.rs BODY_BYTES_MAX
+request body | api/src/http/request_body.rs BODY_BYTES_MAX
 time to send headers, or between requests | api/src/http/connection.rs HEAD_TIMEOUT
 time that a client leaves a response unread | api/src/http/connection.rs WRITE_TIMEOUT
 tokens | api/src/api_tokens.rs TOKENS_MAX

@@ -238,7 +238,7 @@ async fn responses_match_their_schemas() {
         assert_ne!(violations(&json!({"version": "1"})), [""; 0], "{schema}");
         compared += 1;
     }
-    assert_eq!(compared, 29);
+    assert_eq!(compared, 30);
     for path in [
         "/api/v2/services/unknown",
         "/api/services/unknown.json",
