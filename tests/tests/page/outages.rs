@@ -28,8 +28,9 @@ use crate::fixtures::{
 /// The host of the operator, the clients and Prometheus.
 const DESK: &str = "desk";
 const FIRST_SERVICE_PORT: u16 = 9601;
-/// Time after which a client gives up; far below the proxy's own timeout.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(2);
+/// Time after which a client gives up; far below the proxy's own timeout. At 2 s, the interval of the figures, each reading
+/// could meet a request in its first second.
+const CLIENT_PATIENCE: Duration = Duration::from_millis(2500);
 const CLIENT_PAUSE: Duration = Duration::from_millis(100);
 /// Three of ten requests of the clients ask for this path.
 const CHECKOUT: &str = "/checkout";
