@@ -30,14 +30,7 @@ pub fn main() -> ExitCode {
         return ExitCode::from(cli::usage_exit(words()) as u8);
     }
     let exit = match cli::parse() {
-        Ok(cli) => run(&cli).unwrap_or_else(|error| {
-            // Other fatal errors have the exit code 1, as in the original.
-            let exit = error.downcast_ref().map(|error: &Error| error.exit);
-            if exit != Some(Exit::Ok) {
-                print_error(&format!("{error:#}"));
-            }
-            exit.unwrap_or(Exit::No)
-        }),
+        Ok(cli) => run(&cli).unwrap_or_else(|error| report(&error)),
         Err(error) => {
             // Printing fails only if the output is closed, and then there is no place to report it.
             match cli::complaint(&error, words()) {
@@ -188,6 +181,20 @@ fn bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result
         admin,
     };
     Ok(serde_json::to_string_pretty(&bootstrap.document())?)
+}
+
+/// Prints the error that ended a command, and returns its exit code.
+fn report(error: &anyhow::Error) -> Exit {
+    let Some(error) = error.downcast_ref::<Error>() else {
+        print_error(&format!("{error:#}"));
+        // As in Go Sidecar.
+        return Exit::No;
+    };
+    if error.exit != Exit::Ok {
+        let mut errors = Output::stderr();
+        let _ = errors.lines([&client::terminal::error_line(error, &errors)]);
+    }
+    error.exit
 }
 
 /// Prints an error. If that fails, there is no other place to report it.

@@ -1,37 +1,69 @@
-//! Display of the steps of `doctor` and `explain`.
+//! Layout of problems: the steps of `doctor` and `explain`, failed preflight checks, and the error that ends a command.
+//!
+//! A terminal gets separate lines for the cause and the fix. A pipe gets one line per problem, which scripts rely on.
 
-use problem::{Finding, Mark, Problem};
+use problem::{Error, Finding, Mark, Problem};
 
 use super::{
     output::{Colour, Output},
     text::{printable, printable_message},
-    wrap::COMMAND,
+    wrap::{COMMAND, columns},
 };
 
-/// Formats a step as one item for [`Output::lines`]: `✗ port  result: cause → remedy`. On a terminal, the remedy and
-/// its command each start a line.
+/// Longest text that stays on one line, however wide the terminal is.
+const ONE_LINE_COLUMNS_MAX: usize = 100;
+
+/// Formats a step as one item for [`Output::lines`]: `✗ port  result: cause → fix`.
 pub(crate) fn line(finding: &Finding, output: &Output) -> String {
-    let sign = sign(finding.state, output);
-    let step = printable(&finding.step);
-    let mut fault = printable_message(&finding.what);
-    if let Some(cause) = &finding.cause {
-        fault.push_str(&format!(": {}", printable_message(cause)));
+    let label = format!(
+        "{} {:<8}",
+        sign(finding.state, output),
+        printable(&finding.step)
+    );
+    if output.is_terminal() {
+        return paragraphs(&format!("{label}  "), finding, output);
     }
     let fix = finding.fix.as_deref().map(printable_message);
-    if !output.is_terminal() {
-        let fix = fix.map(|fix| format!(" → {fix}")).unwrap_or_default();
-        return format!("{sign} {step:<8} {fault}{fix}");
+    let fix = fix.map(|fix| format!(" → {fix}")).unwrap_or_default();
+    format!("{label} {}{fix}", with_cause(finding, ": "))
+}
+
+/// Formats the error that ends a command as one item for [`Output::lines`].
+pub fn error_line(error: &Error, output: &Output) -> String {
+    let line = format!("sidecar: {error}");
+    if !output.is_terminal() || is_short(&line, output) {
+        return line;
     }
+    paragraphs("sidecar: ", &Finding::from(*error.problem.clone()), output)
+}
+
+fn paragraphs(label: &str, finding: &Finding, output: &Output) -> String {
+    let mut text = format!("{label}{}", with_cause(finding, ": "));
+    if !is_short(&text, output) {
+        text = format!("{label}{}", with_cause(finding, "\n"));
+    }
+    let fix = finding.fix.as_deref().map(printable_message);
     let command = finding.command.as_deref().map(printable_message);
-    let remedy = match (fix, command) {
+    match (fix, command) {
         (Some(fix), Some(command)) => match fix.strip_suffix(&command).unwrap_or(&fix) {
-            "" => format!("\n→ try:\n{COMMAND}{command}"),
-            action => format!("\n→ {action}\n{COMMAND}{command}"),
+            "" => format!("{text}\n→ try:\n{COMMAND}{command}"),
+            action => format!("{text}\n→ {action}\n{COMMAND}{command}"),
         },
-        (Some(fix), None) => format!("\n→ {fix}"),
-        (None, _) => String::new(),
-    };
-    format!("{sign} {step:<8}  {fault}{remedy}")
+        (Some(fix), None) => format!("{text}\n→ {fix}"),
+        (None, _) => text,
+    }
+}
+
+fn with_cause(finding: &Finding, separator: &str) -> String {
+    let what = printable_message(&finding.what);
+    match &finding.cause {
+        Some(cause) => format!("{what}{separator}{}", printable_message(cause)),
+        None => what,
+    }
+}
+
+fn is_short(line: &str, output: &Output) -> bool {
+    columns(line) <= output.width.min(ONE_LINE_COLUMNS_MAX)
 }
 
 pub(crate) fn sign(state: Mark, output: &Output) -> String {
@@ -67,6 +99,29 @@ mod tests {
     }
 
     #[test]
+    fn long_error_has_separate_lines_only_on_a_terminal() {
+        let problem =
+            Problem::failed("ssh", "cannot log in to web-02").because("permission denied");
+        let error = problem
+            .fix("install your key")
+            .run("ssh-copy-id web-02")
+            .into();
+        let mut output = Output::kept();
+        for width in [usize::MAX, 60] {
+            output.width = width;
+            output.lines([&error_line(&error, &output)]).unwrap();
+        }
+        expect_test::expect![[r#"
+            sidecar: cannot log in to web-02: permission denied; install your key: ssh-copy-id web-02
+            sidecar: cannot log in to web-02
+              permission denied
+              → install your key:
+              ssh-copy-id web-02
+        "#]]
+        .assert_eq(&output.text());
+    }
+
+    #[test]
     fn command_has_its_own_lines_on_a_terminal() {
         let problem = Problem::failed("services", "port 80 is closed").because("it is in use");
         let problem = problem.run("docker run -l 'Name=a b' -p 8080:80 registry/web");
@@ -76,13 +131,13 @@ mod tests {
         let items = findings.map(|finding| line(&finding, &output));
         output.lines(&items).unwrap();
         expect_test::expect![[r#"
-            ✗ services  port 80 is closed: it is in
-                        use
+            ✗ services  port 80 is closed
+                        it is in use
                         → publish it:
                         docker run -l 'Name=a b' \
                         -p 8080:80 registry/web
-            ✗ services  port 80 is closed: it is in
-                        use
+            ✗ services  port 80 is closed
+                        it is in use
                         → try:
                         docker run -l 'Name=a b' \
                         -p 8080:80 registry/web

@@ -13,4 +13,5 @@ pub(crate) mod viewport;
 pub(crate) mod wrap;
 
 pub use exit::EXIT_CODES_HELP;
+pub use finding::error_line;
 pub use output::Output;
