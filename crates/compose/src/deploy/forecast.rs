@@ -56,9 +56,8 @@ pub(super) async fn changes(
         )
     })?;
     let mut changes = match parse(&report, &compared) {
-        Ok(changes) => changes,
-        // The only running container may have exited since the deploy listed it.
-        Err(_) => {
+        // Compose mentions no container if the only running one has exited since the deploy listed it.
+        Err(_) if !report.contains("Container ") => {
             let present = try_join_all(
                 compared
                     .iter()
@@ -67,6 +66,7 @@ pub(super) async fn changes(
             .await?;
             parse(&report, &Vec::from_iter(&present))?
         }
+        result => result?,
     };
     // Such a Compose also names the dependents of a changed service. Their calls pass a stand-in, so they can stay.
     if engine.hashes_dependencies {

@@ -134,6 +134,7 @@ impl DeployRecord {
                     .filter(|own| !own.is_stopped() && !own.service.is_empty());
                 self.images = running.map(|own| own.image.clone()).collect();
             }
+            DeployEvent::Failed => {}
             DeployEvent::Withdrawn => self.services.clear(),
         }
         self.had_containers |= !containers.is_empty();

@@ -71,6 +71,8 @@ pub enum DeployEvent {
     },
     /// All steps of a deploy of the whole project have succeeded.
     Finished,
+    /// A step failed. The goal stays, and the agent notes whether the project has containers by now.
+    Failed,
     /// Nothing has to run any more: the project was taken down, or left to plain Compose.
     Withdrawn,
 }

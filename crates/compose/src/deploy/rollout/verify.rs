@@ -89,15 +89,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !self.rollout.is_tracked {
             return error;
         }
-        // The agent learns that the project has containers, so that it recognises a later `docker compose down`.
-        let (project, none) = (
-            &self.release.project.name,
-            DeployEvent::Passed {
-                services: Vec::new(),
-                error_limit: None,
-            },
-        );
-        if self.agent.note(project, &none).await.is_ok() && self.changes().stage.is_none() {
+        let project = &self.release.project.name;
+        // Without this note, the agent would not recognise a `docker compose down` after a failed first deploy.
+        let is_noted = self.agent.note(project, &DeployEvent::Failed).await.is_ok();
+        if is_noted && self.changes().stage.is_none() {
             let statuses = self.agent.compare(project, false).await.unwrap_or_default();
             for container in add_other_failures(&mut error, &statuses) {
                 self.show_log(container.id, container.name).await;
