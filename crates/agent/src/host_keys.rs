@@ -72,7 +72,7 @@ impl Agent {
         });
         let (keys, seed) = opened
             .await
-            .context("cannot make a key pair for this host")?;
+            .context("cannot generate a key pair for this host")?;
         self.host_tx
             .send_modify(|host| host.tunnel_trust.host_key = Some(seed));
         if let Some(store) = &keys.store {

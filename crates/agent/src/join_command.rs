@@ -133,7 +133,9 @@ impl JoinCommands {
         match order.line.as_deref().map(JoinToken::parse) {
             None => self.begin_cluster(agent, flags, order.address).await,
             Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
-            Some(Err(error)) => Err(Problem::failed(PART, "the line is not valid").because(error)),
+            Some(Err(error)) => {
+                Err(Problem::failed(PART, "the join line is not valid").because(error))
+            }
         }
     }
 
@@ -213,9 +215,10 @@ impl JoinCommands {
             let others = at_most(others, NAMED_MAX);
             return Err(Problem::failed(PART, "this agent has no join line")
                 .because(format!(
-                    "it is in a cluster with {others} in plain text, which a key would cut off"
+                    "it is in a cluster with {others} in plain text, and a \
+                     new key would disconnect it from them"
                 ))
-                .fix("convert that cluster with the line of `sidecar join-token`"));
+                .fix("convert that cluster with the join line from `sidecar join-token`"));
         }
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
         let key = blocking(move || state_files::first_key(&directory, &name)).await;
@@ -302,7 +305,8 @@ impl JoinCommands {
         let (token, next) = (token.clone(), next.clone());
         let prepare = move || Candidate::new(&directory, &token, host_settings(&next, ip), gossip);
         let candidate = blocking(prepare).await;
-        candidate.map_err(|error| Problem::failed(PART, "cannot make a key pair").because(error))
+        candidate
+            .map_err(|error| Problem::failed(PART, "cannot generate a key pair").because(error))
     }
 
     fn has_live_peers(&self) -> bool {
@@ -341,8 +345,12 @@ impl JoinCommands {
             "this host is in a cluster with {}",
             at_most(peers, NAMED_MAX)
         );
-        let problem = Problem::failed(PART, what).because("the line names no live member of it");
-        Err(problem.fix("to leave it, repeat the command with --force; to add the other host to it, run `sidecar invite` here"))
+        let problem = Problem::failed(PART, what)
+            .because("the join line lists no live member of that cluster");
+        Err(problem.fix(
+            "to leave that cluster, use --force; to add the other host to it \
+             instead, run `sidecar invite` on this host",
+        ))
     }
 }
 
@@ -392,7 +400,10 @@ impl LineHosts {
         if let Some(first) = self.addresses.keys().next()
             && !self.addresses.keys().any(is_allowed)
         {
-            let what = format!("SIDECAR_GOSSIP_ALLOW of this host keeps {} out", first.ip());
+            let what = format!(
+                "SIDECAR_GOSSIP_ALLOW on this host does not allow {}",
+                first.ip()
+            );
             return Err(Problem::failed(PART, what)
                 .fix("add the network of that cluster, and restart the agent"));
         }
@@ -405,9 +416,9 @@ impl LineHosts {
             Ok(admission) => Ok(admission),
             Err(Some((address, error))) => Err(self.seeds.problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
-                Problem::failed(PART, "the line names no other host")
-                    .because("it was made on a machine with the address of this one, which does not have its key")
-                    .fix("run this on a member, and use its line")
+                Problem::failed(PART, "the join line lists no other host")
+                    .because("it was created on a machine with this host's address, but this host does not have its key")
+                    .fix("run this on a member, and use the join line that it prints")
                     .run("sudo sidecar invite")
             })),
         }
@@ -419,7 +430,7 @@ fn config_with(flags: &AgentFlags, token: &JoinToken) -> Result<Config, Problem>
     let config = flags.resolve_with_line(Purpose::Agent, &|_| Ok(Some(token.clone())));
     config.map_err(|errors| {
         let errors = Vec::from_iter(errors.iter().map(ToString::to_string));
-        Problem::failed(PART, "the settings are not usable with the line")
+        Problem::failed(PART, "the agent's settings conflict with the join line")
             .because(errors.join("; "))
     })
 }
@@ -430,24 +441,33 @@ fn key_in_settings(config: &Config) -> Problem {
         GossipKeys::Given(_) => "SIDECAR_GOSSIP_KEY",
         GossipKeys::Token(_) | GossipKeys::None => "SIDECAR_JOIN",
     };
-    Problem::failed(PART, format!("the agent's settings have {variable}, which takes precedence"))
-        .fix("replace it by this line as SIDECAR_JOIN, or remove it and repeat the command; restart the agent after either change")
+    Problem::failed(
+        PART,
+        format!("the agent's settings have {variable}, which takes precedence"),
+    )
+    .fix(
+        "replace it with this line in SIDECAR_JOIN, or remove it and run the \
+             command again; restart the agent after either change",
+    )
 }
 
 fn no_first_key(error: FirstKeyError) -> Problem {
     match error {
         FirstKeyError::Failed(error) => not_stored(error),
-        in_use @ FirstKeyError::InUse(_) => Problem::failed(PART, "this agent runs without its join line")
-            .because(in_use)
-            .fix(format!(
-                "to return there, give it that line again, or a new one with `sidecar join`; to begin another cluster, delete \
-                 {KEYS_FILE} in SIDECAR_STATE_DIR"
-            )),
+        in_use @ FirstKeyError::InUse(_) => Problem::failed(
+            PART,
+            "this agent runs without its join line",
+        )
+        .because(in_use)
+        .fix(format!(
+            "to rejoin that cluster, run `sidecar join` with the old join line or a new one; to \
+                 create a new cluster, delete {KEYS_FILE} in SIDECAR_STATE_DIR"
+        )),
     }
 }
 
 fn not_stored(error: io::Error) -> Problem {
     Problem::failed(PART, "cannot store the line in SIDECAR_STATE_DIR")
         .because(error)
-        .fix("make that directory writable, and repeat the command")
+        .fix("make that directory writable, and run the command again")
 }

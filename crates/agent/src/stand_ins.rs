@@ -87,20 +87,28 @@ impl Fault {
     fn problem(self, services: &str) -> Problem {
         let (what, cause, remedy) = match self {
             Self::StandIn => (
-                "a stand-in has no proxy or does not run, so its callers fail".to_owned(),
-                format!("that for {services} is not connected; if it runs, its log has the reason"),
+                "a stand-in container is stopped or disconnected, so connections through it fail"
+                    .to_owned(),
+                format!(
+                    "the container that forwards connections to {services} is not \
+                     connected to the proxy; if it is running, check its log"
+                ),
                 "if it was stopped or never started, or the agent's state directory has moved,",
             ),
             Self::DirectServiceStopped => (
-                format!("{services} does not run on this host, so its callers here fail"),
-                "with the label SidecarDirect, they reach no other host".to_owned(),
-                "start it; or leave it out on this host, and",
+                format!(
+                    "{services} does not run on this host, so local \
+                     containers cannot connect to it"
+                ),
+                "with the label SidecarDirect, they cannot use instances on other hosts".to_owned(),
+                "start it; or remove it from this host's services, and",
             ),
             Self::DirectSecondCopy => (
                 format!("the containers of this host call a second copy of {services}"),
-                "with the label SidecarDirect, they do not reach its home on another host"
+                "with the label SidecarDirect, they cannot reach the host that has its data"
                     .to_owned(),
-                "stop that copy and export their writes; then leave it out on this host, and",
+                "stop that copy and export the data written to it; then \
+                 remove it from this host's services, and",
             ),
         };
         Problem::failed("compose", what)

@@ -135,7 +135,8 @@ fn advice_by_invitation(config: &Config, allowed: &str) -> String {
         _ => String::new(),
     };
     format!(
-        "to add a host{label}{allowed}, run `sidecar invite` here, and `sidecar join` with its line there"
+        "to add a host{label}{allowed}, run `sidecar invite` on this host, and \
+         paste its output into `sidecar join` on the new host"
     )
 }
 
@@ -196,8 +197,7 @@ mod tests {
     #[test]
     fn new_host_proposes_a_join_line() {
         let advice = join_advice(&config(&[]), "10.0.0.1".parse().unwrap());
-        let expected =
-            "to add a host, run `sidecar invite` here, and `sidecar join` with its line there";
+        let expected = "to add a host, run `sidecar invite` on this host, and paste its output into `sidecar join` on the new host";
         assert_eq!(advice.unwrap(), expected);
         let labelled = config(&[("SIDECAR_GOSSIP_LABEL", "blue")]);
         let advice = join_advice(&labelled, "10.0.0.1".parse().unwrap());

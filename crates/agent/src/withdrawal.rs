@@ -45,7 +45,9 @@ impl Agent {
 }
 
 fn problem() -> Problem {
-    Problem::warning("drain", "this host shuts down")
-        .because("after SIGUSR2, an instance gets calls only as the last one of its service")
+    Problem::warning("drain", "this host is shutting down")
+        .because(
+            "after SIGUSR2, an instance gets traffic only if it is the last one of its service",
+        )
         .fix("if the host stays up, restart the agent")
 }

@@ -61,7 +61,8 @@ impl Audience {
             ..Problem::failed(&problem.part, &**headline)
                 .about(&problem.subject)
                 .fix(
-                    "for cause and remedy, send the API token, or run `sidecar doctor` on its host",
+                    "to see the cause and the fix, send the API token, or \
+                     run `sidecar doctor` on its host",
                 )
         }
     }

@@ -13,7 +13,7 @@ pub fn generate(bytes: usize) -> anyhow::Result<Zeroizing<String>> {
     let mut key = Zeroizing::new(vec![0; bytes]);
     SysRng
         .try_fill_bytes(&mut key)
-        .context("the system gives no random numbers")?;
+        .context("cannot get random numbers from the operating system")?;
     Ok(Zeroizing::new(BASE64.encode(&key)))
 }
 

@@ -108,8 +108,8 @@ fn unrouted(service: &Service, free: u16) -> Option<String> {
     let remedy = match ports.next() {
         Some(port) => format!("add \"ServicePort\": {free} to its port {}", port.port),
         None => format!(
-            "give it the TCP port at which it answers, such as \"Ports\": [{{ \"Port\": 8080, \
-             \"ServicePort\": {free} }}]"
+            "add the TCP port that it listens on, such as \"Ports\": [{{ \
+             \"Port\": 8080, \"ServicePort\": {free} }}]"
         ),
     };
     Some(format!(

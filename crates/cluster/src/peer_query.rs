@@ -220,7 +220,7 @@ fn decode<T: DeserializeOwned>(answer: Bytes) -> Result<T, JoinError> {
 pub fn unsupported() -> JoinError {
     JoinError::new(
         JoinErrorKind::Unsupported,
-        "it does not support the question",
+        "its version does not support this request",
     )
 }
 

@@ -128,7 +128,7 @@ pub(super) fn limited(text: &str, bytes_max: usize) -> Parsed<String> {
 /// Parses a value for HAProxy's configuration or for a command.
 pub(super) fn word(text: &str) -> Parsed<String> {
     let is_word = !text.contains(|char: char| char.is_control() || char.is_whitespace());
-    checked(text, is_word, "text without blanks and control characters")
+    checked(text, is_word, "text without spaces or control characters")
 }
 
 pub(super) fn path(text: &str) -> Parsed<PathBuf> {
@@ -225,14 +225,13 @@ pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
 }
 
 pub(super) fn subnets(text: &str) -> Parsed<Vec<Subnet>> {
-    let expected =
-        "networks such as 10.0.0.0/8 or fd00::/8, without bits set behind them, or addresses";
+    let expected = "networks such as 10.0.0.0/8 or fd00::/8, without host bits, or addresses";
     list(text, expected, standard)
 }
 
 pub(super) fn named_clients(text: &str) -> Parsed<Vec<NamedClient>> {
-    let expected = "names of interfaces such as virbr0 or tap*, networks such as 10.0.0.0/8 without bits set behind \
-                    them, or addresses";
+    let expected = "names of interfaces such as virbr0 or tap*, networks such as \
+         10.0.0.0/8 without host bits, or addresses";
     list(text, expected, |item| match item.parse::<Subnet>() {
         // This gives a single address its prefix length, and an IPv4-mapped one its usual form.
         Ok(subnet) => standard(&subnet.to_string()),
@@ -295,8 +294,8 @@ pub(super) fn join_token(text: &str) -> Parsed<Option<JoinToken>> {
 }
 
 pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
-    let expected =
-        "16, 24 or 32 bytes in base64, as `sidecar keygen` makes them, several with commas";
+    let expected = "16, 24 or 32 bytes in base64, as printed by `sidecar keygen`; \
+         separate several keys with commas";
     let reject = |problem: String| rejected(None, format!("{expected}; {problem}"));
     let keys = (1..).zip(parse_list(text)).map(|(number, key)| {
         parse_key(&key).map_err(|problem| reject(format!("number {number} is {problem}")))

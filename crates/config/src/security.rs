@@ -75,7 +75,10 @@ impl Reader<'_> {
         let (certificate, key) = (self.get(&API_TLS_CERT), self.get(&API_TLS_KEY));
         for (given, other) in [(API_TLS_CERT, API_TLS_KEY), (API_TLS_KEY, API_TLS_CERT)] {
             if self.is_filled(&given) && !self.is_filled(&other) {
-                let expected = format!("a PEM file, as {} is set: both or neither", given.name());
+                let expected = format!(
+                    "a PEM file, because {} is set: set both or neither",
+                    given.name()
+                );
                 self.reject(other.name(), "", &expected);
             }
         }
@@ -94,7 +97,7 @@ impl Reader<'_> {
         };
         let has_file = self.is_filled(&GOSSIP_KEY_FILE) && !self.is_filled(&GOSSIP_KEY);
         if token.is_some() && (has_file || keys != GossipKeys::None) {
-            let expected = "nothing while SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE is set: keep one of them";
+            let expected = "no value while SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE is set: keep one of them";
             self.reject(JOIN.name(), HIDDEN, expected);
         }
         GossipSecurity {
@@ -111,7 +114,7 @@ impl Reader<'_> {
     pub(super) fn require_key(&mut self) {
         let has_key = self.is_filled(&GOSSIP_KEY) || self.is_filled(&GOSSIP_KEY_FILE);
         if !has_key && !self.is_filled(&JOIN) {
-            let expected = "a gossip key beside it: start the agent with the line that `sidecar join-token --private` prints";
+            let expected = "a gossip key as well: start the agent with the line that `sidecar join-token --private` prints";
             self.reject(PRIVATE.name(), "true", expected);
         }
     }
@@ -128,7 +131,7 @@ impl Reader<'_> {
         let path = self.get(file);
         if self.is_filled(file) {
             let name = secret.name();
-            let expected = format!("nothing while {name} is set: keep one of the two");
+            let expected = format!("no value while {name} is set: keep one of the two");
             let path = path.as_ref().and_then(|path| path.to_str());
             self.reject(file.name(), path.unwrap_or(HIDDEN), &expected);
         }
@@ -143,9 +146,9 @@ impl GossipSecurity {
         let mut warnings = Vec::new();
         let mut warn = |name: &str, effect: &str| {
             let effect = match self.keys {
-                GossipKeys::Token(_) => ", which means nothing with SIDECAR_JOIN",
-                GossipKeys::None => ", which means nothing without gossip keys",
-                _ => &format!(": {effect}; meant for changing over to encryption"),
+                GossipKeys::Token(_) => ", which has no effect with SIDECAR_JOIN",
+                GossipKeys::None => ", which has no effect without gossip keys",
+                _ => &format!(": {effect}; use this only while migrating to encryption"),
             };
             warnings.push(format!("{name} is false{effect}"));
         };

@@ -136,7 +136,7 @@ impl ServiceSettings {
         }
         if is_setting(&name) && value.starts_with('$') {
             let problem = Problem::warning(PART, format!("{place}: {name} begins with `$`"))
-                .because("systemd expands no variables or commands in this file")
+                .because("systemd does not expand variables or commands in this file")
                 .fix("write the value itself, and restart the service");
             self.mistakes.push(problem);
         }
@@ -237,12 +237,7 @@ impl ServiceSettings {
             // An earlier key that is kept as a note.
             Reason::Comment if has_key => None,
             // The line that is in force may be the right one.
-            _ if has_key => Some(
-                problem
-                    .fix("keep only the line that is meant")
-                    .run("")
-                    .demoted(),
-            ),
+            _ if has_key => Some(problem.fix("keep only the correct line").run("").demoted()),
             // The cluster may have returned to plain text.
             Reason::Comment if self.is_filled("SIDECAR_SEEDS") => Some(problem.demoted()),
             _ => Some(problem),
@@ -355,7 +350,7 @@ impl IgnoredLine {
             ..
         } = self;
         let cause = match self.reason {
-            Reason::Comment => "a comment sign precedes it".to_owned(),
+            Reason::Comment => "it is commented out".to_owned(),
             Reason::Export => "systemd does not accept `export`".to_owned(),
             Reason::Invisible => {
                 "its name has an invisible character, such as a byte order mark".to_owned()
@@ -389,7 +384,7 @@ impl IgnoredLine {
             _ => format!("{number}s/[^=]*=/{variable}=/"),
         };
         let remedy = match self.reason {
-            Reason::Comment => "delete the line if it is no longer meant; otherwise",
+            Reason::Comment => "delete the line if you no longer need it; otherwise",
             _ => "correct the file, and restart the service",
         };
         let (script, path) = (shell_word(&script), shell_word(path));

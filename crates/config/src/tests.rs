@@ -75,7 +75,7 @@ fn invalid_value_is_named_with_the_expected_format() {
         ("SIDECAR_DNS_BIND", &["192.168.168.168"], "IP:PORT"),
         ("SIDECAR_DNS_TTL", &["500ms", "61s"], "whole seconds"),
         ("HAPROXY_DISABLE", &["maybe"], "true or false"),
-        ("HAPROXY_USER", &["a\n\tb"], "without blanks"),
+        ("HAPROXY_USER", &["a\n\tb"], "without spaces"),
         ("HAPROXY_CONFIG_FILE", &[""], "the path of a file"),
         ("SIDECAR_HAPROXY_MODE", &["fast"], "classic or runtime"),
         ("SIDECAR_HAPROXY_PORTS", &["", "0", "9-8"], "ranges"),
@@ -354,7 +354,7 @@ fn encryption_switches_and_label_are_parsed() {
     assert_eq!((&*security.label, open.warnings.len()), ("blue", 1));
     assert!(open.warnings[0].contains("accepted from anybody"));
     let keyless = config(&[("SIDECAR_GOSSIP_VERIFY_OUTGOING", "0")]);
-    assert!(keyless.warnings[0].contains("means nothing without gossip keys"));
+    assert!(keyless.warnings[0].contains("has no effect without gossip keys"));
 }
 
 #[test]

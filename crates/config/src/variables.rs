@@ -86,7 +86,7 @@ table! {
                ignored and therefore considered dead");
     HTTP_BIND: SocketAddr = row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
         |text| one(text, "IP:PORT of this host", unicast_socket))
-        .help("Address and port of the HTTP API and page");
+        .help("Address and port of the HTTP API and web UI");
     API_TOKEN: Option<Tokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::EXPECTED, Tokens::one))
         .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
                only this host can");
@@ -95,14 +95,15 @@ table! {
     API_TOKEN_READS: bool = row("SIDECAR_API_TOKEN_READS", "false", switch)
         .help("Require a token from other hosts for everything except /health and /ready");
     API_HOSTS: Vec<String> = row("SIDECAR_API_HOSTS", "", api_hosts)
-        .help("Additional hostnames at which this host's page and /api/v2 can be requested, such as \
-               sidecar.example.com or *.example.com; its own names and addresses are always accepted");
+        .help("Additional hostnames at which this host's web UI and /api/v2 can be requested, such as \
+             sidecar.example.com or *.example.com; its own names and addresses are always accepted");
     API_TLS_CERT: Option<PathBuf> = row("SIDECAR_API_TLS_CERT", "", secret_path)
         .help("PEM file with the API certificate chain; the API then accepts only TLS. Reloaded when it changes");
     API_TLS_KEY: Option<PathBuf> = row("SIDECAR_API_TLS_KEY", "", secret_path)
         .help("PEM file with the private key of this certificate");
     UI_DIR: Option<PathBuf> = row("SIDECAR_UI_DIR", "", absolute_path)
-        .help("Directory with files that replace those of the page, such as style.css; none if empty");
+        .help("Directory with files that replace those of the web UI, such as \
+             style.css; none if empty");
     PROFILER: bool = row("SIDECAR_PROFILER", "false", switch)
         .flag(7, Some('p'), "cpuprofile", Nothing, "Enable the profiler (SIDECAR_PROFILER)")
         .help("Enable /debug/pprof/profile, the CPU profile of agent and proxy, for local clients and clients with a \
@@ -163,7 +164,7 @@ table! {
         .companion("HAPROXY_API_HAPROXY_USEHOSTNAMES")
         .help("Classic: use hostnames instead of addresses for endpoints");
     HAPROXY_BINARY: String = row("SIDECAR_HAPROXY_BINARY", "haproxy", word)
-        .help("HAProxy program, by name or path");
+        .help("HAProxy binary, by name or path");
     HAPROXY_HOLD_DOWN: Duration = row("SIDECAR_HAPROXY_HOLD_DOWN", "1s", duration)
         .help("Classic: minimum time between reloads; the first change is applied at once");
     HAPROXY_DIR: PathBuf = row("SIDECAR_HAPROXY_DIR", "/run/sidecar", path)
@@ -202,13 +203,14 @@ table! {
     DOCKER_URL: String = row("DOCKER_URL", "unix:///var/run/docker.sock", engine_url)
         .fallbacks(&["DOCKER_HOST"])
         .unset_if_empty()
-        .help("Docker engine: unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT");
+        .help("Docker daemon: unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT");
     DOCKER_TLS_VERIFY: bool = row("DOCKER_TLS_VERIFY", "", |text| Ok(!text.is_empty()))
-        .help("If not empty, use TLS for an engine at tcp://. Its certificate is always verified");
+        .help("If not empty, use TLS for a Docker daemon at tcp://. Its \
+             certificate is always verified");
     DOCKER_CERT_PATH: Option<PathBuf> = row("DOCKER_CERT_PATH", "", optional_text)
-        .help("Directory with ca.pem, cert.pem and key.pem for TLS to the engine; ~/.docker if empty");
+        .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
     DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", time_limit)
-        .help("Time to keep services while the Docker engine is unreachable; 0 for no limit");
+        .help("Time to keep services while the Docker daemon is unreachable; 0 for no limit");
     SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", is_regex)
         .help("Source of service names: docker_label, or regex for a part of the container's name");
     SERVICES_NAME_LABEL: String = row("SERVICES_NAME_LABEL", "ServiceName",
@@ -318,7 +320,7 @@ const COMMON: [&str; 11] = [
 const GROUPS: [(&str, &str); 12] = [
     (CLUSTER_NAME.name(), "Cluster"),
     (GOSSIP_KEY.name(), "Encryption and access"),
-    (API_TOKEN_FILE.name(), "API and page"),
+    (API_TOKEN_FILE.name(), "API and web UI"),
     (BIND_IP.name(), "Data plane"),
     (HAPROXY_DISABLE.name(), "HAProxy"),
     (ENVOY_USE_GRPC_API.name(), "Envoy"),
@@ -326,7 +328,7 @@ const GROUPS: [(&str, &str); 12] = [
     (DOCKER_URL.name(), "Docker"),
     (K8S_KUBE_API_IP.name(), "Kubernetes"),
     (LISTENERS_URLS.name(), "Webhooks, shutdown and checks"),
-    (GOSSIP_INTERVAL.name(), "Tuning of gossip"),
+    (GOSSIP_INTERVAL.name(), "Gossip tuning"),
     (STATS_ADDR.name(), "Metrics and logs"),
 ];
 

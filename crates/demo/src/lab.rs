@@ -247,13 +247,13 @@ and checks its services, and routes to the healthy instances of all hosts.
 The demo keeps sending requests to \"hello\", which calls \"world\" for each.
 The map shows hosts as the callers, because the samples are not containers.
 
-  http://127.0.0.1:{HTTP_PORT}/   the web page of the first host
+  http://127.0.0.1:{HTTP_PORT}/   the web UI of the first host
   http://127.0.0.1:{HELLO}/   service \"hello\", served by all three hosts in turn
   http://127.0.0.1:{WORLD}/   service \"world\", served by the other two
 
 Try these commands in another terminal. This one shows how fast changes spread:
 
-  # Watch requests, errors and latency. The key q ends it.
+  # Watch requests, errors and latency. Press q to quit.
   {sidecar} top --addr 127.0.0.1:{HTTP_PORT}
   # Make a health check fail. With status=200 it passes again.
   curl -X POST 'http://127.0.0.2:18001/health?status=500'

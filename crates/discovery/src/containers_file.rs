@@ -26,7 +26,7 @@ const FILE: StateFile = StateFile {
     // About two hundred bytes for each container.
     bytes_max: 16 << 20,
     kind: Kind::Plain,
-    loss: "unpublished ports are refused until the engine answers",
+    loss: "unpublished ports are refused until Docker responds",
 };
 
 /// Facts of [`LocalHost`] that only the engine or DNS can tell.

@@ -62,7 +62,7 @@ impl SourceName {
     /// What the agent reads, for people.
     pub fn description(self) -> &'static str {
         match self {
-            Self::Docker => "the container engine",
+            Self::Docker => "the Docker daemon",
             Self::Kubernetes => "the Kubernetes API",
             Self::Static => "the static file",
         }

@@ -56,7 +56,8 @@ pub struct StaticConfig {
 pub enum StaticError {
     /// There is no such file.
     #[error(
-        "static file {path:?} does not exist; create it, or name another in STATIC_CONFIG_FILE"
+        "static file {path:?} does not exist; create it, or set another \
+         path in STATIC_CONFIG_FILE"
     )]
     Missing {
         /// The file.
@@ -109,7 +110,8 @@ impl StaticError {
         if matches!(self, Self::Missing { .. }) {
             return problem;
         }
-        let problem = problem.fix("correct it, and the agent reads it again at once; to test it");
+        let problem =
+            problem.fix("correct the file, which the agent reloads automatically; to test it");
         problem.run(format!(
             "sidecar static check {}",
             shell_word(&path.to_string_lossy())
@@ -152,7 +154,7 @@ pub fn parse(
             _ if text.trim().is_empty() => "the file is empty; write [] if it has no services",
             _ if is_yaml(text) => "this looks like YAML; the static file is JSON",
             _ if is_invisible_at(text, line, column) => {
-                "this character is invisible; replace it with a blank"
+                "this character is invisible; replace it with a space"
             }
             problem => problem,
         };
@@ -179,14 +181,14 @@ pub fn parse(
         let name = instance.service.name.clone();
         if name != written {
             content.remarks.push(format!(
-                "static service {written:?} has blanks around its name, which are left out"
+                "static service {written:?} has spaces around its name, which are ignored"
             ));
         }
         if ids.insert(instance.service.id.clone()) {
             content.remarks.extend(remarks_on(&instance.service));
             content.instances.push(instance);
         } else {
-            content.remarks.push(format!("static service {name:?} is listed again with the same ports; the first entry counts"));
+            content.remarks.push(format!("static service {name:?} is listed again with the same ports; the first entry is used"));
         }
     }
     let services = content.instances.iter().map(|instance| &instance.service);

@@ -145,7 +145,7 @@ impl Supervisor {
         }
         let (docker, file) = (&self.settings.docker, self.settings.static_file.display());
         problem.what =
-            "there is no Docker engine and no static file, so this host announces no services"
+            "there is no Docker daemon and no static file, so this host announces no services"
                 .to_owned();
         let problem = problem.because(format!(
             "{docker} and {file} do not exist; the agent uses both as soon as they appear"

@@ -42,7 +42,8 @@ pub fn named<'a>(
     for service in services {
         let Some(label) = label(service) else {
             nameless.push(format!(
-                "{service} has no name of 1 to {LABEL_BYTES_MAX} letters, digits and hyphens"
+                "{service} has no DNS name, because that requires 1 to \
+                 {LABEL_BYTES_MAX} letters, digits and hyphens"
             ));
             continue;
         };
@@ -58,7 +59,7 @@ pub fn named<'a>(
                 };
                 place.insert(first);
                 nameless.push(format!(
-                    "{second} has no name: {} is the name of the older service {first}",
+                    "{second} has no DNS name: {} is the name of the older service {first}",
                     place.key()
                 ));
             }
@@ -114,7 +115,10 @@ mod tests {
         }
         let named = named(["db", "/"], created);
         assert_eq!(named.by_label.len(), 1);
-        assert!(named.nameless[0].starts_with("/ has no name"), "{named:?}");
+        assert!(
+            named.nameless[0].starts_with("/ has no DNS name"),
+            "{named:?}"
+        );
     }
 
     proptest! {

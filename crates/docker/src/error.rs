@@ -16,7 +16,7 @@ pub enum EngineError {
     #[error("cannot connect: {0}")]
     Connect(#[source] io::Error),
     /// The socket, or its directory, was deleted and exists only as a mount. A retry does not help.
-    #[error("the mounted socket is stale: the engine deleted it when it stopped")]
+    #[error("the mounted socket is stale: Docker deleted it when it stopped")]
     OldMount,
     /// TLS failed: certificates or keys do not match.
     #[error("cannot encrypt the connection: {0}")]

@@ -14,7 +14,7 @@ const GROUP_ACCESS: u32 = 0o060;
 impl EngineError {
     /// The problem of this process with the engine at `endpoint`.
     pub fn problem(&self, endpoint: &EngineEndpoint) -> Problem {
-        let summary = format!("docker engine unreachable at {endpoint}");
+        let summary = format!("Docker is unreachable at {endpoint}");
         let problem = Problem::failed("docker", summary).because(self);
         let remedy = match (self, endpoint) {
             (Self::Connect(error), EngineEndpoint::Unix(socket)) => {
@@ -24,28 +24,30 @@ impl EngineError {
                 };
             }
             (Self::OldMount, _) => {
-                let remedy = "a mount of the directory prevents this (-v /run:/host/run:ro,rslave -e \
-                              DOCKER_URL=unix:///host/run/docker.sock); once the engine runs, restart the agent's container";
+                let remedy = "to prevent this, mount the socket's directory instead (-v /run:/host/run:ro,rslave -e \
+                     DOCKER_URL=unix:///host/run/docker.sock); once Docker is running, restart the agent's container";
                 let command = own_container().map(|id| format!("docker restart {id}"));
                 return problem.fix(remedy).run(command.unwrap_or_default());
             }
             (Self::Connect(_) | Self::CommandLine(_), _) => {
-                "check that the engine runs and DOCKER_URL is correct"
+                "check that Docker is running and DOCKER_URL is correct"
             }
             (Self::Resolve(_), _) => "check the host in DOCKER_URL",
             (Self::Tls(_), _) => {
-                "check that ca.pem, cert.pem and key.pem in DOCKER_CERT_PATH belong to this engine, and that its \
-                 certificate names the host in DOCKER_URL"
+                "check that ca.pem, cert.pem and key.pem in DOCKER_CERT_PATH belong to this Docker \
+                 daemon, and that its certificate names the host in DOCKER_URL"
             }
-            (Self::Timeout(_) | Self::Closed, _) => "read the engine's log: it hangs or restarts",
+            (Self::Timeout(_) | Self::Closed, _) => {
+                "the Docker daemon is hanging or restarting; check its log"
+            }
             (Self::Status { message, .. }, _) if message.contains("HTTPS server") => {
                 "it requires TLS: set DOCKER_TLS_VERIFY and DOCKER_CERT_PATH"
             }
             (Self::Status { .. } | Self::NotFound { .. } | Self::Import(_), _) => {
-                "read the log of the engine, or of its socket's proxy"
+                "check the log of the Docker daemon, or of the socket proxy"
             }
             (Self::Connection(_) | Self::Decode(_) | Self::TooLong(_), _) => {
-                "check that DOCKER_URL names a Docker engine, and set DOCKER_TLS_VERIFY if it requires TLS"
+                "check that DOCKER_URL points to a Docker daemon, and set DOCKER_TLS_VERIFY if it requires TLS"
             }
         };
         problem.fix(remedy)
@@ -56,15 +58,15 @@ impl EngineError {
 fn absent(problem: Problem, socket: &Path, kind: ErrorKind) -> Problem {
     let is_default = DEFAULT_SOCKETS.map(Path::new).contains(&socket);
     let [default, _] = DEFAULT_SOCKETS;
-    let check = "check that the engine runs and DOCKER_URL is correct";
+    let check = "check that Docker is running and DOCKER_URL is correct";
     if kind == ErrorKind::NotFound && own_container().is_some() {
         let mount = format!("-v {default}:{}", socket.display());
         problem.fix(format!(
             "{check}, and start the agent's container with {mount}"
         ))
     } else if is_default {
-        let remedy = "on a host without Docker, write a static file and set SIDECAR_DISCOVERY=static, or set \
-                      SIDECAR_DISCOVERY= to announce no services; otherwise start the engine";
+        let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
+             static file, or SIDECAR_DISCOVERY= for no services)";
         problem.fix(remedy).run("sudo systemctl start docker")
     } else if Path::new(default).exists() {
         let problem = problem.fix(format!("{check}; there is a socket at the default path"));

@@ -32,7 +32,7 @@ impl AgentStatus {
         let is_stale = self.awaited.iter().any(|part| part == readiness::CHANGES);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")
-                .because("no member answers")
+                .because("no cluster member responds")
                 .fix("check this machine's network")
                 .run("sidecar doctor")
         })

@@ -146,7 +146,7 @@ impl GuestPort {
         let elsewhere = || connect(&format!("{}:", other_port(self.local_port.unwrap_or(port))));
         Some(match self.state {
             PortState::Served => return None,
-            PortState::Unasked => problem.because("it is not asked for").run(match port {
+            PortState::Unasked => problem.because("it was not requested").run(match port {
                 ..UNPRIVILEGED_MIN => elsewhere(),
                 _ => connect(""),
             }),
@@ -157,7 +157,7 @@ impl GuestPort {
             PortState::Forbidden => problem.because(format!("the invitation allows only {detail}")),
             PortState::Ambiguous => problem
                 .because(format!("it has several ports: {detail}"))
-                .fix("add one after its name"),
+                .fix("add the port after the service name"),
             PortState::Taken | PortState::Closed => problem.because(detail).run(elsewhere()),
         })
     }
@@ -275,14 +275,14 @@ impl<'a> LocalPorts<'a> {
             (0, None) if !only.names(&forward.service) => (
                 PortState::Missing,
                 with_similar(
-                    "no project of the invitation has such a service now",
+                    "no project that the invitation allows runs this service",
                     &forward.service,
                     offers,
                 ),
             ),
             (0, None) => (
                 PortState::Missing,
-                with_similar("no host runs such a service now", &forward.service, offers),
+                with_similar("no host runs this service", &forward.service, offers),
             ),
             (0, Some(_)) if numbers.is_empty() => (PortState::Missing, "it has no port".to_owned()),
             (0, Some(_)) => (

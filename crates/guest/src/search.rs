@@ -192,13 +192,19 @@ fn no_member(errors: &BTreeMap<String, ConnectError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
         // A connection that is closed unanswered is all that these three show.
         ConnectError::Failed(error) if is_closed(error) => {
-            format!("{address} hangs up: its agent is away, is older than 0.4.0, or lacks this address in SIDECAR_GOSSIP_ALLOW")
+            format!(
+                "{address} closed the connection: its agent is down, is older than 0.4.0, \
+                 or does not list this machine in SIDECAR_GOSSIP_ALLOW"
+            )
         }
         error => format!("{address}: {error}"),
     });
-    Problem::failed("guest", "no member answers; trying on")
+    Problem::failed("guest", "no cluster member responds; retrying")
         .because(Vec::from_iter(causes).join("; "))
-        .fix("check this machine's network or VPN; if members have other addresses from here, set SIDECAR_SEEDS to one")
+        .fix(
+            "check this machine's network or VPN; if this machine reaches the cluster at \
+             a different address, set SIDECAR_SEEDS to that address",
+        )
 }
 
 fn is_closed(error: &io::Error) -> bool {

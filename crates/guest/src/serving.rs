@@ -264,7 +264,7 @@ impl StatusReader {
                 (port.state, port.detail) = failure(error);
             } else if listener.is_twin_taken {
                 port.detail = format!(
-                    "localhost:{local} leads to another program, at {}: use {}:{local}",
+                    "localhost:{local} is used by another program, at {}: use {}:{local}",
                     Serving::TWIN_BIND,
                     Serving::BIND
                 );

@@ -58,7 +58,7 @@ impl From<io::Error> for Loss {
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => Self::Member(error.into()),
             // A router that has forgotten the connection may reset it.
-            _ => Self::Network("the connection has failed"),
+            _ => Self::Network("the connection failed"),
         }
     }
 }
@@ -211,7 +211,7 @@ fn look(
     looked: SystemTime,
 ) -> Result<(), Loss> {
     if looked.elapsed().is_ok_and(|pause| pause >= SLEEP_MIN) {
-        return Err(Loss::Network("this machine has slept"));
+        return Err(Loss::Network("this machine was asleep"));
     }
     if source_towards(connection.address.ip()) != Some(connection.source) {
         return Err(Loss::Network("the network has changed"));

@@ -178,14 +178,14 @@ fn name_of_a_project_does_not_allow_the_images_of_a_vendor() {
         ..instance("shop/loki", "far", &[(3100, 9100)])
     });
     assert!(!pair.send().contains("loki"));
-    let missing = "shop/loki: no project of the invitation has such a service now";
+    let missing = "shop/loki: no project that the invitation allows runs this service";
     assert_eq!(pair.ports(), ["5432 shop/db:5432", missing]);
 }
 
 #[test]
 fn service_ports_get_their_numbers_and_the_member_is_the_last_way() {
     let mut pair = Pair::new(&[], "");
-    let unasked = "shop/db:5432: it is not asked for sidecar connect shop/db:5432";
+    let unasked = "shop/db:5432: it was not requested sidecar connect shop/db:5432";
     assert_eq!(pair.ports()[..2], ["9025 mail:9025", unasked]);
     let [member, direct] = [MEMBER, DIRECT].map(|address| address.parse().unwrap());
     assert_eq!(
@@ -208,8 +208,8 @@ fn each_forward_is_served_or_explained() {
             "8443 web:9443",
             "web: it has several ports: 9080, 9443",
             "web:80: it has only port 9080, 9443",
-            "db: no host runs such a service now; did you mean shop/db?",
-            "mial: no host runs such a service now; did you mean mail?",
+            "db: no host runs this service; did you mean shop/db?",
+            "mial: no host runs this service; did you mean mail?",
             "hr/db: the invitation allows only shop, mail, web, db, mial",
             "shop/db:5432: port 15432 is taken by mail sidecar connect 25432:shop/db:5432",
         ]

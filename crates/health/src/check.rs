@@ -381,7 +381,7 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
     }
     let unread = match (word, plan.kind) {
         (None, _) => Some("there is no health check; set its type in HealthCheck"),
-        (Some(_), CheckKind::Docker) => Some("the engine runs the check of the image"),
+        (Some(_), CheckKind::Docker) => Some("Docker runs the image's HEALTHCHECK"),
         (Some(_), CheckKind::Kubernetes) => Some("Kubernetes runs the probes of the pod"),
         _ => None,
     };
@@ -539,7 +539,7 @@ impl CheckPlan {
         if matches!(&self.check, Check::Tcp { container: Some(endpoints), .. } if endpoints.is_empty())
         {
             self.notices
-                .push(unreached("the engine reports no address for it"));
+                .push(unreached("Docker reports no address for it"));
         }
         if self.check.is_constant() {
             return;

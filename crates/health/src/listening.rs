@@ -180,7 +180,7 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
     }
     if let Some(listener) = own.first() {
         let effect = match is_local(listener) {
-            true => "which only the container itself reaches",
+            true => "which is reachable only inside the container",
             false => "but the container has no IPv4 address",
         };
         return PortState::Faulty(Fault {
@@ -203,7 +203,7 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
             others.join(", ")
         ),
         remedy: format!(
-            "make it listen on {port}, or replace {port} by {other} in its labels and options, as in ServicePort_{other}"
+            "make it listen on {port}, or replace {port} with {other} in its labels and options, as in ServicePort_{other}"
         ),
         is_certain: false,
     })
@@ -212,7 +212,7 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
 /// The likely fault of a container that refuses connections, and whose processes the agent does not see.
 fn unseen(endpoint: SocketAddr) -> Fault {
     Fault {
-        cause: "if its program has started, it probably listens on 127.0.0.1, which only the container itself reaches"
+        cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"
             .to_owned(),
         remedy: listen_on_all(endpoint),
         is_certain: false,
@@ -226,7 +226,7 @@ fn listen_on_all(endpoint: SocketAddr) -> String {
         "[::]"
     };
     let port = endpoint.port();
-    format!("make the program listen on {all}:{port}, by its option such as --host or --bind")
+    format!("make the program listen on {all}:{port}, with an option such as --host or --bind")
 }
 
 #[cfg(test)]
@@ -248,7 +248,7 @@ mod tests {
                 "reaches: make the program listen on 0.0.0.0:80",
             ),
             (ipv4, "[::1]:80", "listens on [::1]:80, which only"),
-            (ipv4, "[::ffff:127.0.0.1]:80", "only the container itself"),
+            (ipv4, "[::ffff:127.0.0.1]:80", "only inside the container"),
             (
                 ipv6,
                 "0.0.0.0:80",

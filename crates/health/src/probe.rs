@@ -56,7 +56,8 @@ pub(super) enum ProbeFailure {
     },
     /// The engine accepts connections for a container that refuses them.
     #[error(
-        "no process listens at {endpoint} in the container, although {address} accepts connections"
+        "no process listens on {endpoint} in the container, although \
+         {address} accepts connections"
     )]
     NoListener {
         /// The published port.
@@ -77,7 +78,7 @@ pub(super) enum ProbeFailure {
     #[error(transparent)]
     External(#[from] CommandError),
     /// The engine's own check of the container fails.
-    #[error("the engine reports that its HEALTHCHECK fails")]
+    #[error("Docker reports that its HEALTHCHECK fails")]
     Docker {
         /// Last output of that check.
         output: String,
@@ -109,7 +110,7 @@ impl ProbeFailure {
                 return self.to_string();
             }
             Self::External(CommandError::Start { .. }) => "the command cannot be started",
-            Self::External(CommandError::Timeout { .. }) => "the command did not end in time",
+            Self::External(CommandError::Timeout { .. }) => "the command timed out",
             Self::Http(_) => "no HTTP response",
             Self::Tcp { .. } | Self::NoListener { .. } => "accepts no connections",
             Self::Grpc { .. } => "does not report SERVING",
@@ -232,7 +233,7 @@ impl Probe for Prober {
                 Ok(passed("SERVING", ""))
             }
             Check::Docker { health } if health.healthy == Some(true) => {
-                let summary = "the engine reports that its HEALTHCHECK passes";
+                let summary = "Docker reports that its HEALTHCHECK passes";
                 Ok(passed(summary, &health.output))
             }
             Check::Docker { health } => Err(ProbeFailure::Docker {

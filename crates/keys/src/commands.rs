@@ -48,12 +48,13 @@ pub enum CommandError {
     NotStored,
     /// There is no room for another invitation.
     #[error(
-        "{INVITATIONS_MAX} invitations are open: wait until one ends, or use `sidecar join-token`"
+        "{INVITATIONS_MAX} invitations are open: wait until one expires, or \
+         use `sidecar join-token`"
     )]
     TooManyInvitations,
     /// There is no room for another guest.
     #[error(
-        "{GUESTS_MAX} guests are invited, which is the limit: wait until the time of one is over"
+        "{GUESTS_MAX} guests are invited, which is the limit: wait until an invitation expires"
     )]
     TooManyGuests,
     /// There is no room for another expulsion.
@@ -78,15 +79,15 @@ pub enum CommandError {
     OwnHost,
     /// These other members have the key of the host.
     #[error(
-        "{0} has the same key pair, from a copy of the state directory, and would be expelled, too: delete {file} there and \
-         restart its agent first",
+        "{0} has the same key pair, from a copy of the state directory, and would be \
+         expelled, too: delete {file} on {0} and restart its agent first",
         file = crate::store::host_key_file::FILE
     )]
     SharedKey(String),
     /// These members cannot follow.
     #[error(
-        "{0} cannot take part in an expulsion: all members need version 0.4.0 or later and a join line; upgrade them first, \
-         or stop them and give them a new line afterwards"
+        "{0} does not support `sidecar expel`: all members need version 0.4.0 or later and a join \
+         line; upgrade them first, or stop them and give them a new line afterwards"
     )]
     Unable(String),
     /// The host is expelled, but the key has not changed yet.

@@ -75,7 +75,7 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
                 return problem;
             }
             let file = shell_word(&problem.subject);
-            let problem = problem.fix("correct the line, or make it a comment");
+            let problem = problem.fix("correct the line, or comment it out");
             problem.run(format!("sudo sed -i '{number}s/^/#/' {file}"))
         });
         keys.push(key?);
@@ -124,7 +124,7 @@ fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, Pro
             rustix::process::geteuid().as_raw(),
             shell_word(&problem.subject),
         );
-        let problem = problem.fix("give the file to the agent's user");
+        let problem = problem.fix("make the agent's user the owner of the file");
         problem.run(format!("sudo chown {user} {file} && sudo chmod u+r {file}"))
     })?;
     parse_file(path, &text)

@@ -27,8 +27,8 @@ const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH: &str = "sudo sidecar join-token --finish";
 /// Remedy and command for a single host without a key.
-pub const INVITE_AND_JOIN: &str =
-    "give `sudo sidecar join` the line of a member's invitation, or begin a cluster here";
+pub const INVITE_AND_JOIN: &str = "to join a cluster, paste an invitation from one of its members into \
+     `sudo sidecar join`; to create a cluster";
 /// See [`INVITE_AND_JOIN`].
 pub const INVITE: &str = "sudo sidecar invite";
 
@@ -39,8 +39,8 @@ pub fn lost_line(state_directory: &Path) -> Option<Problem> {
         Problem::failed("keys", "this host has lost its join line, and runs alone in plain text")
             .because("its state directory has the keys of a cluster")
             .fix(format!(
-                "restore SIDECAR_JOIN, or run `{INVITE}` on a member and `sudo sidecar join` with its line here; to stay \
-                 alone, delete {} and restart the agent",
+                "restore SIDECAR_JOIN, or run `{INVITE}` on a member and paste its output into `sudo sidecar \
+                 join` on this host; to run without a cluster, delete {} and restart the agent",
                 state_directory.join(KEYS_FILE).display()
             ))
     })
@@ -88,7 +88,7 @@ async fn report_line(store: &KeyStore, line: LineSource) {
 }
 
 fn expelled(command: Act, line: LineSource) -> Problem {
-    Problem::failed("keys", "this host is no member of its cluster any more")
+    Problem::failed("keys", "this host is no longer a member of its cluster")
         .because(Refusal::Expelled(command))
         .fix(format!(
             "to admit it again, run this on a member, and {}",
@@ -99,7 +99,7 @@ fn expelled(command: Act, line: LineSource) -> Problem {
 
 fn retired_line() -> Problem {
     Problem::warning("keys", "the line in SIDECAR_JOIN is no longer valid")
-        .because("the key has changed, so this host would be outside its cluster after a loss of SIDECAR_STATE_DIR")
+        .because("the key has changed, so this host could not rejoin its cluster if SIDECAR_STATE_DIR were lost")
         .fix("set SIDECAR_JOIN to the line that this prints, and restart the agent")
         .run("sudo sidecar join-token")
 }
@@ -132,9 +132,9 @@ fn shared_pair(own: &str, members: &[Member]) -> Option<Problem> {
     (!twins.is_empty()).then(|| {
         Problem::warning(
             "keys",
-            format!("{} has the key pair of this host", at_most(twins, 4)),
+            format!("{} has the same key pair as this host", at_most(twins, 4)),
         )
-        .because("their state directories are copies of one, so they can only be expelled together")
+        .because("the state directory was copied, so these hosts can only be expelled together")
         .fix(format!(
             "delete {} in SIDECAR_STATE_DIR on all but one of them, and restart those agents",
             host_key_file::FILE
@@ -145,8 +145,8 @@ fn shared_pair(own: &str, members: &[Member]) -> Option<Problem> {
 fn compromised_key(trust: &Trust) -> Option<Problem> {
     trust.has_compromised_key().then(|| {
         Problem::warning("keys", "an expelled host still has a valid key")
-            .because("the change of the key after its expulsion was interrupted, and the agents have not completed it yet")
-            .fix("repeat `sidecar expel` on one host to see what stops it")
+            .because("the key rotation after `sidecar expel` was interrupted, and the agents have not completed it yet")
+            .fix("run `sidecar expel` again on one host to see what blocks the rotation")
     })
 }
 
@@ -154,7 +154,9 @@ fn compromised_key(trust: &Trust) -> Option<Problem> {
 fn old_key(document: &KeyDocument) -> Option<Problem> {
     document.has_old().then(|| {
         Problem::warning("keys", "an old key is still valid")
-            .because("a change of the key was not finished, so the previous join line still admits hosts")
+            .because(
+                "a key rotation was not finished, so the previous join line still admits hosts",
+            )
             .fix("finish it on one host")
             .run(FINISH)
     })
@@ -164,15 +166,23 @@ fn old_key(document: &KeyDocument) -> Option<Problem> {
 fn interruption(document: &KeyDocument) -> Option<Problem> {
     if document.has_next() {
         let problem = Problem::warning("keys", "the new key is not in use")
-            .because("a change of the key was interrupted, so the old key still encrypts and admits hosts")
+            .because(
+                "a key rotation was interrupted, so the old key still encrypts and admits hosts",
+            )
             .fix("continue it on one host")
             .run("sudo sidecar join-token --rotate");
         return Some(problem);
     }
     (document.protection == Protection::Mixed).then(|| {
         Problem::warning("keys", "gossip in plain text is still accepted")
-            .because("a conversion of the cluster was interrupted, so hosts without a key can join")
-            .fix("repeat its command with --open, or finish the encryption on one host")
+            .because(
+                "a switch between plain text and encryption was \
+                 interrupted, so hosts without a key can join",
+            )
+            .fix(
+                "to return to plain text, run `sidecar join-token --open`; to \
+                 finish enabling encryption, run this on one host",
+            )
             .run(FINISH)
     })
 }

@@ -114,17 +114,18 @@ impl fmt::Display for OwnKeysProblem {
         f.write_str("manages its keys itself: ")?;
         f.write_str(match self {
             Self::LacksNext => {
-                "add the value `next` of gossip-keys.json, in the state directory here, to its SIDECAR_GOSSIP_KEY_FILE"
+                "add the value `next` of gossip-keys.json, in this host's state directory, to its SIDECAR_GOSSIP_KEY_FILE"
             }
             Self::EncryptsWithOld => {
-                "move the value `key` of gossip-keys.json, in the state directory here, to the first line of its \
-                 SIDECAR_GOSSIP_KEY_FILE"
+                "move the value `key` of gossip-keys.json, in this host's state \
+                 directory, to the first line of its SIDECAR_GOSSIP_KEY_FILE"
             }
             Self::SendsPlainText => {
-                "set SIDECAR_GOSSIP_VERIFY_OUTGOING=true there and restart its agent"
+                "set SIDECAR_GOSSIP_VERIFY_OUTGOING=true on that host and restart its agent"
             }
             Self::IsPrivate => {
-                "set SIDECAR_GOSSIP_VERIFY_INCOMING=false and SIDECAR_GOSSIP_VERIFY_OUTGOING=false there and restart its \
+                "set SIDECAR_GOSSIP_VERIFY_INCOMING=false and \
+                 SIDECAR_GOSSIP_VERIFY_OUTGOING=false on that host and restart its \
                  agent"
             }
         })
@@ -135,23 +136,24 @@ impl fmt::Display for KeyProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Away => f.write_str(
-                "is away: it takes over the change if it returns before --finish, and cannot return with an old key afterwards",
+                "is offline: it picks up the change if it returns before --finish, and cannot return with an old key afterwards",
             ),
             Self::LockedOut => f.write_str(
-                "is away, and has never shown a host key: it needs a new join line to return",
+                "is offline, and its host key is unknown: it needs a new join line to return",
             ),
             Self::Silent(reason) => write!(f, "does not answer: {reason}"),
             Self::NoKey => f.write_str(
-                "has no common key: set the line of `sidecar join-token` there and restart its agent",
+                "has no common key: set the join line from `sidecar join-token` on that host and restart its agent",
             ),
             Self::Own(problem) => problem.fmt(f),
             Self::NotStored => f.write_str(
-                "has no writable SIDECAR_STATE_DIR: set the new line of `sidecar join-token` there",
+                "has no writable SIDECAR_STATE_DIR: set the new join line \
+                 from `sidecar join-token` on that host",
             ),
             Self::NotStoredHere => f.write_str(
                 "cannot save the keys: make its SIDECAR_STATE_DIR writable, or run the command on another host",
             ),
-            Self::Older => f.write_str("runs a version without changes of keys: upgrade it first"),
+            Self::Older => f.write_str("runs a version without key rotation: upgrade it first"),
             Self::Foreign(Kind::Go) => {
                 f.write_str("is a Go Sidecar, which cannot read encrypted gossip")
             }
@@ -195,7 +197,7 @@ pub struct ChangeReport {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// A host that may lose contact is neither a member nor away.
-    #[error("--without {name:?} names no known host; the nearest name is {nearest}")]
+    #[error("--without {name:?} is not a known host; the nearest name is {nearest}")]
     UnknownHost {
         /// The name as given.
         name: String,
@@ -203,24 +205,22 @@ pub enum ChangeError {
         nearest: String,
     },
     /// An earlier change is not finished.
-    #[error(
-        "an earlier change of the keys is not finished: run `sidecar join-token --finish` first"
-    )]
+    #[error("an earlier key change is not finished: run `sidecar join-token --finish` first")]
     Unfinished,
     /// This host does not have the keys of the cluster.
     #[error(transparent)]
     NoMember(#[from] Exclusion),
     /// There is no change to finish.
-    #[error("there is no change of the keys to finish")]
+    #[error("there is no key change to finish")]
     Finished,
     /// The new key is not in use yet.
     #[error("the new key is not in use yet: run `sidecar join-token --rotate` again first")]
     Unused,
     /// The keys were changed elsewhere at the same time.
-    #[error("another change of the keys was faster: run the command again")]
+    #[error("another key change ran at the same time: run the command again")]
     Overtaken,
     /// The operating system has no random numbers.
-    #[error("the system gives no random numbers")]
+    #[error("cannot get random numbers from the operating system")]
     NoRandomness,
 }
 

@@ -100,13 +100,13 @@ pub enum TokenError {
     #[error("it is truncated or mistyped: its checksum is wrong")]
     Checksum,
     /// The content has another format.
-    #[error("it is of a newer version of sidecar")]
+    #[error("it was created by a newer version of sidecar")]
     Format,
     /// An agent got the line of a guest.
-    #[error("it is the line of a guest, for `sidecar connect`")]
+    #[error("it is a guest invitation, for `sidecar connect`")]
     OfGuest,
     /// A guest got the line of a host.
-    #[error("it is the line of a host")]
+    #[error("it is a join line for a host")]
     OfHost,
 }
 

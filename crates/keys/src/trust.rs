@@ -69,13 +69,13 @@ pub enum Refusal {
     #[error("the invitation expired or was used up some time ago")]
     Forgotten,
     /// The live member at this address has its name. Only a [candidate](crate::join::trial_join) is told that.
-    #[error("the member at {0} has the name of this host")]
+    #[error("the member at {0} has the same name as this host")]
     NameTaken(SocketAddr),
     /// The other host is a candidate itself. Only a candidate is told that.
     #[error("that host is joining another cluster at this moment")]
     Moving,
     /// It is a guest, and this command has expelled it or its inviter.
-    #[error("{} ended the invitation in SIDECAR_JOIN at {}", .0.host, to_seconds(.0.at))]
+    #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, to_seconds(.0.at))]
     GuestExpelled(Act),
     /// The other host knows no guest with its key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]

@@ -134,7 +134,7 @@ pub enum HttpError {
         reason: String,
     },
     /// More than [`REDIRECTS_MAX`] redirects.
-    #[error("{url} redirects more than {REDIRECTS_MAX} times, lastly to {last}")]
+    #[error("{url} redirects more than {REDIRECTS_MAX} times, most recently to {last}")]
     Redirects {
         /// The URL of the first request.
         url: String,

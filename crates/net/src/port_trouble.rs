@@ -51,7 +51,9 @@ impl AgentPort {
             io::ErrorKind::AddrNotAvailable => problem.fix(format!(
                 "set {of_address} to an address that `ip address` shows"
             )),
-            _ => problem.fix(format!("run as root, or choose another with {of_number}")),
+            _ => problem.fix(format!(
+                "run as root, or choose another port with {of_number}"
+            )),
         }
     }
 

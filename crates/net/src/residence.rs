@@ -23,14 +23,14 @@ use rustix::{
 pub fn confirm(residence: Option<Residence>, socket: impl AsFd) -> io::Result<()> {
     let reason = match residence {
         None => return Ok(()),
-        Some(Residence::Unknown) => "the engine has not confirmed the address of its container",
+        Some(Residence::Unknown) => "Docker has not confirmed the address of its container",
         Some(Residence::Known { port, process }) => {
             let has_port =
                 port.is_none_or(|port| port_at(port.index, port.bridge, socket) == Some(port));
             if has_port && process.is_none_or(is_running) {
                 return Ok(());
             }
-            "its container has gone from this address"
+            "its container no longer has this address"
         }
     };
     Err(io::Error::new(ErrorKind::ConnectionRefused, reason))

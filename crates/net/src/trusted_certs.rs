@@ -124,7 +124,7 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
         });
         let why = why.unwrap_or_default();
         return Err(io::Error::other(if is_named {
-            format!("SSL_CERT_FILE and SSL_CERT_DIR lead to no certificate{why}")
+            format!("SSL_CERT_FILE and SSL_CERT_DIR point to no certificate{why}")
         } else {
             format!("this system has no root certificates{why}; set SSL_CERT_FILE")
         }));

@@ -30,10 +30,12 @@ pub(super) fn second_copy(exclusion: &Exclusion, home: &str) -> Problem {
         format!("a second copy of {service} runs on {hostname}: {id}"),
     )
     .about(service)
-    .because(format!("its home is {home}, so this copy gets no callers"))
+    .because(format!(
+        "its data is on {home}, so this copy gets no traffic"
+    ))
     .fix(format!(
-        "if this copy has the newer data, run `{choose}`; otherwise leave the service out of \
-             `sidecar compose` on {hostname}, and stop it there, which keeps its volume"
+        "if this copy has the newer data, run `{choose}`; otherwise remove it from the services \
+         placed on {hostname}, and stop it on {hostname}, which keeps its volume"
     ))
     .run(format!("docker stop {}", shell_word(id)))
 }
@@ -46,12 +48,12 @@ pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec
         if hosts.len() > 1 {
             let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
                 .because(format!(
-                    "a copy was started with --force, and callers are balanced over the volumes of {}",
+                    "a copy was started with --force, and connections are balanced across separate volumes on {}",
                     at_most(hosts, HOSTS_MAX)
                 ))
                 .fix(format!(
-                    "if the volumes may differ, give it the label SidecarData=false; otherwise run `{}` for the host \
-                     with the newer data, and leave the service out on the others",
+                    "if the volumes may differ, give it the label SidecarData=false; otherwise run `{}` for the \
+                     host with the newer data, and remove the service from the other hosts",
                     choice(name, "HOST")
                 ))
                 .run(format!("sidecar services {}", shell_word(name)));
@@ -69,17 +71,18 @@ pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec
 pub fn restore_advice(service: &str) -> String {
     let (_, name) = service.rsplit_once('/').unwrap_or_default();
     format!(
-        "start the agent there; or, if its data is lost, add {} to the services of another host, deploy there with \
-         `--force`, and load a backup",
+        "start the agent on that host; or, if the data is lost, place {} on \
+         another host, deploy with `--force`, and restore a backup",
         shell_word(name)
     )
 }
 
 /// A forced copy that serves alone. It looks like a restore until the home returns.
 fn copy_without_home(service: &str, copy: &str, home: &str) -> Problem {
-    Problem::warning(DATA_PART, format!("callers of {service} reach a copy on {copy}, but its home is {home}"))
+    Problem::warning(DATA_PART, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .about(service)
-        .because(format!("the copy was started with --force, so they are balanced over both when it runs on {home} again"))
+        .because(format!("the copy was started with --force, so connections will be balanced \
+             across both copies when it runs on {home} again"))
         .fix("if the volumes may differ, give it the label SidecarData=false; if the copy has the newer data")
         .run(choice(service, copy))
 }
@@ -90,14 +93,14 @@ fn conflicts(homes: &Homes) -> Vec<Problem> {
         let rivals = (!rivals.is_empty()).then(|| at_most(rivals, HOSTS_MAX))?;
         let problem = Problem::failed(
             DATA_PART,
-            format!("{service} got different homes while the hosts were apart"),
+            format!("{service} stored data on different hosts during a network partition"),
         )
         .about(service)
         .because(format!(
-            "all callers now reach {host}, but {rivals} may have taken writes, too"
+            "all callers now reach {host}, but {rivals} may also have accepted writes"
         ))
         .fix(format!(
-            "compare the data, and name the host with the newer; for {host}"
+            "compare the data, and select the host with the newer copy; to keep {host}"
         ))
         .run(choice(service, host));
         Some(problem)

@@ -276,7 +276,7 @@ impl fmt::Display for ExclusionReason {
                 "the ServicePort belongs to {owner}, which keeps it through failed checks and deploys"
             ),
             Self::PortReserved => f.write_str(
-                "the ServicePort is kept for its previous owner, until that has had no instance for a minute",
+                "the ServicePort is kept for its previous owner, until that service has had no instance for a minute",
             ),
             Self::UnknownMode(mode) => {
                 write!(f, "its ProxyMode {mode:?} is not one of http, tcp, ws")
@@ -294,7 +294,7 @@ impl fmt::Display for ExclusionReason {
                 "its port is open at {ip}, which only its own host can reach"
             ),
             Self::SecondCopy(host) => {
-                write!(f, "it has a volume of its own, and its home is {host}")
+                write!(f, "it has a separate volume, and the service's data is on {host}")
             }
             Self::NoPort => f.write_str("its real port is 0"),
             Self::NoKey => f.write_str(

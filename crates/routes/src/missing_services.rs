@@ -68,8 +68,8 @@ fn misnamed(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem
 fn awaited(name: &str) -> Problem {
     missing(name)
         .demoted()
-        .because("containers wait for it")
-        .fix("start it on its host, or add it to the services of one")
+        .because("containers are waiting to connect to it")
+        .fix("start it on its host, or place it on a host and deploy again")
 }
 
 /// Whether the service `other` may be the service `name`, in the same Compose file under another project's name.
@@ -99,8 +99,8 @@ pub fn other_project(name: &str, other: &str, host: &str) -> Problem {
             "the projects {project} and {other_project} have the same services, and Compose names a project after its directory"
         ))
         .fix(format!(
-            "if they are meant to be one, use the name of the one with the data on all hosts. For {other_project}, end \
-             the project here (Compose's `down`, then sidecar's `compose --off`), put COMPOSE_PROJECT_NAME={other_project} into .env, and name \
-             this host's services again"
+            "if they are the same project, all hosts must use the name of the one that has the data. To use \
+             {other_project}, remove the project from this host (Compose's `down`, then sidecar's `compose --off`), put \
+             COMPOSE_PROJECT_NAME={other_project} into .env, and deploy this host's services again"
         ))
 }

@@ -59,16 +59,22 @@ fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
     Problem::warning(MODE_PART, format!("{name} is routed in mode tcp"))
         .about(name)
         .because(format!(
-            "its instances on {hosts} lack the mode http, which others have"
+            "its instances on {hosts} were deployed without --http, unlike the others"
         ))
         .fix(format!("add `--http {service}` to your deploy on {hosts}"))
 }
 
 fn fallback(name: &str) -> Problem {
-    Problem::warning("compose", format!("{name} gets calls although its healthcheck does not pass"))
-.about(name)
-.because("no instance is healthy, so all that accept connections are used")
-.fix("if this lasts, repair the service or its check; with the label HealthCheck=Docker, calls need a passing check")
+    Problem::warning(
+        "compose",
+        format!("{name} gets traffic although its healthcheck does not pass"),
+    )
+    .about(name)
+    .because("no instance is healthy, so all that accept connections are used")
+    .fix(
+        "if this persists, fix the service or its healthcheck; to route only to \
+     healthy containers, set the label HealthCheck=Docker",
+    )
 }
 
 /// A service of a project that this host has never spread. It is only a warning, since the project may be an unrelated one.
@@ -76,25 +82,25 @@ fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
     let hosts = (!data_hosts.is_empty()).then(|| at_most(data_hosts, HOSTS_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
         .because(format!(
-            "Compose has started it without the file of `sidecar compose`, so its callers do not see the data on {hosts}"
+            "Compose started it without the override file from `sidecar compose`, so its callers do not see the data on {hosts}"
         ))
-        .fix("give an unrelated project another name; otherwise deploy it with sidecar, as on the other hosts");
+        .fix("if this is an unrelated project, rename it; otherwise deploy it with sidecar, as on the other hosts");
     Some(problem.about(name))
 }
 
 /// `data_hosts` are the other hosts on which the service stores data.
 fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option<Problem> {
     let started = format!(
-        "Compose has started {} without the settings of `sidecar compose`",
+        "Compose started {} without the override file from `sidecar compose`",
         container.container
     );
-    let outside = format!("{name} runs outside of this host's choice of services");
+    let outside = format!("{name} is running on a host that it is not placed on");
     let (what, cause, remedy) = match container.coverage {
         Coverage::Tool => return Some(running_tool(name, outside)),
         Coverage::Chosen => (
-            format!("{name} runs here, but the cluster does not know it"),
-            format!("{started}, so other hosts do not reach it"),
-            "it keeps its volumes if you ",
+            format!("{name} is running, but is not registered in the cluster"),
+            format!("{started}, so other hosts cannot reach it"),
+            "to register it without losing its volumes, ",
         ),
         _ if !data_hosts.is_empty() => (
             format!("a second {name} runs on this host"),
@@ -102,14 +108,14 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
                 "{started}, so its callers do not see the data on {}",
                 at_most(data_hosts, HOSTS_MAX)
             ),
-            "export the data that its callers have written here, which the other copy lacks; its volume stays when you \
-             then ",
+            "export any data written to this copy, because the other copy \
+             lacks it (the volume is kept); then ",
         ),
         Coverage::FormerChoice => return None,
         Coverage::LeftOut | Coverage::Unknown if container.has_data => (
             outside,
-            format!("{started}, so each host may get data of its own"),
-            "its data stays here, so name it among this host's services or export the data first; then ",
+            format!("{started}, so each host may end up with different data"),
+            "its data is not moved, so add it to this host's services or export the data first; then ",
         ),
         Coverage::LeftOut | Coverage::Unknown => (
             outside,
@@ -137,6 +143,6 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
 fn running_tool(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)
-        .because("its profile is switched on, which `sidecar compose` did not know")
-        .fix("name it among this host's services, or else deploy the project again with the same profiles")
+        .because("its Compose profile was not enabled when `sidecar compose` ran")
+        .fix("add it to this host's services, or deploy the project again with the same profiles")
 }

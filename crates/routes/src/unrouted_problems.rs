@@ -10,7 +10,8 @@ pub fn only_backups(service: &str) -> Problem {
     Problem::warning("backup", format!("service {service} has only backups"))
         .about(service)
         .because("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
-        .fix("restore the primary's host, or start an instance that is no backup; if Backup=true is meant for another tool, add SidecarBackup=false")
+        .fix("restore the primary's host, or start an instance that is not a backup; if \
+             Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
 impl Exclusion {
@@ -22,7 +23,7 @@ impl Exclusion {
         let remedy = match &self.reason {
             ExclusionReason::PortOwnedBy(_) => "give it another service port".to_owned(),
             ExclusionReason::PortReserved => {
-                "wait for that minute, or give it another service port".to_owned()
+                "wait a minute, or give it another service port".to_owned()
             }
             ExclusionReason::UnknownMode(_) => "set its ProxyMode to http, tcp or ws".to_owned(),
             ExclusionReason::ModeDiffers(_) => {
@@ -40,7 +41,10 @@ impl Exclusion {
             }
             ExclusionReason::OnLoopback(_) => {
                 command = "sidecar join-token";
-                "in a static file, give it another address; for a container, start all agents with the line of this command, so that a tunnel leads to it; or open the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT".to_owned()
+                "in a static file, give it another address; for a container, start all agents with \
+                 the join line that this command prints, which enables tunnels; or open the port \
+                 to every machine: -p PORT, not -p 127.0.0.1:…:PORT"
+                    .to_owned()
             }
             ExclusionReason::NoKey => {
                 command = "sidecar join-token";
@@ -49,7 +53,7 @@ impl Exclusion {
                 } else {
                     ", or publish the port with -p"
                 };
-                format!("start all agents with the line of this command{other_way}")
+                format!("start all agents with the join line that this command prints{other_way}")
             }
             ExclusionReason::NoTunnel => {
                 format!("run an agent of this version with the cluster's gossip key on {host}")

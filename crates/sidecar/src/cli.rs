@@ -87,7 +87,7 @@ pub enum Command {
     /// Run three agents with sample services on this machine.
     #[cfg(feature = "demo")]
     Demo,
-    /// Simulate a large cluster: how fast changes spread, traffic.
+    /// Simulate a large cluster to measure gossip speed and traffic.
     #[cfg(feature = "simulate")]
     Simulate(simulator::options::Options),
     /// The process that carries the bytes of the built-in proxy; agents start it.

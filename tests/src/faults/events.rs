@@ -100,13 +100,9 @@ impl Cluster<'_> {
             Change::RotateKey => {
                 let _keys = lock(&self.keys);
                 self.announce(event, HOSTS[host]);
-                self.change_keys(
-                    host,
-                    "--rotate",
-                    "an earlier change of the keys is not finished",
-                );
+                self.change_keys(host, "--rotate", "an earlier key change is not finished");
                 sleep(hold);
-                self.change_keys(host, "--finish", "no change of the keys to finish");
+                self.change_keys(host, "--finish", "no key change to finish");
             }
         }
     }

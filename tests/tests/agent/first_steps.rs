@@ -86,9 +86,9 @@ fn taken_ports_and_typos_are_logged_with_their_remedy() {
         "SIDECAR_SEED is not a known setting … did you mean SIDECAR_SEEDS?",
         "API port 0.0.0.0:7777 is in use … another port: SIDECAR_HTTP_BIND=0.0.0.0:7779",
         "168:9700 … another program listens there … give the service another",
-        "seed 10.88.0.2:7946 … refused … start an agent there, correct SIDECAR_SEEDS",
+        "seed 10.88.0.2:7946 … refused … start an agent on 10.88.0.2, correct SIDECAR_SEEDS",
         "seed nowhere.invalid:7946 … cannot resolve … correct SIDECAR_SEEDS",
-        "/no/docker.sock … No such file … check that the engine runs",
+        "/no/docker.sock … No such file … check that Docker is running",
     ];
     await_lines(&agent, &lines);
     lab.write("static-solo.json", "[ { \"Service\": 7 } ]");
@@ -118,7 +118,7 @@ fn missing_privileges_are_logged_with_their_remedy() {
         .env("SIDECAR_PROXY", "kernel")
         .launch();
     let lines = [
-        "docker engine unreachable … Permission denied … run the agent as its owner, or as root",
+        "Docker is unreachable … Permission denied … run the agent as its owner, or as root",
         "cannot be added … bind address 192.168.168.168 … ip address add 192.168.168.168/32 dev lo",
         "the built-in proxy serves in place of the kernel … as root or with the capability NET_ADMIN",
         "127.0.0.1:80 … not permitted … need root or the capability NET_BIND_SERVICE",
@@ -145,7 +145,7 @@ fn failed_joins_are_logged_with_their_remedy() {
         ("SIDECAR_HAPROXY_BINARY", "/no/haproxy"),
         ("SIDECAR_HAPROXY_DIR", &directory),
     ];
-    let name = "cannot join seed … the same SIDECAR_CLUSTER_NAME, here";
+    let name = "cannot join seed … the same SIDECAR_CLUSTER_NAME … on this host";
     let haproxy = "/no/haproxy cannot be started … SIDECAR_HAPROXY_BINARY=haproxy";
     await_lines(&start(1, &variables), &[name, haproxy]);
 
@@ -186,7 +186,7 @@ fn second_agent_on_a_host_logs_its_conflicts() {
     let second = lab.program(0, "second", &["sh", "-c", script, &program]);
     let lines = [
         "have the same name … set a different SIDECAR_NODE_NAME",
-        "no Docker engine and no static file … check that the engine runs",
+        "no Docker daemon and no static file … check that Docker is running",
     ];
     eventually("the log has the lines", SETTLED, || {
         has_lines(&second.log(), &lines)

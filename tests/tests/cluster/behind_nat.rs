@@ -18,7 +18,7 @@ use crate::{
     upgrade::before,
 };
 
-const DETACHED: &str = "this host can use services and offer none";
+const DETACHED: &str = "this host can use services, but cannot provide any";
 /// Time for a change while a request is held. It is shorter than the hold, so that polling would fail.
 const PROMPTLY: Duration = Duration::from_secs(3);
 /// Time to notice a one-way path among members that cannot test it: two state exchanges and two rounds.

@@ -102,8 +102,8 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
         shows_the_loss(agent)
     });
 
-    run(lab.host(0), "members --forget beta").fails(1, &["\"beta\" is a member"]);
-    run(lab.host(0), "members --forget gama").fails(1, &["\"gama\" is no former member"]);
+    run(lab.host(0), "members --forget beta").fails(1, &["\"beta\" is still a member"]);
+    run(lab.host(0), "members --forget gama").fails(1, &["\"gama\" is not a dead host"]);
     stop_for_restart(&mut agents[1]);
     run(lab.host(0), "members --forget gamma")
         .prints(0, &["gamma and its instances are forgotten"]);

@@ -88,7 +88,7 @@ fn explain_shows_routes_and_problems_of_agent() {
     let routed = [
         "at beta: routed on alpha",
         "✓ route    10432 leads to 10.88.0.2:8300",
-        "✓ proxy    the built-in proxy listens at 192.168.168.168:10432",
+        "✓ proxy    the built-in proxy listens on 192.168.168.168:10432",
     ];
     run_until(host, "explain db", 0, &routed);
     // Age and name decide which of the two services owns the port. Here it only matters that one does.
@@ -188,7 +188,7 @@ fn errors_have_exit_code_and_one_line() {
     let host = lab.host(0);
     let other_version = Responder::start(host, (Ipv4Addr::LOCALHOST, 7070).into());
     other_version.set("/api/v2/hosts", Answer::ok("[]"));
-    let refused = "cannot reach the agent at 127.0.0.1:7777: connection refused; is it running?";
+    let refused = "cannot reach the agent at 127.0.0.1:7777: connection refused; start the agent";
     for (line, code, message) in [
         ("members", 3, refused),
         ("services", 3, refused),
@@ -198,7 +198,7 @@ fn errors_have_exit_code_and_one_line() {
         ("undrain web", 3, refused),
         ("members --addr a/b", 2, "--addr=\"a/b\""),
         ("members --ca /no/such/file --tls", 2, "/no/such/file"),
-        ("members --addr 127.0.0.1:7070", 1, "have another version"),
+        ("members --addr 127.0.0.1:7070", 1, "runs the same version"),
         ("members --addr https://127.0.0.1:7070", 3, "https://"),
     ] {
         run(host, line).fails(code, &[message]);
@@ -318,7 +318,7 @@ fn explain_finds_containers_that_are_not_announced() {
     run_until(host, "explain jobs", 1, &["it has no service port"]);
     engine.docker(&["kill", "jobs-1"]);
     run_until(host, "explain jobs", 1, &["not running: Exited (137)"]);
-    let following = "✓ docker   the agent is watching the container engine";
+    let following = "✓ docker   the agent is watching the Docker daemon";
     assert_contains(&run(host, "doctor").stdout, &[following]);
 }
 
@@ -464,11 +464,11 @@ fn doctor_prints_cause_and_remedy_of_failures() {
     );
     let findings = [
         "✓ config   the settings of this shell are valid; no agent responds",
-        "✗ agent    cannot reach the agent at 127.0.0.1:7777: connection refused → is it running?",
+        "✗ agent    cannot reach the agent at 127.0.0.1:7777: connection refused → start the agent",
         "✗ gossip   gossip port 0.0.0.0:7946 is in use: ",
         "→ stop it, or start the agent with another port: SIDECAR_BIND_PORT=7948",
         "✓ api      API port 0.0.0.0:7777 is free",
-        "✗ docker   docker engine unreachable at unix:///no/such/docker.sock: cannot connect",
+        "✗ docker   Docker is unreachable at unix:///no/such/docker.sock: cannot connect",
         "line 3, column 1",
         "to test it: sidecar static check",
         "✗ seeds    cannot join seed 10.88.0.2:7946",

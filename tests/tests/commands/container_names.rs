@@ -29,14 +29,17 @@ fn commands_take_the_full_id_and_the_name_of_a_container() {
     run(other, &format!("wait {full}")).prints(0, &[id]);
     run(other, &format!("explain {full}")).prints(0, &[id]);
     run(other, &format!("drain {full}")).fails(1, &["runs on dock"]);
-    run(other, "drain web-blue").fails(1, &["only on its own host"]);
+    run(other, "drain web-blue").fails(1, &["only on the container's own host"]);
 
     // The container `web` belongs to another service.
     let namesake = dock
         .engine
         .run("web", "-P -l ServiceName=shop -l ServicePort_80=9501");
     let drained = run(host, "drain web").prints(0, &[id, "of web"]);
-    assert_contains(&drained.stderr, &["is ambiguous", &namesake[..12]]);
+    assert_contains(
+        &drained.stderr,
+        &["is both a service and a container", &namesake[..12]],
+    );
 
     dock.engine.run("hidden", "-l SidecarDiscover=false");
     run(host, "drain hidden").fails(1, &["is not announced", "sidecar explain hidden"]);

@@ -174,7 +174,7 @@ fn script_of_an_earlier_release_succeeds_beside_a_job() {
     let job = run("job", "com.docker.compose.oneoff=True");
     assert_parts(
         site.run("sidecar drain job --wait", 0),
-        "is a job of docker compose run",
+        "is a one-off container (docker compose run)",
     );
     // The playbook of that release calls the API, and older programs its first paths.
     for (path, expected) in [

@@ -120,7 +120,7 @@ fn tcp_check_fails_without_a_listener_behind_the_port_proxy() {
         .run_script("idle", &options("idle", 18081), "busybox sleep 3600");
     dock.await_listed("served", &[Status::Alive]);
     dock.await_listed("idle", &[Status::Unhealthy]);
-    assert_parts(&local(dock.agent())["checks"], "no process listens at");
+    assert_parts(&local(dock.agent())["checks"], "no process listens on");
 }
 
 #[test]

@@ -393,7 +393,7 @@ fn explains_unreachable_pods() {
     });
     let explanation = output_of(&agent.host, &["explain", "web"]);
     for part in [
-        "default/web-0: Service default/shop with the label ServiceName=web does not lead to it",
+        "default/web-0: Service default/shop with the label ServiceName=web does not select the pod",
         "default/web-0: port 2905 of Service default/sig",
         "service port 9102 leads to 192.0.2.11:30521",
         "kubectl describe pod -n default web-1",

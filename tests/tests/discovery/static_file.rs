@@ -115,7 +115,7 @@ fn ports_beyond_the_limit_are_a_problem_until_the_file_is_corrected() {
         ensure(local.contains("2 of its instances"), &local)?;
         Ok(local)
     });
-    assert_parts(local, "solo has reached the limit of one host");
+    assert_parts(local, "solo has reached the per-host limit");
     let web_json = eventually("web is listed", SETTLED, || read("/api/services/web.json"));
     let listed: Value = serde_json::from_str(&web_json).unwrap();
     assert_eq!(
@@ -125,7 +125,7 @@ fn ports_beyond_the_limit_are_a_problem_until_the_file_is_corrected() {
     lab.write(FILE, &json!([web()]).to_string());
     eventually("the problem ends", SETTLED, || {
         let local = read("/api/v2/local")?;
-        ensure(!local.contains("the limit of one host"), local)
+        ensure(!local.contains("the per-host limit"), local)
     });
 }
 

@@ -210,7 +210,7 @@ fn guest_follows_its_services_directly_and_through_its_member() {
         let run = types(&lab, &line, &format!("connect 7000:far -- {program}"));
         let lines = [
             "127.0.0.1:7000  far:9502",
-            "localhost:7000 leads to another program",
+            "localhost:7000 is used by another program",
         ];
         assert_ends(&run, code, &lines);
     }
@@ -324,12 +324,12 @@ fn every_member_refuses_a_guest_after_its_end() {
     assert_eq!(guest.ends(SETTLED).0, Exit::Code(128 + 1));
     stop(&mut agents[0], Signal::TERM);
     agents[0].restart();
-    types(&lab, &line, "connect").fails(4, &["near ended the invitation", "invite --guest"]);
+    types(&lab, &line, "connect").fails(4, &["near revoked the invitation", "invite --guest"]);
     types(&lab, &invite(&lab, 1, "--guest --ttl 1ms"), "connect").fails(4, &["expired at"]);
 
     let mut guest = connect(&lab, &invite(&lab, 1, "--guest --name bo"), "");
     wait("the next guest is served", || open_echo(&lab));
-    operate(&lab, 2, "expel near").prints(0, &["since it has invited them: guest-bo"]);
+    operate(&lab, 2, "expel near").prints(0, &["because the expelled host invited them: guest-bo"]);
     assert_eq!(guest.ends(SETTLED).0, Exit::Code(4));
 }
 
@@ -339,11 +339,11 @@ fn lines_of_hosts_and_guests_are_not_interchangeable() {
     let token = join_token(&lab, lab.host(0), "").token();
     let _agent = private(&lab, 0, &token).start();
     let line = invite(&lab, 0, "--guest");
-    types(&lab, &token, "connect").fails(2, &["the line of a host", "invite --guest"]);
+    types(&lab, &token, "connect").fails(2, &["a join line for a host", "invite --guest"]);
     assert_ends(
         &types(&lab, &line, "config"),
         1,
-        &["the line of a guest, for `sidecar connect`"],
+        &["a guest invitation, for `sidecar connect`"],
     );
     assert_ends(
         &operate(&lab, 0, "invite --guest --only="),
@@ -377,7 +377,7 @@ fn any_user_of_a_member_gets_its_service_ports_without_a_line() {
     assert_ends(
         &types(&lab, "", "connect wbe -- true"),
         1,
-        &["no host runs such a service"],
+        &["no host runs this service"],
     );
 }
 

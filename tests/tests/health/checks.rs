@@ -173,7 +173,7 @@ fn external_uses_the_exit_code_and_is_killed_when_late() {
     becomes(&agent, "yes", Alive);
     becomes_with(&agent, "no", Unhealthy, "exit status: 3 … all is lost");
     becomes_with(&agent, "absent", Unhealthy, "cannot run");
-    let killed = r#"did not end within 2.999s and was killed … "output":"waiting"#;
+    let killed = r#"did not finish within 2.999s and was killed … "output":"waiting"#;
     becomes_with(&agent, "late", Unhealthy, killed);
     // The next run of the command may have started another child already.
     let pids = fs::read_to_string(&pids).expect("the file exists");

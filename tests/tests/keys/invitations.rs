@@ -100,7 +100,7 @@ fn invitation_admits_one_host_which_keeps_the_line() {
     second.restart();
     await_problem(&second, &["expired at", "sudo sidecar invite"]);
     for command in ["invite", "join-token"] {
-        operate(&lab, 2, command).fails(1, &["its invitation has not admitted it"]);
+        operate(&lab, 2, command).fails(1, &["its invitation has not been accepted"]);
     }
 
     join_token(&lab, lab.host(1), "--rotate").token();
@@ -190,7 +190,7 @@ fn earlier_build_keeps_an_invited_host_and_follows_key_changes() {
         eventually("the older agent is known", SETTLED, || {
             ensure(fingerprint(&agents[0], "invited").is_err(), "a fingerprint")
         });
-        operate(&lab, 0, "expel third").fails(1, &["invited cannot take part"]);
+        operate(&lab, 0, "expel third").fails(1, &["invited does not support"]);
     } else {
         assert_eq!(fingerprint(&agents[1], "invited"), Ok(key_pair));
     }
@@ -321,7 +321,7 @@ fn hosts_that_were_away_learn_the_expulsion_of_their_seed() {
     // The expelled host stays with one that does not learn of it.
     lab.partition(&[1, 3]);
     await_members(&agents[..1], &["driver"]);
-    operate(&lab, 0, "expel seed").prints(0, &["their return: apart, stopped;"]);
+    operate(&lab, 0, "expel seed").prints(0, &["they return: apart, stopped;"]);
 
     lab.partition(&[]);
     agents[2].restart();

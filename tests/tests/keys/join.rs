@@ -114,12 +114,12 @@ fn join_that_fails_names_the_cause_and_changes_nothing() {
     agents[3].restart();
     assert_fails(
         &format!("--force {unused_key}"),
-        &["does not use the key of the line"],
+        &["does not use the key in the join line"],
     );
     assert_eq!(agents[1].expect_members(&["first", "member"]), Ok(()));
 
     // A clone with the name of a member does not spend the invitation.
-    operate(&lab, 3, &format!("join {valid}")).fails(1, &["has the name of this host"]);
+    operate(&lab, 3, &format!("join {valid}")).fails(1, &["has the same name as this host"]);
     operate(&lab, 1, &format!("join --force {valid}")).prints(0, &["other"]);
     await_members(&agents[..1], &["first"]);
     assert_ne!(membership(&lab, 1), stored);
@@ -142,7 +142,10 @@ fn member_outlives_its_inviter_and_keeps_its_key_from_a_new_cluster() {
     fs::remove_dir_all(state_directory(&lab, 0)).unwrap();
     agents[0].restart();
     agents[1].restart();
-    await_problem(&agents[1], &["was reinstalled, run this here"]);
+    await_problem(
+        &agents[1],
+        &["was reinstalled, run the following command on this host"],
+    );
     eventually("it is ready", SETTLED, || agents[1].expect_ready());
     operate(&lab, 0, &format!("join {}", invite(&lab, 1, ""))).prints(0, &["member"]);
 
@@ -225,7 +228,10 @@ fn settings_take_precedence_and_a_wrong_line_there_locks_no_host_out() {
     restart(&mut agents[1], &wrong);
     await_problem(
         &agents[1],
-        &["puts an unused key into use", "sudo sidecar invite"],
+        &[
+            "activates a key that its agent does not use yet",
+            "sudo sidecar invite",
+        ],
     );
     invite(&lab, 2, "");
     eventually("the remedy has worked", SETTLED, || {

@@ -176,7 +176,7 @@ fn key_rotates_while_a_host_is_away() {
     let rotated = join_token(&lab, lab.host(1), "--rotate");
     let newer = rotated.token();
     assert_ne!(newer, token);
-    let away = "three is away: it takes over the change if it returns before --finish";
+    let away = "three is offline: it picks up the change if it returns before --finish";
     assert_contains(&rotated.notes, &[away]);
     eventually("the change is logged", SETTLED, || {
         contains(&agents[1].log(), &["gossip keys changed"])

@@ -46,7 +46,7 @@ fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
         "of db has no open connection",
         "confirmed by a, b",
         "without a healthy instance: db",
-        "also after a reboot",
+        "even after a reboot",
     ];
     run(host, "drain --host --force").prints(0, &outcome);
     expect_endpoints(&agents[1], "web", &["b"]).unwrap();

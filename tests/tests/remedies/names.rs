@@ -52,12 +52,12 @@ fn containers_with_glibc_and_musl_find_services_and_other_names() {
         let lookup = format!("{lookup} services.sidecar");
         assert!(!shell.run(&lookup).status.success());
 
-        shell.corrects("doctor", "the names of services are unknown");
+        shell.corrects("doctor", "service names do not resolve");
         shell.types(&lookup);
         assert!(
             shell
                 .types("sidecar doctor")
-                .contains("find the names of services")
+                .contains("can resolve service names")
         );
         engine.cli(&format!("rm -f {name}"));
     }

@@ -51,7 +51,7 @@ fn rotation_is_never_finished() {
     let mistyped = Run::of(shells[0].run("sidecar join-token --finish --without db-1"));
     mistyped.fails(
         1,
-        &["\"db-1\" names no known host", "nearest name is db-01"],
+        &["\"db-1\" is not a known host", "nearest name is db-01"],
     );
     shells[0].remedy("doctor", OLD_KEY);
     shells[0].types("sidecar join-token --finish --without db-01");

@@ -61,7 +61,7 @@ impl<'lab> System<'lab> {
         let findings = items(&document["findings"]);
         let problems = Vec::from_iter(findings.filter(|step| step["state"] != "ok").cloned());
         assert!(
-            !output.contains("begin a cluster here") || !self.has_line(),
+            !output.contains("to create a cluster") || !self.has_line(),
             "{output}"
         );
         problems
@@ -102,7 +102,7 @@ fn join_line_is_ignored_or_not_applied_yet() {
     let token = line.trim_start_matches("SIDECAR_JOIN=");
     for (content, cause) in [
         (format!("export {line}\n"), "does not accept `export`"),
-        (format!("#{line}\n"), "a comment sign"),
+        (format!("#{line}\n"), "commented out"),
         (format!("\u{feff}{line}\r\n"), "byte order mark"),
         (
             format!("SIDECAR_JION=\"{token}\"\n"),
@@ -184,7 +184,7 @@ fn service_does_not_start_and_an_agent_is_run_by_hand() {
     // The other agent has the gossip port.
     system.write("");
     system.run("systemctl start sidecar").unwrap_err();
-    system.types(&system.remedy("", "the agent of the service sidecar has failed"));
+    system.types(&system.remedy("", "sidecar.service failed"));
 }
 
 #[test]

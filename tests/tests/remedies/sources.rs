@@ -174,7 +174,7 @@ fn replacement_keeps_options_and_data_and_shows_no_secret() {
     // A line would lose the first container's option, and Compose would undo it for the second.
     let compose = "-l com.docker.compose.container-number=1";
     for (name, option, remedy) in [
-        ("odd", "--tmpfs /scratch", "mind this setting: Tmpfs"),
+        ("odd", "--tmpfs /scratch", "keep this setting: Tmpfs"),
         ("composed", compose, "in its Compose file"),
     ] {
         engine.run(name, &format!("{option} -l ServiceNam={name}"));

@@ -33,12 +33,15 @@ pub(super) async fn serve(
     let mut reporter = Reporter::default();
     loop {
         let Err(error) = accept(&directory, &requests_tx, &callers, &mut reporter).await;
-        let problem = Problem::warning("compose", "jobs cannot ask this agent for their locks")
-            .because(format!(
-                "{}: {error}",
-                directory.join(SOCKET_NAME).display()
-            ))
-            .fix("make the state directory writable, or set another in SIDECAR_STATE_DIR");
+        let problem = Problem::warning(
+            "compose",
+            "Compose jobs cannot request locks from this agent",
+        )
+        .because(format!(
+            "{}: {error}",
+            directory.join(SOCKET_NAME).display()
+        ))
+        .fix("make the state directory writable, or set another in SIDECAR_STATE_DIR");
         reporter.set([problem]);
         sleep(CHECK_INTERVAL).await;
     }

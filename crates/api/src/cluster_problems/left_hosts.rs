@@ -46,7 +46,7 @@ pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
                 "it had the last instances of {}",
                 at_most(lost, SERVICES_MAX)
             ))
-            .fix("run `sidecar doctor` there, or start these services on another host")
+            .fix("run `sidecar doctor` on that host, or start these services on another host")
             .run("sidecar members")
         })
     });

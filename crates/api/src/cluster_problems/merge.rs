@@ -65,7 +65,7 @@ pub(super) fn document(
     };
     if let Some(hosts) = hosts_with(|answer| matches!(answer, Answer::Silent)) {
         let problem = Problem::warning("hosts", format!("no answer from {hosts}"))
-            .because("problems there are unknown")
+            .because("their problems are not listed")
             .run("sidecar members");
         document.problems.insert(0, problem.into());
     }
@@ -83,7 +83,7 @@ pub(super) fn document(
         hosts_with(|answer| matches!(answer, Answer::Report(HostReport { releases: None, .. })))
     {
         document.notes.push(format!(
-            "the releases on {hosts} are unknown: the engine did not list them in time"
+            "the versions deployed on {hosts} are unknown: Docker did not list them in time"
         ));
     }
     if let Some(hosts) = hosts_with(|answer| matches!(answer, Answer::Unasked)) {

@@ -116,7 +116,7 @@ impl ProblemReader {
         let conceal = |problem: Problem| match problem.headline {
             Some(_) => Audience::Anonymous
                 .problem(problem)
-                .fix("for cause and remedy")
+                .fix("to see the cause and the fix")
                 .run("sidecar doctor"),
             None => problem,
         };

@@ -72,10 +72,13 @@ pub(super) fn judge(all: &[OnHost<'_>], now: Timestamp, document: &mut ClusterPr
     }
     for project in services.chunk_by(|left, right| project_of(left.0) == project_of(right.0)) {
         if let Some((names, hosts)) = find(project, now) {
-            let problem = Problem::warning("release", format!("the releases of {names} differ"))
-                .about(project_of(project[0].0))
-                .because(hosts)
-                .fix("deploy the same release on each of these hosts");
+            let problem = Problem::warning(
+                "release",
+                format!("hosts run different versions of {names}"),
+            )
+            .about(project_of(project[0].0))
+            .because(hosts)
+            .fix("deploy the same version on each of these hosts");
             document.problems.push(problem.into());
         }
     }
@@ -179,6 +182,7 @@ mod tests {
             &mut document,
         );
         assert_eq!(document.problems.len(), 1);
-        expect_test::expect!["the releases of shop/api, shop/web differ: n2 has image b, revision c2, deployed 0 s ago; n1 has image a; deploy the same release on each of these hosts"].assert_eq(&document.problems[0].problem.to_string());
+        expect_test::expect!["hosts run different versions of shop/api, shop/web: n2 has image b, revision c2, deployed 0 \
+             s ago; n1 has image a; deploy the same version on each of these hosts"].assert_eq(&document.problems[0].problem.to_string());
     }
 }

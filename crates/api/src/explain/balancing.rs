@@ -34,7 +34,7 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
                 "sticky",
                 format!("sessions are lost if the instances set the cookie {name} themselves"),
             )
-            .because("its hash does not lead back to the instance that has set it")
+            .because("the cookie's hash may select a different instance from the one that set it")
             .fix("use Sticky=cookie");
             steps.push(lost.into());
         }

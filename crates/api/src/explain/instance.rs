@@ -44,7 +44,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         }
         steps.push(Finding::ok(
             "route",
-            "it gets calls by name while no instance passes its healthcheck",
+            "it still gets connections as long as no instance passes its healthcheck",
         ));
         steps.extend(instance.claims().map(|claim| {
             Problem::failed(
@@ -207,7 +207,7 @@ fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
             let start = format!("docker start {}", shell_word(&instance.id));
             let record = match instance.project {
                 Some(_) => record.fix(format!(
-                    "on {}, {}, and with this service among those of the host; or, if the container still exists",
+                    "on {}, {}, and with this service placed on that host; or, if the container still exists",
                     instance.hostname,
                     routes::REDEPLOY
                 )),
@@ -271,7 +271,7 @@ fn host(instance: &Instance, world: &World) -> Finding {
         _ => {
             let forget = format!("sidecar members --forget {}", shell_word(name));
             Problem::failed("host", what)
-                .because("its machine or agent has stopped, or the network to it is cut")
+                .because("its machine or agent has stopped, or it is unreachable")
                 .fix(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
                 .run(DOCTOR)
         }
@@ -294,7 +294,10 @@ fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
                 .run(keys::problems::INVITE)
         } else {
             local
-                .fix("start all agents with the line of this command, or publish the port with -p")
+                .fix(
+                    "start all agents with the join line that this command \
+                     prints, or publish the port with -p",
+                )
                 .run("sidecar join-token")
         }));
     }

@@ -21,7 +21,7 @@ pub(super) fn users<'a>(
     let ip = &claims.find(is_tunnel_to_loopback)?.ip;
     let what = format!("other hosts reach a port at {ip} through a tunnel");
     let rule = Problem::warning("loopback", what).because(
-        "a host with such an instance uses its own while that is healthy, unless Locality or Sticky says otherwise",
+        "each host prefers its own instance while that is healthy, unless Locality or Sticky says otherwise",
     );
     Some(Finding::from(rule).passed())
 }

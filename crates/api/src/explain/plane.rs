@@ -25,7 +25,7 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
         _ if *plane == PlaneKind::None => {
             let absent = Problem::warning("proxy", "this host has no data plane")
                 .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
-                .fix("to serve it here, restart the agent with");
+                .fix("to serve it on this host, restart the agent with");
             vec![absent.run("SIDECAR_PROXY=builtin").into()]
         }
         (Some(listener), _) if listener.listening => {
@@ -40,12 +40,12 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             } else {
                 ""
             };
-            let what = format!("the built-in proxy listens at {at}{protocol}{way}");
+            let what = format!("the built-in proxy listens on {at}{protocol}{way}");
             vec![Finding::ok("proxy", what)]
         }
         (Some(listener), _) => {
             let cause = listener.trouble.as_deref();
-            let what = format!("the built-in proxy does not listen at {at}");
+            let what = format!("the built-in proxy does not listen on {at}");
             let plain =
                 Problem::failed("proxy", what).because(cause.unwrap_or("it is opening the port"));
             world.fault("services", &port.to_string(), plain.run(DOCTOR))
@@ -56,7 +56,7 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             world.fault(plane.as_str(), "", plain.because(trouble).run(DOCTOR))
         }
         (None, None) => {
-            let plain = Problem::failed("proxy", format!("no data plane listens at {at}"))
+            let plain = Problem::failed("proxy", format!("no data plane listens on {at}"))
                 .because("the data plane has not applied the route yet")
                 .fix("try again in a few seconds; if the problem remains");
             world.fault("proxy", "", plain.run(DOCTOR))

@@ -58,7 +58,7 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
         }
         None if !excluded.is_empty() => no_route
             .because("the service that owns it has no healthy instance, so clients get 503")
-            .fix("repair or remove the instances of the owner"),
+            .fix("fix or remove that service's instances"),
         None if !claims.is_empty() => {
             no_route.because("no instance with this service port is Alive")
         }

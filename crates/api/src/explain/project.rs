@@ -50,7 +50,7 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
         steps.push(match (home.is_member, runs_there) {
             (true, true) => Finding::ok("home", what),
             (true, false) => fault
-                .because("the service does not run there")
+                .because("the service is not running on that host")
                 .fix(format!("on {}, {REDEPLOY}", home.host))
                 .into(),
             (false, _) => fault
@@ -118,9 +118,14 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
             ),
         ),
         None => {
-            let absent =
-                Problem::warning("stand-in", "none on this host is connected to the proxy")
-                    .fix(format!("if containers here call the service, {REDEPLOY}"));
+            let absent = Problem::warning(
+                "stand-in",
+                "no stand-in (the container that forwards connections to the \
+                     service) on this host is connected to the proxy",
+            )
+            .fix(format!(
+                "if containers on this host use the service, {REDEPLOY}"
+            ));
             Finding::from(absent).passed()
         }
     });

@@ -38,7 +38,7 @@ fn awaited(route: &Route, Endpoint { id, hostname, .. }: &Endpoint) -> Finding {
         format!("{who} of {port} wait for {id} at {hostname}"),
     )
     .because(format!(
-        "that host is silent; it has {grace} s to return after it was declared dead"
+        "that host does not respond; it has {grace} s to return after it was declared dead"
     ))
     .run("sidecar members")
     .into()

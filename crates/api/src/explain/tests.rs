@@ -136,14 +136,14 @@ fn private_port_without_a_key_names_the_command() {
     world.instances[0].ports[0].private = Some("local".into());
     expect![[r#"
         web aaaa1111 at web-01: routed on web-01
-          ✓ source   the agent is watching the container engine
+          ✓ source   the agent is watching the Docker daemon
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ✓ ports    service port 10080 leads to 10.0.0.1:8300, a private port
-          ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → start all agents with the line of this command, or publish the port with -p: sidecar join-token
+          ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → start all agents with the join line that this command prints, or publish the port with -p: sidecar join-token
           ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
+          ✓ proxy    the built-in proxy listens on 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111"#]]
 .assert_eq(&explained("aaaa1111", &world));
 }
@@ -193,7 +193,7 @@ fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
         service port 10080 of web: routed on web-01
           ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 through a tunnel to 10.0.0.2:7946 (aaaa1111 at web-01)
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]]
+          ✓ proxy    the built-in proxy listens on 192.168.168.168:10080"#]]
 .assert_eq(&explained("10080", &world));
 
     // Another host has an instance at the same address.
@@ -210,16 +210,16 @@ fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
 fn explains_routed_and_failing_instances_of_a_service() {
     expect![[r#"
         web aaaa1111 at web-01: routed on web-01
-          ✓ source   the agent is watching the container engine
+          ✓ source   the agent is watching the Docker daemon
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ✓ ports    service port 10080 leads to 10.0.0.1:8300
           ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
+          ✓ proxy    the built-in proxy listens on 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
-          ✓ source   the agent is watching the container engine
+          ✓ source   the agent is watching the Docker daemon
           ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -231,7 +231,7 @@ fn explains_routed_and_failing_instances_of_a_service() {
 fn port_owned_by_another_service_is_explained() {
     expect![[r#"
             shop cccc1111 at web-01: not routed on web-01
-              ✓ source   the agent is watching the container engine
+              ✓ source   the agent is watching the Docker daemon
               ✓ check    AlwaysSuccessful passed 7 times in a row, 2 min ago in 3 ms: always
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
@@ -243,7 +243,7 @@ fn port_owned_by_another_service_is_explained() {
           ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]]
+          ✓ proxy    the built-in proxy listens on 192.168.168.168:10080"#]]
 .assert_eq(&explained("10080", &world()));
 }
 
@@ -266,7 +266,7 @@ fn instances_on_other_hosts_are_explained() {
     expect![[r#"
         mail ffff1111 at dead-01: not routed on web-01
           ✗ record   its status is Gone, updated 60 s ago: its host is dead
-          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: its machine or agent has stopped, or the network to it is cut → if it is gone for good, run `sidecar members --forget dead-01`; otherwise check that the machine is running, and on dead-01: sidecar doctor"#]]
+          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: its machine or agent has stopped, or it is unreachable → if it is gone for good, run `sidecar members --forget dead-01`; otherwise check that the machine is running, and on dead-01: sidecar doctor"#]]
 .assert_eq(&explained("mail", &world()));
 }
 
@@ -292,7 +292,7 @@ fn instance_of_a_dead_host_is_explained_beside_healthy_ones() {
 fn instance_without_a_service_port_is_explained() {
     expect![[r#"
             cron eeee1111 at web-01: not routed on web-01
-              ✓ source   the agent is watching the container engine
+              ✓ source   the agent is watching the Docker daemon
               ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 2 min ago in 3 ms: connected
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
@@ -376,7 +376,7 @@ fn problems_of_the_data_plane_are_explained() {
               ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
               ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
               ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-              ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: Address in use (os error 98) → sidecar doctor"#]]
+              ✗ proxy    the built-in proxy does not listen on 192.168.168.168:10080: Address in use (os error 98) → sidecar doctor"#]]
 .assert_eq(&explained("10080", &busy));
     let mut far = world();
     far.proxy.ports[0].endpoints[0].avoided = true;
@@ -408,7 +408,7 @@ fn haproxy_conflict_with_a_container_port_is_explained() {
           ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
+          ✓ proxy    the built-in proxy listens on 192.168.168.168:10080
           ! haproxy  HAProxy fails, and must leave 10080 to the containers of this host: cannot bind socket for [192.168.168.168:10080] → if your template has 10080, remove it there"#]]
 .assert_eq(&explained("10080", &world));
 }
@@ -429,7 +429,7 @@ fn problems_of_the_register_replace_plain_causes() {
     world.proxy.ports[0].listening = false;
     expect![[r#"
         web aaaa1111 at web-01: not routed on web-01
-          ! source   the agent is watching the container engine: denied → sidecar doctor
+          ! source   the agent is watching the Docker daemon: denied → sidecar doctor
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -437,10 +437,10 @@ fn problems_of_the_register_replace_plain_causes() {
           ✓ ports    service port 10080 leads to 10.0.0.1:8300
           ! ports    db-01 cannot connect to 10.0.0.1:8300: refused → sidecar doctor
           ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
-          ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: it is opening the port → sidecar doctor
+          ✗ proxy    the built-in proxy does not listen on 192.168.168.168:10080: it is opening the port → sidecar doctor
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
-          ! source   the agent is watching the container engine: denied → sidecar doctor
+          ! source   the agent is watching the Docker daemon: denied → sidecar doctor
           ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -558,7 +558,7 @@ fn pods_are_explained_in_kubernetes_terms() {
     ];
     world.local.remarks = read(
         json!([{ "source": "kubernetes_api", "subject": "default/shop-0",
-        "remarks": ["Service default/web with the label ServiceName=shop does not lead to it"] }]),
+        "remarks": ["Service default/web with the label ServiceName=shop does not select the pod"] }]),
     );
     let reason = "Kubernetes reports that the pod is not ready";
     let check = read(check("Kubernetes", "", false, reason));
@@ -566,7 +566,7 @@ fn pods_are_explained_in_kubernetes_terms() {
     expect![[r#"
             shop 83b312a9-0dc7-4255-acdc-000000000001 at web-01: not routed on web-01
               ✓ source   the agent is watching the Kubernetes API
-              ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not lead to it
+              ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not select the pod
               ✗ check    Kubernetes failed 7 times in a row, 2 min ago after 3 ms: Kubernetes reports that the pod is not ready
               ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
               ✓ host     web-01 at 10.0.0.1 is alive

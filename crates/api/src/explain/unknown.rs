@@ -51,7 +51,7 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
         }
         _ if only.as_ref().is_some_and(|only| !only.names(subject)) => {
             Problem::failed("record", "this guest does not see it")
-                .because("no project of its invitation has such a service now")
+                .because("no project that its invitation allows runs this service")
                 .run("sidecar services")
         }
         [] if only.is_some() => record
@@ -63,7 +63,9 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
         similar if is_in_known_project(subject, world) => {
             let similar =
                 (!similar.is_empty()).then(|| format!("similar names: {}", similar.join(", ")));
-            record.because(similar.unwrap_or_default()).fix("if its project has this service, add it to the services of one host, and deploy there")
+            record
+                .because(similar.unwrap_or_default())
+                .fix("if its project has this service, place it on a host, and deploy again")
         }
         [] if world.local.sources.is_empty() => record
             .because("no service has a similar name, and this host has no discovery source")
@@ -128,7 +130,7 @@ fn candidates(subject: &str, world: &World) -> Option<Problem> {
     }
     let command = format!("sidecar explain {}", shell_word(names.first()?));
     let problem = Problem::failed("name", fault).because(at_most(&names, LISTED_MAX));
-    Some(problem.fix("name one, such as").run(command))
+    Some(problem.fix("specify one, for example").run(command))
 }
 
 /// Explains why a container of this host is not announced under the expected name.

@@ -203,7 +203,7 @@ impl Access {
             *last = now;
             reporter.set([
                 Problem::warning("api", "the clients of a reverse proxy count as local, and need no token")
-                    .because("a request of the last hour came from this host, with Forwarded or X-Forwarded-For")
+                    .because("in the last hour, a local request had the header Forwarded or X-Forwarded-For")
                     .fix("give that proxy a password, or point it at an address that is never local: see docs/reference/security.md"),
             ]);
         }

@@ -223,8 +223,7 @@ fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
     }
     let hosts = elsewhere.join(", ");
     format!(
-        "no instance \"{id}\" on this host, {own}: it is on {hosts}; send the command to the agent \
-         there"
+        "no instance \"{id}\" on this host, {own}: it is on {hosts}; run the command on that host"
     )
 }
 

@@ -20,13 +20,15 @@ pub(super) async fn handle(
     let snapshot = api.views_rx.borrow().catalog.clone();
     if snapshot.members.contains_key(&*name) {
         let message = format!(
-            "host {name:?} is a member, expected a dead host: stop its agent, and it leaves the cluster"
+            "host {name:?} is still a member, and only a dead host can be \
+             forgotten; to remove it from the cluster, stop its agent"
         );
         return reject(StatusCode::CONFLICT, message);
     }
     let (Some(departures), Some(host)) = (&member.departures, snapshot.departed.get(&*name)) else {
-        let message =
-            format!("{name:?} is no former member, expected a dead host of `sidecar members`");
+        let message = format!(
+            "{name:?} is not a dead host of this cluster; `sidecar members` lists the hosts"
+        );
         return reject(StatusCode::NOT_FOUND, message);
     };
     let unconfirmed = departures.forget(host).await;

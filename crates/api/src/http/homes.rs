@@ -118,7 +118,7 @@ pub(super) async fn choose(
     // `sidecar compose` knows the service from its file, also after the cluster has forgotten all instances.
     let is_known = known.is_some() || copies(&snapshot, &service).next().is_some();
     if !is_known && reason == HomeReason::Command {
-        let message = format!("{service:?} has no data, expected a service of `sidecar home`");
+        let message = format!("{service:?} is not a stateful service; `sidecar home` lists them");
         return reject(StatusCode::NOT_FOUND, message);
     }
     let host = query.get("host").unwrap_or_default();
@@ -134,8 +134,8 @@ pub(super) async fn choose(
     let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
     if !is_vouched_for && !was_home && !has_had(api, &snapshot, &service, host).await {
         let message = format!(
-            "{host} is not known to have had {service}, so its callers would lose their data: copy the data there and \
-             add the service to `sidecar compose`, or insist with --force"
+            "{host} has no known copy of the data of {service}, so its clients would lose their data: copy the data to \
+             {host} and deploy the service on it, or use --force if {host} already has the data"
         );
         return reject(StatusCode::CONFLICT, message);
     }
@@ -169,12 +169,15 @@ pub(super) async fn forget(
     Query::of(head, &[])?;
     let view = api.views_rx.borrow().clone();
     if view.host.homes.get(&service).is_none() {
-        let message = format!("{service:?} has no home, expected a service of `sidecar home`");
+        let message = format!(
+            "{service:?} has no home (the host with its data); `sidecar \
+             home` lists the services that have one"
+        );
         return reject(StatusCode::NOT_FOUND, message);
     }
     if let Some(copy) = copies(&view.catalog, &service).next() {
         let message = format!(
-            "{service} runs on {}, expected a service that was removed: stop it first, or name another home",
+            "{service} is still running on {}, and --forget is only for removed services: stop it first",
             copy.hostname
         );
         return reject(StatusCode::CONFLICT, message);
@@ -200,7 +203,7 @@ async fn decide(
     let Some(keeper) = &member.homes else {
         return reject(
             StatusCode::CONFLICT,
-            "this process is no member of a cluster",
+            "this process is not a cluster member; run the command on a member",
         );
     };
     let previous = keeper.homes().host_of(&service).map(str::to_owned);

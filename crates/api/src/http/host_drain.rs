@@ -174,9 +174,9 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
         .iter()
         .any(|record| record.traits.has_data() && services.contains(record.name.as_str()));
     let remedy = if has_data {
-        "move the services with data as docs/guides/databases.md shows"
+        "move the stateful services first (see docs/guides/databases.md)"
     } else {
-        "start one there that is reachable and has the same ServicePorts"
+        "start a reachable instance with the same ServicePorts on another host"
     };
     let message = format!(
         "{host} is not drained: no other host has a healthy instance of {names}; {remedy}, or accept the outage with \

@@ -70,8 +70,8 @@ pub(super) async fn handle(member: &MemberCommands, wanted: KeyChange, head: &Pa
 /// Returns the order in the proof of a request.
 async fn order<T: DeserializeOwned>(member: &MemberCommands, query: &Query) -> Outcome<T> {
     let Ok(order) = serde_json::from_slice(&authorise(member, query).await?) else {
-        let message =
-            "the proof has no order: expected that of a command in the version of the agent";
+        let message = "the agent cannot read the request; run the command with the \
+             same version of sidecar as the agent";
         return reject(StatusCode::BAD_REQUEST, message);
     };
     Ok(order)
@@ -93,7 +93,7 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> Outcome {
         Ok(Err(problem)) => reject(StatusCode::CONFLICT, problem),
         Err(_) => reject(
             StatusCode::CONFLICT,
-            "the agent is stopping, or busy with another line: repeat the command",
+            "the agent is stopping, or busy with another join: run the command again",
         ),
     }
 }

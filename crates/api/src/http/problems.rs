@@ -20,7 +20,7 @@ use crate::{
 const WORD_BYTES_MAX: usize = 255;
 /// The time over which the calls of new containers are counted.
 const CALLS_WINDOW_SECONDS: u64 = 60;
-const NO_LISTING: &str = "the engine does not list the project's containers";
+const NO_LISTING: &str = "Docker did not list the project's containers";
 
 /// A guest has none, so its documents are empty.
 fn reader(api: &Api) -> Option<&ProblemReader> {

@@ -191,7 +191,7 @@ fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
             header.set_sensitive(true);
             return Ok(header);
         }
-        _ => "it contains blanks or characters other than printable ASCII",
+        _ => "it contains spaces or characters other than printable ASCII",
     };
     Err(Error::usage(format!(
         "{name} is not a valid token: {expected}"

@@ -69,7 +69,7 @@ impl<T: DeserializeOwned> Document<T> {
             let problem =
                 Problem::failed("agent", format!("unexpected response from {}", self.url))
                     .because(error)
-                    .fix("does the agent have another version?");
+                    .fix("check that the agent runs the same version of sidecar as this command");
             problem.into()
         })
     }
@@ -196,7 +196,7 @@ impl Agent {
             }
             (404 | 409, None) => self
                 .unexpected(path, "no such path")
-                .fix("is it an agent of this version?"),
+                .fix("check that the agent runs the same version of sidecar as this command"),
             (401 | 403 | 421, reason) => {
                 let what = format!("the agent at {place} rejects the request");
                 let reason = reason.unwrap_or_else(|| format!("status {status}"));
@@ -236,34 +236,37 @@ impl Agent {
     /// Returns an error with the address, the cause and a remedy.
     fn unreachable(&self, error: &HttpError) -> Error {
         let refused = match self.place.chosen_by {
-            None => "is it running? start it, or select another with --addr HOST[:PORT]",
-            Some(_) => "is it running there, and its API reachable (SIDECAR_HTTP_BIND)?",
+            None => "start the agent, or select another one with --addr HOST[:PORT]",
+            Some(_) => {
+                "check that the agent is running on that host, and that \
+                 SIDECAR_HTTP_BIND allows remote connections"
+            }
         };
         let not_http = match self.place.scheme {
-            "https" => "is it an agent's API?",
-            _ => "is it an agent's API, and without TLS?",
+            "https" => "check that this is the agent's API port",
+            _ => "check that this is the agent's API port, and add --tls if it uses TLS",
         };
         let (cause, remedy) = match error {
             HttpError::Dial { cause, .. } => match cause {
                 DialError::Connect { cause, .. } => match cause.kind() {
                     io::ErrorKind::ConnectionRefused => ("connection refused".to_owned(), refused),
-                    _ => (cause.to_string(), "is the address right?"),
+                    _ => (cause.to_string(), "check the address"),
                 },
                 DialError::Tls { .. } | DialError::TlsSetup { .. } => (
                     cause.to_string(),
-                    "does it use TLS there? --ca FILE sets its certificate authority",
+                    "check that the agent uses TLS, and pass its CA certificate with --ca FILE",
                 ),
-                _ => (cause.to_string(), "is the address right?"),
+                _ => (cause.to_string(), "check the address"),
             },
             HttpError::Late { late, .. } => (
                 late.to_string(),
-                "does a firewall drop packets, or is the host overloaded?",
+                "check that no firewall blocks the port, and that the host is not overloaded",
             ),
             HttpError::Answer { reason, .. } => (format!("no HTTP answer ({reason})"), not_http),
             HttpError::OtherProtocol { .. } => {
                 ("no HTTP answer (another protocol)".to_owned(), not_http)
             }
-            other => (other.to_string(), "is the address right?"),
+            other => (other.to_string(), "check the address"),
         };
         let place = &self.place;
         let others = Vec::from_iter(place.others.iter().map(ToString::to_string));
@@ -340,15 +343,19 @@ mod tests {
             scripted::agent(Script::raw("220 mail.example ESMTP\r\n")).await;
         let failure = agent.get::<()>("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
-        assert!(failure.to_string().contains("is it an agent's API"));
+        assert!(
+            failure
+                .to_string()
+                .contains("check that this is the agent's API port")
+        );
         // No process listens on this port.
         agent.place.address.port = 1;
         let failure = agent.get::<()>("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert_eq!(
             failure.to_string(),
-            "cannot reach the agent at 127.0.0.1:1: connection refused; is it running? start it, or \
-             select another with --addr HOST[:PORT]"
+            "cannot reach the agent at 127.0.0.1:1: connection refused; start the \
+             agent, or select another one with --addr HOST[:PORT]"
         );
     }
 

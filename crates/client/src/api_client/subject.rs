@@ -13,7 +13,7 @@ use crate::terminal::output::tell;
 
 /// Hint for a word that selects nothing.
 pub(crate) const ONLY_LOCAL_NAMES: &str =
-    "the name of a container works only on its own host, its ID on all";
+    "container names work only on the container's own host, so use the ID on other hosts";
 
 /// A word of the user, and what it is the name of.
 #[derive(Debug)]
@@ -98,8 +98,8 @@ impl<'a> Subject<'a> {
         let Container { id, service, .. } = self.namesake()?;
         (is_service && service != word).then(|| {
             format!(
-                "{word:?} is ambiguous, and means the service; for the container of that name, which belongs to \
-                 {service}, use its ID {id}"
+                "{word:?} is both a service and a container, so the service is used; for the \
+                 container of that name, which belongs to {service}, use its ID {id}"
             )
         })
     }

@@ -77,7 +77,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     {
         Some(word) => {
             tell(&format!(
-                "no service or project named {word:?} has an event in this time"
+                "no service or project named {word:?} has an event in this \
+                 period; check the name, or use a longer --since"
             ));
             Ok(Exit::No)
         }

@@ -18,16 +18,16 @@ use crate::{
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Service with data, as PROJECT/SERVICE; default: all.
+    /// Stateful service, as PROJECT/SERVICE; default: all.
     #[arg(value_name = "SERVICE")]
     service: Option<String>,
-    /// Lead all its callers to this host. No data is copied or deleted.
+    /// Route all connections to the service to this host. No data is copied or deleted.
     #[arg(value_name = "HOST")]
     host: Option<String>,
     /// Forget the home of a service that was removed.
     #[arg(long, requires = "service", conflicts_with = "host")]
     forget: bool,
-    /// Accept a host that is not known to have had the service.
+    /// Accept a host that has no known copy of the service's data.
     #[arg(long, requires = "host")]
     force: bool,
     #[command(flatten)]
@@ -41,7 +41,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let agent = Agent::of(&options.connection)?;
     let Some(mut known) = agent.homes(false).await? else {
         return Err(Error::msg(
-            "the agent is older than 0.5.0, and knows no homes",
+            "the agent is older than 0.5.0 and does not track which host \
+             has a service's data; upgrade it",
         ));
     };
     let all = agent.instances().await?;
@@ -74,8 +75,14 @@ fn only<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Error> {
     known.of(service).ok_or_else(|| {
         let names = Vec::from_iter(known.homes.iter().map(|home| home.service.clone()));
         Error::msg(match names.is_empty() {
-            true => format!("{service:?} has no home, and no other service has one"),
-            false => format!("{service:?} has no home; these have: {}", some_of(&names)),
+            true => format!(
+                "{service:?} has no home (the host with its data); no \
+                 stateful service has been deployed yet"
+            ),
+            false => format!(
+                "{service:?} has no home (the host with its data); services that have one: {}",
+                some_of(&names)
+            ),
         })
     })
 }
@@ -92,7 +99,10 @@ async fn show(
         return Ok(Exit::Ok);
     }
     if known.homes.is_empty() {
-        tell("no service has a home: one with data gets it at its first release");
+        tell(
+            "no service has a home: the host with a stateful service's data \
+             is recorded at its first deploy",
+        );
         return Ok(Exit::Ok);
     }
     let overview = agent.overview().await?;
@@ -183,7 +193,7 @@ pub(super) fn report(change: &HomeChange, instances: &[Instance]) -> Vec<String>
             "The home of {service} is {host}. All callers reach the data there."
         )),
         Some(host) => lines.push(format!(
-            "The home of {service} is {host}. Its callers reach no instance until it runs there."
+            "The home of {service} is {host}. Connections to it fail until it runs on {host}."
         )),
     }
     if let Some(previous) = change
@@ -191,7 +201,7 @@ pub(super) fn report(change: &HomeChange, instances: &[Instance]) -> Vec<String>
         .as_ref()
         .filter(|previous| Some(*previous) != change.host.as_ref())
     {
-        let kept = format!("The data on {previous} stays as it is.");
+        let kept = format!("The data on {previous} is unchanged.");
         lines.push(match change.host {
             Some(_) => {
                 let undo = format!(
@@ -206,7 +216,8 @@ pub(super) fn report(change: &HomeChange, instances: &[Instance]) -> Vec<String>
     }
     if !change.unconfirmed.is_empty() {
         lines.push(format!(
-            "Not confirmed by {}: callers there follow once their host has learned of it.",
+            "Not confirmed by {}: clients on those hosts switch over once \
+             the change reaches them.",
             some_of(&change.unconfirmed)
         ));
     }

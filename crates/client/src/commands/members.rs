@@ -82,7 +82,7 @@ async fn forget(
     if !unconfirmed.is_empty() {
         let hosts = unconfirmed.join(", ");
         lines.push(format!(
-            "not confirmed by {hosts}: agents of this version learn it from the others"
+            "not confirmed by {hosts}: up-to-date agents will get the change from other hosts"
         ));
     }
     output.lines(&lines)?;

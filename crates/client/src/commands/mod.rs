@@ -55,9 +55,9 @@ pub enum ClientCommand {
     Top(top::Options),
     /// Show every change of an instance as it happens.
     Watch(watch::Options),
-    /// Show or name the host that has the data of a service.
+    /// Show or set the host that has a stateful service's data.
     Home(home::Options),
-    /// Use services at localhost, as a guest or on a member.
+    /// Forward ports on localhost to the cluster's services.
     Connect(connect::Options),
     /// Take an instance or a whole host out of rotation.
     Drain(drain::DrainOptions),
@@ -69,11 +69,11 @@ pub enum ClientCommand {
     History(history::Options),
     /// Print the line to join a private cluster, or change its keys.
     JoinToken(join_token::Options),
-    /// Print a line that admits a host or guest, without the key.
+    /// Print a temporary invitation for a new host or a guest.
     Invite(invite::Options),
-    /// Join the cluster whose `sidecar invite` has printed a line.
+    /// Join a cluster with an invitation from `sidecar invite`.
     Join(join::Options),
-    /// Remove a host or guest for good; change the key.
+    /// Remove a host or guest permanently, and rotate the key.
     Expel(expel::Options),
     /// Explain why a service is or isn't routed; list its callers.
     Explain(explain::Options),

@@ -36,7 +36,7 @@ pub struct Options {
     /// Show the instances of this host.
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// Show the instances with this status; gone includes down, those of dead hosts.
+    /// Show the instances with this status; gone includes down (on a dead host).
     #[arg(long, value_name = "STATUS", ignore_case = true)]
     status: Option<Status>,
     /// Include the instances that are gone.

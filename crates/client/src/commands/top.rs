@@ -41,10 +41,10 @@ pub struct Options {
     /// Show only the services of this project, or this service.
     #[arg(value_name = "PROJECT|NAME")]
     name: Option<String>,
-    /// Time that the figures cover. On a terminal, the key w changes it.
+    /// Time window. In a terminal, press w to change it.
     #[arg(long, default_value = "1m", value_parser = PossibleValuesParser::new(WINDOWS.map(|(name, _)| name)))]
     window: String,
-    /// Column to sort by. On a terminal, the key s changes it.
+    /// Column to sort by. In a terminal, press s to change it.
     #[arg(long, value_name = "COLUMN", default_value = "rate")]
     sort: Column,
     #[command(flatten)]

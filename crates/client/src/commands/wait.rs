@@ -33,7 +33,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Name of a service or container, or ID or its beginning (at least 4 characters).
+    /// Name of a service or container, or an ID or ID prefix (at least 4 characters).
     #[arg(value_name = "NAME|ID")]
     subject: String,
     /// Only instances of this version, the tag of their image.
@@ -141,8 +141,8 @@ impl Options {
             && !is_healthy;
         is_passed_over.then(|| {
             format!(
-                "{name:?} is ambiguous, and means the service; the container of that name is not among its healthy \
-                 instances; its ID is {}",
+                "{name:?} is both a service and a container, so the service is used; the container \
+                 of that name is not among its healthy instances; its ID is {}",
                 container.id
             )
         })

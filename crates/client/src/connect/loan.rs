@@ -89,14 +89,14 @@ fn open(protocol: Protocol) -> io::Result<(OwnedFd, SocketAddr)> {
 fn failure(service: &str, port: u16, error: &io::Error) -> Error {
     let problem = Problem::failed("connect", format!("{service}:{port} is not served"));
     if error.kind() != ErrorKind::PermissionDenied {
-        let problem = problem.because(format!("the proxy of this host does not take it: {error}"));
+        let problem = problem.because(format!("this host's proxy rejected the port: {error}"));
         return Error::new(Exit::No, problem.run("sidecar doctor"));
     }
     let service = shell_word(service);
     let problem = problem
-        .because("only root and the agent's user may open a port of a project to the programs of a member")
+        .because("only root and the agent's user may expose a project's port on a cluster member")
         .fix(format!(
-            "use sudo, or set SIDECAR_JOIN to the line of `sudo sidecar invite --guest --only {service}`"
+            "use sudo, or set SIDECAR_JOIN to the join line from `sudo sidecar invite --guest --only {service}`"
         ));
     Error::new(Exit::Refused, problem)
 }

@@ -86,7 +86,7 @@ impl Member {
             awaited.find(|part| !["proxy", readiness::CHANGES].contains(&part.as_str()))
         {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
-            let problem = problem.because(format!("it waits for: {part}"));
+            let problem = problem.because(format!("it is waiting for: {part}"));
             return Err(Error::new(Exit::No, problem.run("sidecar doctor")));
         }
         let services = self.agent.services().await?;
@@ -140,7 +140,9 @@ impl Member {
 
     #[cfg(not(target_os = "linux"))]
     async fn lend(&self, _service: &str, _port: PortKey) -> Result<SocketAddr, Error> {
-        Err(Error::msg("only members on Linux serve projects"))
+        Err(Error::msg(
+            "Compose projects are reachable only from cluster members that run Linux",
+        ))
     }
 }
 

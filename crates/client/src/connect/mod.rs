@@ -49,7 +49,7 @@ pub struct Options {
     /// Ports to serve, such as shop/db:5432 or 15432:mail; default: all service ports.
     #[arg(value_name = "[LOCAL:]SERVICE[:PORT]")]
     forwards: Vec<PortForward>,
-    /// Run this program once the ports are open, and end with it.
+    /// Run this program once the ports are open, and exit when it exits.
     #[arg(last = true, value_name = "PROGRAM")]
     program: Vec<OsString>,
 }
@@ -123,7 +123,7 @@ async fn connect(
         Duration::MAX
     };
     let first = tokio::select! {
-        first = timeout(patience, status_reader.next()) => first.map_err(|_| Error::msg("no member has answered").with_exit(Exit::Unreachable))?,
+        first = timeout(patience, status_reader.next()) => first.map_err(|_| Error::msg("no cluster member responded; check this machine's network or VPN").with_exit(Exit::Unreachable))?,
         failure = &mut following => return Err(failure),
         _ = stops.next() => return Ok(End::Stopped(Exit::No)),
     };
@@ -243,7 +243,8 @@ fn start_guest(
 }
 
 fn ended(refusal: Refusal) -> Error {
-    let problem = Problem::failed("guest", refusal.to_string()).fix("for a new line, on a member");
+    let problem = Problem::failed("guest", refusal.to_string())
+        .fix("to get a new invitation, run this on a cluster member");
     Error::new(Exit::Refused, problem.run("sudo sidecar invite --guest"))
 }
 

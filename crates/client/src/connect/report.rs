@@ -21,7 +21,7 @@ pub(super) fn heading_of_member(name: &str, status: &GuestStatus) -> String {
 
 fn nothing(status: &GuestStatus) -> &'static str {
     match status.ports.is_empty() {
-        true => "; none runs now",
+        true => "; none is running",
         false => "",
     }
 }
@@ -107,7 +107,7 @@ mod tests {
         expect![[r#"
             LOCAL           SERVICE       STATE
             127.0.0.1:9025  mail:9025     served
-            -               shop/db:5432  it is not asked for → sidecar connect shop/db:5432
+            -               shop/db:5432  it was not requested → sidecar connect shop/db:5432
             -               web:8080      port 8080 is taken by another program → sidecar connect 18080:web:8080
             127.0.0.1:9025  mail:9025  gone
             127.0.0.1:8080  web:8080  served"#]]

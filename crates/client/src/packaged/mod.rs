@@ -105,10 +105,9 @@ impl Packaged {
             problems = problems.into_iter().map(Problem::demoted).collect();
         }
         if self.is_failing && errors.is_empty() {
-            let failing =
-                Problem::warning("service", "the agent of the service sidecar has failed")
-                    .fix("its log has the reason")
-                    .run("sudo journalctl --unit sidecar --lines 20 --no-pager");
+            let failing = Problem::warning("service", "sidecar.service failed")
+                .fix("check its log")
+                .run("sudo journalctl --unit sidecar --lines 20 --no-pager");
             problems.push(failing);
         }
         // A restart with invalid settings would end the running agent.
@@ -184,16 +183,19 @@ fn restart(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
             let changes = settings.changes(&running, is_modified);
             changes.first()?;
             format!(
-                "the running agent does not have the changes of {}",
+                "the running agent has not loaded the changes to {}",
                 changes.join(", ")
             )
         }
-        None if is_modified => format!("{} was modified after its start", unit.files.join(" or ")),
+        None if is_modified => format!(
+            "{} was modified after the agent started",
+            unit.files.join(" or ")
+        ),
         None => return None,
     };
     let problem = Problem::warning(
         PART,
-        "the service was not restarted after a change of its settings",
+        "the service was not restarted after its settings changed",
     );
     Some(problem.because(cause).run(RESTART))
 }

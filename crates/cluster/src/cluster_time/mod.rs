@@ -298,8 +298,11 @@ pub fn humanize(seconds: u64) -> String {
 /// Returns the problem of a clock that differs from those of other hosts.
 pub fn problem(summary: String) -> problem::Problem {
     problem::Problem::failed("clock", summary)
-        .because("it is not synchronized, or theirs are not; agents use the cluster's time")
-        .fix("set it by NTP (systemd-timesyncd, or chronyc makestep)")
+        .because(
+            "this clock or the other hosts' clocks are not synchronized; \
+             agents use the cluster's time",
+        )
+        .fix("synchronize it with NTP (systemd-timesyncd, or chronyc makestep)")
         .run("sudo timedatectl set-ntp true")
 }
 

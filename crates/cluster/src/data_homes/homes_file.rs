@@ -12,7 +12,7 @@ pub(crate) const FILE: StateFile = StateFile {
     // A full table with the longest names.
     bytes_max: 8 << 20,
     kind: Kind::Plain,
-    loss: "the agent knows the homes of data only from other agents",
+    loss: "the agent must learn from other agents which hosts have the data of stateful services",
 };
 
 /// Content of the file.

@@ -94,10 +94,11 @@ impl Namesake {
     fn problem(&self) -> Problem {
         let Self { name, address, .. } = self;
         Problem::failed(DATA_PART, format!("the machine at {address} is a copy of {name}"))
-            .because("it has started beside the original, so its data may be outdated; it stays out of the cluster")
+            .because("it started while the original machine was running, so its data \
+                 may be outdated; it is kept out of the cluster")
             .fix(format!(
-                "switch the copy off, or give it another host name; only if it is to replace {name} for good, stop its agent, \
-                 delete homes.json in its state directory, and start the agent"
+                "shut down the copy, or give it another host name; only if it is to replace {name} for good, \
+                 stop its agent, delete homes.json in its state directory, and start the agent"
             ))
     }
 }

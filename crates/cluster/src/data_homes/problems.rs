@@ -9,14 +9,17 @@ use routes::DATA_PART;
 pub fn older_agents_problem(hosts: &[String]) -> Problem {
     let what = format!("agents before 0.5.0 run on {}", some_of(hosts));
     Problem::warning(DATA_PART, what)
-        .because("they know no homes of data and no locks of jobs, so their callers may reach an outdated copy")
+        .because(
+            "they do not support job locks or track which host has a service's \
+             data, so their clients may reach an outdated copy",
+        )
         .fix("upgrade them; until then, never let two copies of a database run")
 }
 
 pub(super) fn unconfirmed_problem(services: &[&str]) -> Problem {
     let services = some_of(services);
     Problem::warning(DATA_PART, format!("no other host confirms that this one is still the home of {services}"))
-        .because("none answers, and callers on this host reach its own copy")
+        .because("no other host responds, so local clients use the local data, which may be outdated")
         .fix("if the data was restored elsewhere, stop this copy; otherwise restore the connection, or forget hosts that are gone")
         .run("sidecar members")
 }

@@ -20,7 +20,7 @@ const FILE: StateFile = StateFile {
     bytes_max: 4 << 20,
     // The next agent takes drains from the cluster only if there is no file.
     kind: Kind::Current,
-    loss: "the agent has only those drains that the cluster remembers",
+    loss: "the agent restores only the drains that other hosts know about",
 };
 
 /// The drains to store. Its serialised form is the file.

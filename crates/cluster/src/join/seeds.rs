@@ -82,8 +82,8 @@ impl LineSource {
     /// Returns the step of a remedy that follows a command which prints a line.
     pub fn how_to_replace(self) -> &'static str {
         match self {
-            Self::Setting => "restart this agent with its line in SIDECAR_JOIN",
-            Self::Stored => "give its line to `sidecar join` here",
+            Self::Setting => "restart this host's agent with the printed line in SIDECAR_JOIN",
+            Self::Stored => "paste its output into `sidecar join` on this host",
         }
     }
 }
@@ -144,7 +144,7 @@ impl Seeds {
         let (variable, correct) = match self.line {
             Some(_) => (
                 "its join line",
-                "use the line of `sidecar invite` from a running host",
+                "use the join line from `sidecar invite` from a running host",
             ),
             None => ("SIDECAR_SEEDS", "correct SIDECAR_SEEDS"),
         };
@@ -152,49 +152,52 @@ impl Seeds {
         match kind {
             _ if self.has_api_port(seed) && self.line.is_none() => problem
                 .fix(format!(
-                    "{port} is the port of the API, but seeds need the gossip port, {GOSSIP_PORT} unless \
-                     SIDECAR_BIND_PORT is set there; restart the agent with"
+                    "{port} is the port of the API, but seeds need the gossip port, {GOSSIP_PORT} \
+                     unless SIDECAR_BIND_PORT is set on {host}; restart the agent with"
                 ))
                 .run(self.without_api_ports()),
             Unresolved => problem
                 .fix(format!("{correct}, or add the name to DNS; to test"))
                 .run(format!("getent hosts {}", shell_word(host))),
             Gossip(Unreachable | Timeout) => problem.fix(format!(
-                "start an agent there, {correct}, or open the firewall for TCP and UDP port {port}"
+                "start an agent on {host}, {correct}, or open the firewall \
+                 for TCP and UDP port {port}"
             )),
             // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW unread.
-            Gossip(Reset) => problem.fix("add this host to SIDECAR_GOSSIP_ALLOW there"),
+            Gossip(Reset) => problem.fix("add this host to SIDECAR_GOSSIP_ALLOW on the seed"),
             Gossip(Label) => problem.fix("set the same SIDECAR_GOSSIP_LABEL on both hosts"),
             Gossip(OtherCluster) => problem.fix(format!(
-                "to move this host there, name only hosts of that cluster in {variable} and restart the agent; \
-                 otherwise {correct}"
+                "to move this host to the seed's cluster, list only hosts of that cluster in \
+                 {variable} and restart the agent; otherwise {correct}"
             )),
             OtherSettings => problem.fix("set the same values on both hosts"),
             NameTaken => problem.fix(
-                "give this host another name, or set SIDECAR_NODE_NAME and restart its agent; if it replaces that \
-                 member, stop the agent there",
+                "give this host another name, or set SIDECAR_NODE_NAME and restart its agent; \
+                 if it replaces that member, stop the old member's agent",
             ),
             Stranger => problem
                 .fix(format!(
-                    "if {host} was reinstalled, run this here and give its line to `sidecar join` there; if this host has \
-                     missed a change of the key, run it there, and {replace}"
+                    "if {host} was reinstalled, run the following command on this host, and \
+                     paste its output into `sidecar join` on {host}; if this host missed a key \
+                     rotation, run it on {host}, and {replace}"
                 ))
                 .run("sudo sidecar invite"),
             NotStored => problem
-                .fix("make that directory writable and persistent, or use the line of `sidecar join-token`"),
+                .fix("make that directory writable and persistent, or use the join line from `sidecar join-token`"),
             Expelled | Uninvited => problem
                 .fix(format!("run this on a member, and {replace}"))
                 .run("sudo sidecar invite"),
             // The seed may have printed the line with `join-token`, and never have been restarted with it.
             Gossip(_) if self.line.is_some() => problem
                 .fix(format!(
-                    "run this on {host}, which also puts an unused key into use there; if this host stays alone, {replace}"
+                    "run this on {host}, which also activates a key that its agent does not \
+                     use yet; if this host still cannot join, {replace}"
                 ))
                 .run("sudo sidecar invite"),
             // A host of another cluster gets no answer.
             Gossip(NoAnswer | ClusterName) => problem.fix(format!(
-                "set the same SIDECAR_CLUSTER_NAME, here {cluster_name:?}, and SIDECAR_GOSSIP_LABEL on both \
-                 hosts; add this host to SIDECAR_GOSSIP_ALLOW there"
+                "set the same SIDECAR_CLUSTER_NAME ({cluster_name:?} on this host) and \
+                 SIDECAR_GOSSIP_LABEL on both hosts; add this host to SIDECAR_GOSSIP_ALLOW on the seed"
             )),
             Gossip(Encryption | Plaintext | Refused) => problem.fix(
                 "set the same SIDECAR_GOSSIP_KEY, SIDECAR_GOSSIP_KEY_FILE or SIDECAR_JOIN on both hosts",
@@ -208,8 +211,11 @@ impl Seeds {
         let problem = Problem::failed("seeds", "this host is alone");
         if has_lost_members {
             return problem
-                .because("its other members have left or died, or it is cut off from them")
-                .fix("start their agents or restore the network, and they join again by themselves; if they are gone for good, add another host; to list them")
+                .because("the other cluster members left, died or are unreachable")
+                .fix(
+                    "start their agents or restore the network, and they rejoin automatically; if \
+                     they are gone for good, add another host; to list them",
+                )
                 .run("sidecar members");
         }
         let Some(line) = self.line else {

@@ -90,7 +90,7 @@ impl Holder {
         if grantor == &*own {
             let (own, question) = (self.own.clone(), question.clone());
             let answer = blocking(move || own.answer(&question)).await;
-            return answer.ok_or_else(|| "has no room for it".to_owned());
+            return answer.ok_or_else(|| "has reached its limit of locks".to_owned());
         }
         let member = self.gossip.member(grantor);
         let address = member.ok_or("is dead or has left the cluster")?.addr;

@@ -403,7 +403,7 @@ impl JobLock {
                 Outcome::Held(waits_for(&self.name, &rival, grantor, catalog, &members))
             }
             (Err(reason), Role::Required) => {
-                self.failure(format!("{grantor}, which grants it, {reason}"))
+                self.failure(format!("{grantor}, which grants the lock, {reason}"))
             }
             (Err(reason), Role::Home(service)) => self.failure(format!(
                 "{grantor}, which has the data of {service}, {reason}"

@@ -40,7 +40,7 @@ pub(super) fn cannot_get(job: &str, cause: String) -> Problem {
     Problem::warning(PART, format!("{} cannot get its lock", title(job)))
         .about(job)
         .because(cause)
-        .fix("if this lasts, run `sidecar doctor` on that host")
+        .fix("if this persists, run `sidecar doctor` on that host")
 }
 
 pub(super) fn waits_for(
@@ -50,39 +50,46 @@ pub(super) fn waits_for(
     catalog: &Snapshot,
     members: &Members,
 ) -> Problem {
-    const WITHOUT_AGENT: &str =
-        "that host has the lock, and keeps it without its agent while its machine answers";
+    const WITHOUT_AGENT: &str = "that host holds the lock; its agent is down, but the machine still \
+         responds, so the lock is not released";
     let (title, work) = (title(job), work(job));
     let problem = Problem::warning(PART, format!("{title} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {
         Some(host) if host.is_dead() => problem
             .because(WITHOUT_AGENT)
-            .fix(format!("start its agent; if the {work} no longer runs there"))
+            .fix(format!(
+                "start the agent on {holder}; or, if the {work} is no longer running"
+            ))
             .run(format!("sidecar members --forget {}", shell_word(holder))),
         Some(_) => problem
-            .because("that host has left the cluster with the lock")
-            .fix("wait until the lock ends"),
+            .because("that host left the cluster while holding the lock")
+            .fix("wait until the lock expires"),
         // No agent has seen its death, so there is no dead host to forget.
         None if !members.contains_key(holder) => problem.because(WITHOUT_AGENT).fix(format!(
-            "start its agent; if that is gone for good, delete {} in the state directory of {grantor}, and restart the agent there",
+            "start the agent on {holder}; if that host is permanently gone, delete {} in the \
+             state directory of {grantor}, and restart the agent on {grantor}",
             FILE.name
         )),
         None => problem
-            .because(format!("that host has the lock until the {work} ends there"))
-            .fix(format!("wait, or stop the {work} there")),
+            .because(format!("{holder} holds the lock until its {work} finishes"))
+            .fix(format!("wait, or stop the {work} on {holder}")),
     }
 }
 
 pub(super) fn runs_twice(job: &str, holder: &str) -> Problem {
     let cause = match is_turn(job) {
-        true => "this host was cut off",
+        true => "this host lost contact with the cluster",
         false => {
-            "it has started without the lock, as by `docker start` or `--no-deps`, or this host was cut off"
+            "it was started without the lock, for example with `docker start` or \
+             `--no-deps`, or this host lost contact with the cluster"
         }
     };
     Problem::failed(
         PART,
-        format!("{} runs here while {holder} has its lock", title(job)),
+        format!(
+            "{} is running on this host while {holder} holds its lock",
+            title(job)
+        ),
     )
     .about(job)
     .because(cause)
@@ -107,16 +114,16 @@ pub(super) fn may_overlap(
         Problem::warning(PART, format!("job {job} may run on two hosts at once")).about(job);
     let problem = if is_without_lock {
         problem
-            .because("the override file of this host is of an older version, so the job waits for no lock")
+            .because("an older version of sidecar wrote this host's Compose override file, so the job takes no lock")
             .fix(routes::REDEPLOY)
     } else {
         hosts.retain(|host| members.get(host) == Some(&false));
         problem
             .because(format!(
-                "the agents of these hosts of its project neither take nor grant locks: {}",
+                "the agents on these hosts do not support locks: {}",
                 at_most(&hosts, HOSTS_MAX)
             ))
-            .fix("deploy one host after the other, or upgrade those agents and deploy there again")
+            .fix("deploy to one host at a time, or upgrade those agents and deploy again")
     };
     (!hosts.is_empty()).then_some(problem)
 }

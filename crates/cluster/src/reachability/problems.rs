@@ -51,7 +51,7 @@ pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem 
 /// Returns the problem of [`unreachable_address`] for a detached host. That is a failure only if it has instances.
 pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
     let cause = format!(
-        "{}; this host can use services and offer none",
+        "{}; this host can use services, but cannot provide any",
         problem.cause
     );
     let problem = problem.because(cause);
@@ -71,11 +71,14 @@ pub(crate) fn broken_paths_from(
     reason: &str,
 ) -> Problem {
     let (peers, port) = (at_most(peers.iter().copied(), PEERS_MAX), address.port());
-    Problem::warning("network", format!("only some hosts can connect to {address}"))
-        .because(format!("{peers} cannot connect to {own}: {reason}"))
-        .fix(format!(
-            "allow TCP and UDP port {port} from {peers} to this host, in the outgoing rules there and the incoming ones here"
-        ))
+    Problem::warning(
+        "network",
+        format!("only some hosts can connect to {address}"),
+    )
+    .because(format!("{peers} cannot connect to {own}: {reason}"))
+    .fix(format!(
+        "allow TCP and UDP port {port} from {peers} to {own}, in the firewalls on both sides"
+    ))
 }
 
 fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
@@ -119,7 +122,8 @@ fn instance(instance: &UnreachableInstance) -> Problem {
         .about(id)
         .because(format!("{}: {}", instance.peer, instance.reason))
         .fix(format!(
-            "make the service listen on all addresses, and allow TCP port {port} in the firewall; this problem then ends within two minutes; to test, on another host"
+            "make the service listen on all addresses, and allow TCP port {port} in the firewall; \
+             this problem then clears within two minutes; to test, on another host"
         ))
         .run(format!("nc -vz {ip} {port}"))
 }

@@ -132,7 +132,7 @@ impl Quota {
 
 fn problem(host: &str) -> Problem {
     let what = format!(
-        "{host} has reached the limit of one host: {HOST_INSTANCES_MAX} instances, or {HOST_PORTS_MAX} ports in all"
+        "{host} has reached the per-host limit: {HOST_INSTANCES_MAX} instances, or {HOST_PORTS_MAX} ports in all"
     );
     Problem::failed("services", what)
         .about(host)
@@ -194,7 +194,11 @@ mod tests {
         let [problem] = &lab.hosts[0].core.limit_problems()[..] else {
             panic!("expected one problem");
         };
-        assert!(problem.what.starts_with("h0 has reached the limit"));
+        assert!(
+            problem
+                .what
+                .starts_with("h0 has reached the per-host limit")
+        );
 
         lab.local(0, gone(0));
         lab.run(RETRY_DELAY * 2);

@@ -598,7 +598,7 @@ impl Core {
         let problem = Problem::warning("name", format!("{whose} have the same name, {name}"))
             .about(name)
             .because(format!(
-                "{existing} and {claimed} have used it lately; the services of one are lost when the other stops"
+                "{existing} and {claimed} both used it recently; the services of one are lost when the other stops"
             ))
             .fix("set a different SIDECAR_NODE_NAME on each host and restart its agent");
         let conflict = self.name_conflicts.entry(name.to_owned());

@@ -76,9 +76,9 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
         "export SIDECAR_JOIN=TOKEN"
           Failed file, line 1: SIDECAR_JOIN is ignored: systemd does not accept `export`
         "\n; SIDECAR_JOIN=TOKEN"
-          Failed file, line 2: SIDECAR_JOIN is ignored: a comment sign precedes it
+          Failed file, line 2: SIDECAR_JOIN is ignored: it is commented out
         "#SIDECAR_JOIN=TOKEN\nSIDECAR_SEEDS=a"
-          Warning file, line 1: SIDECAR_JOIN is ignored: a comment sign precedes it
+          Warning file, line 1: SIDECAR_JOIN is ignored: it is commented out
         "\u{feff}SIDECAR_JOIN=TOKEN"
           Failed file, line 1: SIDECAR_JOIN is ignored: its name has an invisible character, such as a byte order mark
         "SIDECAR_JION=TOKEN"
@@ -146,7 +146,7 @@ fn changes_since_the_start_include_secrets_and_removed_lines() {
 #[test]
 fn shell_variables_and_misspelt_settings_are_no_join_lines() {
     for (line, expected) in [
-        ("SIDECAR_NODE_NAME=$HOSTNAME", "expands no variables"),
+        ("SIDECAR_NODE_NAME=$HOSTNAME", "does not expand variables"),
         ("SIDECAR_ZOEN=c", "SIDECAR_ZONE"),
     ] {
         let settings = settings(line.as_bytes());

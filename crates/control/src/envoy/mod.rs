@@ -153,7 +153,7 @@ impl EnvoyPlane {
 }
 
 fn lookup_problem(name: &str, reason: &str) -> Problem {
-    Problem::warning("envoy", format!("cannot resolve the name of a host, {name}"))
+    Problem::warning("envoy", format!("cannot resolve the hostname {name}"))
         .about(name)
         .because(reason)
         .fix("add it to DNS or /etc/hosts; until then Envoy uses its last address, or those of its ports")

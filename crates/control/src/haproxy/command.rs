@@ -72,9 +72,9 @@ impl Process {
         };
         let failure = match tokio::time::timeout(COMMAND_TIMEOUT, exit).await {
             Ok(Ok(status)) if status.success() => return Ok(()),
-            Ok(Ok(status)) => format!("the start ended with {status}: {}", self.logged_reason()),
+            Ok(Ok(status)) => format!("startup failed with {status}: {}", self.logged_reason()),
             Ok(Err(error)) => return Err(HaproxyError::Program(line[0].clone(), error)),
-            Err(_) => format!("the start did not end within {COMMAND_TIMEOUT:?}"),
+            Err(_) => format!("startup did not finish within {COMMAND_TIMEOUT:?}"),
         };
         Err(HaproxyError::Command(failure))
     }

@@ -44,13 +44,13 @@ pub(super) enum HaproxyError {
     #[error("{0} cannot be started: {1}")]
     Program(String, io::Error),
     /// A verification, start or reload has failed for this reason. A HAProxy that ran before keeps running.
-    #[error("a command for HAProxy has failed: {0}")]
+    #[error("an HAProxy command failed: {0}")]
     Command(String),
     /// HAProxy cannot be controlled over its socket.
     #[error("runtime mode needs HAProxy 2.6 or later, and {0} is version {1}")]
     Version(String, String),
     /// The master kept its worker, because the new one failed for this reason.
-    #[error("HAProxy refused a reload and serves as before: {0}")]
+    #[error("HAProxy refused a reload and keeps its previous configuration: {0}")]
     Reload(String),
     /// The master does not answer.
     #[error("HAProxy's master: {0}")]
@@ -79,7 +79,7 @@ pub(super) enum HaproxyError {
     )]
     Pools(Vec<u16>),
     /// The next start or reload is not due before this time. The status stays unchanged.
-    #[error("HAProxy is reloaded soon")]
+    #[error("an HAProxy reload is pending")]
     Deferred(Instant),
 }
 
@@ -92,19 +92,23 @@ impl HaproxyError {
         let problem = problem.because(self);
         match self {
             Self::Program(name, _) => missing_program(problem, name),
-            Self::Version(..) => problem.fix("install a later one, or use the other mode").run("SIDECAR_HAPROXY_MODE=classic"),
-            Self::Address(ip, _) => problem.fix("add the address").run(bind_address::missing(*ip).command),
-            Self::Locked(_) | Self::Foreign(..) | Self::Files(..) | Self::Unsaved(_) => {
-                problem.fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses")
-            }
+            Self::Version(..) => problem
+                .fix("install a newer HAProxy, or use classic mode")
+                .run("SIDECAR_HAPROXY_MODE=classic"),
+            Self::Address(ip, _) => problem
+                .fix("add the address")
+                .run(bind_address::missing(*ip).command),
+            Self::Locked(_) | Self::Foreign(..) | Self::Files(..) | Self::Unsaved(_) => problem
+                .fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
             Self::Ports(_) => problem.fix("stop that program, or use other ServicePorts"),
             Self::Pools(_) => problem.fix("raise SIDECAR_HAPROXY_POOLS"),
             Self::Pausing => problem.fix("read haproxy.log in SIDECAR_HAPROXY_DIR"),
             Self::Step(..) | Self::Command(_) | Self::Reload(_) => problem.fix(
-                "correct the template, command or limit that the cause names; a running HAProxy keeps its limit \
-                 of open files",
+                "correct the template, command or limit named in the error; a \
+                 running HAProxy keeps its limit of open files",
             ),
-            _ => problem.fix("none is needed if it passes: the agent tries again, and replaces a HAProxy that hangs"),
+            _ => problem
+                .fix("wait: the agent retries automatically, and replaces a HAProxy that hangs"),
         }
     }
 

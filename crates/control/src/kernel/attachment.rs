@@ -154,7 +154,7 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
         let path = directory.display();
         Problem::failed("kernel", "cannot detach the kernel's BPF programs")
             .because(format!(
-                "{path}: {error}; they lead clients to outdated endpoints"
+                "{path}: {error}; they send clients to outdated endpoints"
             ))
             .fix("remove them on the host")
             .run(format!("sudo rm -r {path}"))

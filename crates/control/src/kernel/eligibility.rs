@@ -27,7 +27,7 @@ pub(super) enum IneligibleReason {
     #[error("the service has the label Sticky, SidecarBackup or OnUnhealthy")]
     Balancing,
     /// The kernel cannot let clients wait.
-    #[error("the host of its instances is silent")]
+    #[error("the host of its instances does not respond")]
     Silent,
     /// The agent's own ports must stay reachable.
     #[error("the ServicePort is one of the agent's own")]

@@ -47,7 +47,7 @@ impl Replies {
 /// Adds the remedy for a worker that does not answer.
 pub(super) fn unresponsive(problem: Problem) -> Problem {
     problem
-        .fix("it is stopped or overloaded; the agent starts another if you end it, which closes its connections")
+        .fix("it is stopped or overloaded; kill it, which closes its connections, and the agent starts a new one")
         .run("sudo pkill -KILL -f '^sidecar proxy-worker'")
 }
 

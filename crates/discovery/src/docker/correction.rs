@@ -94,7 +94,7 @@ impl Correction {
         let Some(service) = container.label(SWARM_SERVICE) else {
             let mut schedulers = SCHEDULERS.iter();
             let (_, place) = schedulers.find(|(label, _)| container.label(label).is_some())?;
-            let remedy = format!("in its {place}, describe it {self}, and deploy it again");
+            let remedy = format!("in its {place}, define it {self}, and deploy it again");
             return Some((remedy, String::new()));
         };
         let labels = self.labels.iter().map(|(label, value)| match value {

@@ -66,8 +66,10 @@ pub(super) fn absence(container: &Container) -> Option<Problem> {
              -l com.docker.compose.oneoff=False",
         )
     } else if let Some(service) = container.label(project::STAND_IN) {
-        let problem = problem.because(format!("it is a stand-in for {service}"));
-        problem.fix("to start the service, add it to the services of one host, and deploy the project there")
+        let problem = problem.because(format!(
+            "it is a stand-in for {service}, and only forwards connections to it"
+        ));
+        problem.fix("to start the service, place it on a host, and deploy the project again")
     } else if labels::is_hidden(container) {
         let problem = problem.because("its label SidecarDiscover=false hides it");
         problem.fix("start it without the label")

@@ -297,7 +297,7 @@ fn add_label_remarks(
     if project::all_ports(container, context.observed).len() > project::PORTS_MAX {
         let limit = project::PORTS_MAX;
         warnings.push(Remark::new(format!(
-            "stand-ins lead only to {limit} of its ports: the lowest, and declared ones first"
+            "only {limit} of its ports are forwarded: declared ports first, then the lowest"
         )));
     }
     warnings.extend(name_remark(container, context.naming, name));

@@ -55,7 +55,7 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
         return None;
     }
     if container.has_port_labels() {
-        return Some("its ServicePort labels lead to no port".to_owned());
+        return Some("its ServicePort labels match no reachable port".to_owned());
     }
     let listed = container.ports().iter();
     let first = listed.min_by_key(|port| (port.public().is_none(), port.private()));

@@ -148,11 +148,11 @@ impl Plugin {
         let ended = async { tokio::join!(text(output), text(errors), group.child.wait()) };
         let (output, errors, status) = timeout(PLUGIN_TIMEOUT, ended)
             .await
-            .map_err(|_| format!("did not end within {PLUGIN_TIMEOUT:?} and was killed"))?;
+            .map_err(|_| format!("did not finish within {PLUGIN_TIMEOUT:?} and was killed"))?;
         let status = status.map_err(|error| error.to_string())?;
         if !status.success() {
             let errors = String::from_utf8_lossy(&errors);
-            return Err(format!("ended with {status}: {}", errors.trim()));
+            return Err(format!("failed with {status}: {}", errors.trim()));
         }
         let output: Output =
             parse(&output).map_err(|error| format!("printed no valid ExecCredential: {error}"))?;

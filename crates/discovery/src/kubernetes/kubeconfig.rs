@@ -106,11 +106,11 @@ async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredenti
         .ok_or("current-context: contexts has no such name")?;
     let cluster = named(&file.clusters, &context.cluster)
         .flatten()
-        .ok_or("clusters: the one of the current context is missing")?;
+        .ok_or("clusters: the entry for the current context is missing")?;
     // Like kubectl, accepts a context without a user, which has no credentials.
     let user = match given(&context.user) {
         Some(name) => {
-            named(&file.users, name).ok_or("users: the one of the current context is missing")?
+            named(&file.users, name).ok_or("users: the entry for the current context is missing")?
         }
         None => None,
     };
@@ -175,14 +175,14 @@ fn server_url(cluster: &Cluster, has_tls_settings: bool) -> Result<Uri, &'static
 fn refuse_unsupported(cluster: &Cluster, user: &User) -> Result<(), &'static str> {
     if cluster.insecure_skip_tls_verify == Some(true) {
         return Err(
-            "insecure-skip-tls-verify is not supported; name the cluster's certificate-authority",
+            "insecure-skip-tls-verify is not supported; set the cluster's certificate-authority",
         );
     }
     if given(&cluster.proxy_url).is_some() {
-        return Err("proxy-url is not supported; name a server that this host reaches directly");
+        return Err("proxy-url is not supported; specify a server that this host reaches directly");
     }
     if user.auth_provider.is_some() {
-        return Err("auth-provider is not supported; name a program under exec");
+        return Err("auth-provider is not supported; specify a program under exec");
     }
     if user.as_user_extra.is_some() {
         return Err("as-user-extra is not supported");

@@ -184,14 +184,14 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             return problem.fix("check K8S_KUBE_API_IP, K8S_CREDS_PATH and SIDECAR_KUBECONFIG");
         };
         match code {
-            400 => problem.fix("if it has TLS, name it with https:// in SIDECAR_KUBECONFIG"),
+            400 => problem.fix("if it has TLS, use an https:// URL in SIDECAR_KUBECONFIG"),
             401 => problem.fix(
                 "renew the token or certificate; without TLS, only a server on this host gets them",
             ),
             403 => {
                 let namespace = self.list_watch.selection.namespace.as_deref();
-                let problem =
-                    problem.fix("grant the permission, with the files of sidecar's repository");
+                let problem = problem
+                    .fix("grant the permission, using the manifests in the sidecar repository");
                 problem.run(grant(T::PLURAL, namespace))
             }
             _ => problem.fix("read the log of the API server"),

@@ -296,7 +296,8 @@ fn open_ports(
         let mut selector = service.selector.iter();
         if !selector.all(|(name, value)| pod.labels.get(name) == Some(value)) {
             remarks.push(format!(
-                "{subject} does not lead to it: correct the selector, or the labels of the pod"
+                "{subject} does not select the pod: correct the selector, \
+                 or the labels of the pod"
             ));
         }
         let Some(ip) = node.address(&service.families) else {

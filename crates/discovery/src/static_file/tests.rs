@@ -142,8 +142,8 @@ fn untidy_entries_are_accepted_with_remarks() {
     assert_eq!(
         remarks,
         [
-            "static service \" a \" has blanks around its name, which are left out",
-            "static service \"b\" is listed again with the same ports; the first entry counts",
+            "static service \" a \" has spaces around its name, which are ignored",
+            "static service \"b\" is listed again with the same ports; the first entry is used",
         ]
     );
     let StaticServices { instances, remarks } = content("null");
@@ -238,7 +238,7 @@ fn invisible_characters_are_trimmed_or_rejected() {
     ]);
     expect![[r#"
         line 1, column 31: [0].Service.Name: character 2 is invisible (U+200B)
-        line 2, column 2: this character is invisible; replace it with a blank
+        line 2, column 2: this character is invisible; replace it with a space
     "#]]
     .assert_eq(&errors);
 }

@@ -43,7 +43,7 @@ pub(super) fn examine(
         .or_else(|_| Address::parse(&format!("{}:{default_port}", evaluated.text)))
         .ok()?;
     let mistake = find_mistake(&address, kind, instance, defaults)?;
-    let text = format!("the health check asks {written}, {}", mistake.reason);
+    let text = format!("the health check connects to {written}, {}", mistake.reason);
     let remark = match right_authority(&mistake, address.port, instance, defaults) {
         Some(right) => {
             let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
@@ -94,7 +94,8 @@ fn find_mistake<'a>(
         // A program of the host that listens at this number on all addresses may answer by itself.
         let may_answer = instance.own_network.is_none() && by_real_port.is_some();
         return (by_service_port.is_some() && !may_answer).then_some(Mistake {
-            reason: "the port of its own service, which leads to any instance that is healthy already",
+            reason: "the port of its own service, which is routed to any \
+                 healthy instance rather than this one",
             meant: by_service_port,
             is_certain: true,
         });

@@ -291,8 +291,8 @@ fn unused_settings_have_notices() {
     assert_eq!(
         notices,
         [
-            "health check arguments \"/bin/true\" are ignored because the engine runs the check of \
-             the image",
+            "health check arguments \"/bin/true\" are ignored because \
+             Docker runs the image's HEALTHCHECK",
             "HealthCheckInterval, HealthCheckFall of the health check is ignored because Docker is \
              not repeated",
         ]

@@ -58,7 +58,7 @@ impl MonitoredInstance {
         if texts.is_empty() {
             return None;
         }
-        let mut problem = self.warning(" has a mistake in its check");
+        let mut problem = self.warning(" has an invalid health check");
         problem.what = format!("{}: {}", self.title(), texts.join("; "));
         // A check may be unusable only because of a wrong label of its port.
         let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
@@ -88,7 +88,7 @@ impl MonitoredInstance {
             return Some(
                 problem
                     .because(cause)
-                    .fix("find out why it fails at times")
+                    .fix("check its log for the cause of the intermittent failures")
                     .run(&self.guidance.inspection),
             );
         }

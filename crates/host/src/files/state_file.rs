@@ -365,8 +365,8 @@ impl Shared {
             .about(&path)
             .because(format!("{later}; {}", file.loss))
             .fix(format!(
-                "to use it, stop the agent, give {kept} its old name and start the later version; \
-                 to go on without it, restart the agent"
+                "to use it, stop the agent, rename {kept} to {path} and start the newer \
+                 version; to continue without it, restart the agent"
             ));
         pending.later_files.entry(file).or_default().set([problem]);
     }
@@ -416,10 +416,12 @@ fn unwritable(directory: &Path, kind: ErrorKind) -> Problem {
     let (user, path) = (rustix::process::geteuid().as_raw(), shell_word(&path));
     match kind {
         ErrorKind::NotFound | ErrorKind::PermissionDenied => problem
-            .fix("make it a directory of the agent's user")
+            .fix("create the directory, owned by the agent's user")
             .run(format!("sudo install -d -m 700 -o {user} {path}")),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => problem.fix("free space on its disk"),
-        _ => problem.fix("mount a writable disk there, or set another directory"),
+        _ => problem.fix(
+            "mount a writable disk at that path, or set SIDECAR_STATE_DIR to another directory",
+        ),
     }
 }
 

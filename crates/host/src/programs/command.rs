@@ -34,7 +34,7 @@ pub enum CommandError {
         cause: io::Error,
     },
     /// The program exited with a status other than 0, or was ended by a signal.
-    #[error("{program:?} ended with {status}")]
+    #[error("{program:?} failed with {status}")]
     Failed {
         /// The first word of the command line.
         program: String,
@@ -44,7 +44,7 @@ pub enum CommandError {
         output: String,
     },
     /// The program did not exit in time and was killed with all its children.
-    #[error("{program:?} did not end within {limit:?} and was killed")]
+    #[error("{program:?} did not finish within {limit:?} and was killed")]
     Timeout {
         /// The first word of the command line.
         program: String,

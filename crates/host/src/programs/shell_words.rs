@@ -9,7 +9,8 @@
 pub enum WordsError {
     /// A quote that is not closed.
     #[error(
-        "the quote {quote} at character {position} is not closed; write \\{quote} for a plain one"
+        "the quote {quote} at character {position} is not closed; write \
+         \\{quote} for a literal one"
     )]
     UnclosedQuote {
         /// `'` or `"`.
@@ -18,7 +19,9 @@ pub enum WordsError {
         position: usize,
     },
     /// The last character is a backslash that quotes nothing.
-    #[error("the last character is a backslash with nothing to quote; write \\\\ for a plain one")]
+    #[error(
+        "the last character is a backslash with nothing to quote; write \\\\ for a literal one"
+    )]
     TrailingBackslash,
 }
 
@@ -181,7 +184,7 @@ mod tests {
         let error = split("it's").unwrap_err().to_string();
         assert_eq!(
             error,
-            "the quote ' at character 3 is not closed; write \\' for a plain one"
+            "the quote ' at character 3 is not closed; write \\' for a literal one"
         );
     }
 

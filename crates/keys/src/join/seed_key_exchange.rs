@@ -111,7 +111,7 @@ impl SeedKeys {
                 }
                 ExchangeError::Untrusted(_) | ExchangeError::Compat(_) if was_member => failure(
                     SeedErrorKind::Stranger,
-                    "the agent there does not have the key of this host's cluster",
+                    "that agent does not have this cluster's key",
                 ),
                 _ => return None,
             };

@@ -150,8 +150,8 @@ impl Candidate {
             return Ok(Admission::default());
         }
         let reason = format!(
-            "the host at {address} does not use the key of the line, or its SIDECAR_GOSSIP_LABEL or SIDECAR_GOSSIP_ALLOW \
-             keeps this one out"
+            "the host at {address} does not use the key in the join line, or its \
+             SIDECAR_GOSSIP_LABEL or SIDECAR_GOSSIP_ALLOW rejects this host"
         );
         Err(failure(SeedErrorKind::Uninvited, reason))
     }

@@ -93,11 +93,13 @@ pub(crate) struct Candidacy {
 pub enum Exclusion {
     /// It still waits for them.
     #[error(
-        "this host is no member, since its invitation has not admitted it: run the command on a member"
+        "this host is not a cluster member, because its invitation has not been accepted: run the command on a member"
     )]
     NotAdmitted,
     /// They have changed without it.
-    #[error("this host is no member, since it was expelled: run the command on a member")]
+    #[error(
+        "this host is not a cluster member, because it was expelled: run the command on a member"
+    )]
     Expelled,
 }
 

@@ -116,11 +116,17 @@ fn of_guest(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Find
     let link = match &guest.member {
         Some(member) => Finding::ok(
             "guest",
-            format!("{name} follows {member} until {until}; it can use services, and offer none"),
+            format!(
+                "{name} is connected to {member} until {until}; it can use \
+                 services, but cannot provide any"
+            ),
         ),
         None => Problem::failed(
             "guest",
-            format!("{name} has no member, so its services may be out of date"),
+            format!(
+                "{name} is not connected to any cluster member, so its \
+                 service list may be out of date"
+            ),
         )
         .into(),
     };
@@ -153,7 +159,9 @@ fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
         .iter()
         .map(|sentence| failure.clone().because(sentence));
     failures
-        .chain([older.fix("upgrade it, or run doctor in its version")])
+        .chain(
+            [older.fix("upgrade the agent, or run `sidecar doctor` with the agent's own binary")],
+        )
         .collect()
 }
 
@@ -188,10 +196,10 @@ fn readiness(agent: &Agent, overview: &Overview) -> Finding {
     }
     Problem::failed("agent", format!("{what} and is not ready"))
         .because(format!(
-            "it waits for: {}",
+            "it is waiting for: {}",
             overview.status.awaited.join(", ")
         ))
-        .fix("correct its other problems, or try again in 10 s")
+        .fix("fix the other problems in this list, or try again in 10 s")
         .into()
 }
 
@@ -250,6 +258,6 @@ fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)>
         facts.push(("bind-ip", super::host::NO_PLANE.to_owned()));
     }
     let dns = local.dns.as_ref().and_then(|dns| dns.listening);
-    facts.extend(dns.map(|address| ("dns", format!("the DNS server listens at {address}"))));
+    facts.extend(dns.map(|address| ("dns", format!("the DNS server listens on {address}"))));
     facts
 }

@@ -9,7 +9,7 @@ pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
     if !is_elsewhere && !is_own_network_of_container() {
         return None;
     }
-    let problem = Problem::failed("network", "the agent does not use the network of the host")
+    let problem = Problem::failed("network", "the agent does not use the host network")
         .fix("start its container with docker run --network host");
     Some(match config.advertise_ip {
         None => problem.because(

@@ -68,20 +68,20 @@ fn warning(client: &ClientContainer, config: &Config) -> Problem {
     let (name, bind_ip, family) = (&client.name, config.bind_ip, family(config.bind_ip));
     let what = format!("container {name} cannot reach services at {bind_ip}");
     let cause = format!(
-        "it has tried to connect beyond its network {}, which is internal or lacks {family}",
+        "it tried to connect outside its network {}, which is internal or lacks {family}",
         client.networks.join(", ")
     );
     // With the kernel as the data plane, a container connects to other hosts by itself.
     let (option, effect) = match config.proxy {
-        Kind::Kernel => ("", "opens other networks to it"),
+        Kind::Kernel => ("", "also gives it access to other networks"),
         _ => (
             "-o com.docker.network.bridge.enable_ip_masquerade=false ",
-            "has no NAT, so that the internet cannot answer it",
+            "has no NAT, so it gives no internet access",
         ),
     };
     let ipv6 = if bind_ip.is_ipv6() { "--ipv6 " } else { "" };
     let place = if client.is_of_scheduler {
-        ", also in the file that describes it"
+        ", and add it to the Compose or stack file too"
     } else {
         ""
     };

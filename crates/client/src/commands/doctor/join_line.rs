@@ -64,7 +64,7 @@ pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
         .iter()
         .any(|finding| finding.step == "keys" && finding.state == Mark::Failed);
     let remedy = if has_lost_line {
-        "give `sudo sidecar join` the line that this prints on a member"
+        "run this on a cluster member, and paste its output into `sudo sidecar join`"
     } else {
         INVITE_AND_JOIN
     };
@@ -91,14 +91,15 @@ fn existing_key(
         };
         if let Some(place) = settings.written_key() {
             return Some(advice.fix(match packaged.role {
-                Role::Running => format!("the key is in {place}; see the step settings-file"),
+                Role::Running => format!("the key is in {place}; see the settings-file check"),
                 _ => format!("start this agent with the key in {place}"),
             }));
         }
     }
     if agent.0.misnamed_key {
         return Some(
-            advice.fix("correct the name of the variable with its key, and restart the agent"),
+            advice
+                .fix("correct the name of the variable that holds the key, and restart the agent"),
         );
     }
     let has_key = |config: &Config| {

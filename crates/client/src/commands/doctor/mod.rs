@@ -185,8 +185,11 @@ fn configuration(
         let finding = match config {
             Some(_) => Finding::ok("config", "the settings of the running agent are valid"),
             None => Problem::warning("config", "cannot read the agent's settings")
-                .because("it rejects the request or has another version, so its host is not tested")
-                .fix("run doctor with the agent's token and version, as in its container")
+                .because(
+                    "the agent rejected the request or runs another \
+                     version, so the host checks were skipped",
+                )
+                .fix("run doctor with the agent's token and version, for example in its container")
                 .run("docker exec sidecar sidecar doctor")
                 .into(),
         };
@@ -208,7 +211,7 @@ fn configuration(
                 let (name, value) = (&error.name, &error.value);
                 Problem::failed("config", format!("{name}={value:?} is not usable"))
                     .because(format!("expected {}", error.expected))
-                    .fix(format!("correct {name}; all settings"))
+                    .fix(format!("correct {name}; to list all settings"))
                     .run("sidecar help variables")
                     .into()
             });

@@ -84,11 +84,11 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
     let failing = results.iter().filter(|(lookup, _)| !lookup.succeeds());
     let names = Vec::from_iter(failing.clone().map(|(_, client)| client.name.as_str()));
     let Some((lookup, client)) = failing.clone().next() else {
-        let fact = Finding::ok("dns", "containers on this host find the names of services");
+        let fact = Finding::ok("dns", "containers on this host can resolve service names");
         return (!results.is_empty()).then_some(fact);
     };
     let what = format!(
-        "the names of services are unknown in container {}",
+        "service names do not resolve in container {}",
         names.join(", ")
     );
     let problem = remedied(Problem::warning("dns", what), lookup, client, agent, config).await;
@@ -111,11 +111,11 @@ async fn remedied(
     if lookup.is_agent_silent {
         return problem
             .because(format!("{name} gets no answer from {agent}"))
-            .fix("let the firewall pass the packets of containers (docs/reference/docker.md)");
+            .fix("allow traffic from containers in the firewall (docs/reference/docker.md)");
     }
     let problem = problem.because(match lookup.answers.first() {
         Some(LookupOutcome::Found) => {
-            format!("{name} has musl, which takes \"no such name\" from any of its name servers")
+            format!("{name} uses musl, which accepts \"no such name\" from any of its name servers")
         }
         _ => format!("the name servers of {name} do not forward the zone sidecar"),
     });
@@ -132,7 +132,7 @@ async fn remedied(
     let network = (lookup.has_musl && !has_own_server).then_some(NETWORK);
     let place = network.map_or("", |_| ", outside of the default network");
     let remedy = format!(
-        "recreate those that need them with --dns {}{place}",
+        "recreate the containers that need these names with --dns {}{place}",
         servers.join(" --dns ")
     );
     let line = client.with_name_servers(&config.docker, &servers, network, ENGINE_WITHIN);

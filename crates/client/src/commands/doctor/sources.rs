@@ -53,7 +53,8 @@ async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
         &config.node_name,
         Resolver::default(),
     );
-    let what = format!("the API server at {server} lists no pods within {CLUSTER_TIMEOUT:?}");
+    let what =
+        format!("the API server at {server} did not list the pods within {CLUSTER_TIMEOUT:?}");
     let preview = tokio::time::timeout(CLUSTER_TIMEOUT, preview).await;
     let (count, problems) = preview.map_err(|_| Problem::failed("pods", what))??;
     let pods = counted(count, "pod");
@@ -70,12 +71,12 @@ async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
 
 async fn engine(endpoint: &EngineEndpoint, is_optional: bool) -> Result<Vec<Finding>, Problem> {
     let what = match ping_engine(endpoint, &Resolver::default(), ENGINE_TIMEOUT).await {
-        Ok(Some(version)) => format!("the engine at {endpoint} answers, API {version}"),
-        Ok(None) => format!("the engine at {endpoint} answers"),
+        Ok(Some(version)) => format!("Docker responds at {endpoint}, API {version}"),
+        Ok(None) => format!("Docker responds at {endpoint}"),
         Err(EngineError::Connect(error))
             if is_optional && error.kind() == io::ErrorKind::NotFound =>
         {
-            format!("no engine at {endpoint}; the static file is used")
+            format!("no Docker daemon at {endpoint}; the static file is used")
         }
         Err(error) => return Err(error.problem(endpoint)),
     };

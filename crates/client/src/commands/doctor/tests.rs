@@ -95,7 +95,7 @@ async fn missing_programs_and_engines_are_reported() {
     failure(&host::look(&config).await, "haproxy");
     let findings = sources::look(&config).await;
     let remedy = failure(&findings, "docker").fix.as_ref().unwrap();
-    assert!(remedy.contains("check that the engine runs"), "{remedy}");
+    assert!(remedy.contains("check that Docker is running"), "{remedy}");
 }
 
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn reports_only_failures_of_older_agent() {
     assert!(running.is_some());
     let failures = findings.iter().filter(|step| step.state == Mark::Failed);
     let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
-    let expected = "it waits for: checks|docker: no answer|port 10080 (web): in use";
+    let expected = "it is waiting for: checks|docker: no answer|port 10080 (web): in use";
     assert_eq!(causes.join("|"), expected);
     assert!(findings.iter().all(|finding| finding.state != Mark::Ok));
 }

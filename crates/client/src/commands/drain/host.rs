@@ -114,7 +114,7 @@ fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<Stri
             .map(|time| format!("{} or ", to_millis(time)))
             .unwrap_or_default();
         lines.push(format!(
-            "it stays drained, also after a reboot, until {end}`sidecar undrain --host`"
+            "it stays drained, even after a reboot, until {end}`sidecar undrain --host`"
         ));
     }
     lines

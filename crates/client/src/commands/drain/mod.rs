@@ -48,10 +48,10 @@ pub struct DrainOptions {
 
 #[derive(Debug, Default, Args)]
 pub struct Options {
-    /// ID or its beginning (at least 4 characters), or name of a container or of a service with one instance on the host.
+    /// ID or ID prefix (at least 4 characters), or name of a container or of a service with one instance on the host.
     #[arg(value_name = "ID|NAME", required_unless_present = "host")]
     subject: Option<String>,
-    /// All instances of the agent's host, also later ones; implies --wait. A name, if given, must be that host's.
+    /// All current and future instances on the agent's host; implies --wait. A name, if given, must be that host's.
     #[arg(long, value_name = "HOST", num_args = 0..=1, default_missing_value = "", conflicts_with = "subject")]
     host: Option<String>,
     /// Wait until every host has confirmed that it applied the command, at most this long.
@@ -167,7 +167,8 @@ impl Options {
         let (id, name, host) = (&commanded.id, &commanded.name, &commanded.hostname);
         if commanded.one_off {
             let outcome = format!(
-                "{id} of {name} on {host} is a job of docker compose run, and gets no traffic"
+                "{id} of {name} on {host} is a one-off container (docker \
+                 compose run), and gets no traffic"
             );
             return vec![printable(&outcome)];
         }
@@ -220,7 +221,7 @@ async fn elsewhere(agent: &Agent, host: &str, what: &str, command: &str) -> Erro
     let place = address_of(agent, host).await.map(|ip| agent.place.on(&ip));
     let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
     let from_here = from_here.unwrap_or_default();
-    Error::msg(format!("{what}; run {from_here}`{command}` there"))
+    Error::msg(format!("{what}; run {from_here}`{command}` on that host"))
 }
 
 /// Returns the IP address of a host, as the agent knows it.
@@ -261,7 +262,7 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
             let mut text =
                 format!("no instance has the ID or the name {word:?}; {ONLY_LOCAL_NAMES}");
             if word.chars().count() < PREFIX_CHARS_MIN {
-                text.push_str("; the beginning of an ID needs at least 4 characters");
+                text.push_str("; an ID prefix needs at least 4 characters");
             }
             Err(Error::msg(text))
         }
@@ -376,7 +377,11 @@ mod tests {
         let mut output = Output::kept();
         let outcome = drained(&agent, "eeee11112222", WAIT, &mut output).await;
         assert_eq!(outcome, Ok(Exit::Ok));
-        assert!(output.text().contains("is a job of docker compose run"));
+        assert!(
+            output
+                .text()
+                .contains("is a one-off container (docker compose run)")
+        );
         let failure = drained(&agent, "ffff11112222", WAIT, &mut output)
             .await
             .unwrap_err();
@@ -394,7 +399,7 @@ mod tests {
         let port = agent.place.address.port;
         let expected = format!(
             "cccc1111 of cart runs on web-02, not on web-01; run `sidecar drain cccc1111 --timeout 10m0s --wait=30s --addr \
-             10.0.0.2:{port} --token-file FILE`, or `sidecar drain cccc1111 --timeout 10m0s --wait=30s` there"
+             10.0.0.2:{port} --token-file FILE`, or `sidecar drain cccc1111 --timeout 10m0s --wait=30s` on that host"
         );
         assert_eq!(failure, Err(Error::msg(expected)));
     }

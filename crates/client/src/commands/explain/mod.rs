@@ -27,7 +27,7 @@ const FIREWALL: &str = "if containers on this host cannot connect, its firewall 
 /// What is to be explained.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Name of a service (`shop/db`, or just `db`) or container, ID or its beginning (at least 4 characters), or service port.
+    /// Name of a service (`shop/db`, or just `db`) or container, ID or ID prefix (at least 4 characters), or service port.
     #[arg(value_name = "NAME|ID|PORT")]
     subject: String,
     #[command(flatten)]

@@ -33,7 +33,11 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let proof = running.proof(&[])?;
     let document = running.agent.expel(&options.host, proof).await;
     let document = document.map_err(|failure| match failure.exit {
-        Exit::Unreachable => Error::msg(format!("the expulsion may be half done, so repeat the command here or on another member: {failure}")).with_exit(Exit::Unreachable),
+        Exit::Unreachable => Error::msg(format!(
+            "the host may be only partly expelled, so run the command again \
+             on any cluster member: {failure}"
+        ))
+        .with_exit(Exit::Unreachable),
         _ => failure,
     })?;
     let expelled = document.read()?;
@@ -60,7 +64,8 @@ fn report(expelled: &Expelled) -> Vec<String> {
         _ if expelled.guest => format!("{host} is expelled, and its connections close within 10 s"),
         true => format!("{host} is expelled, and the gossip key has changed without it"),
         false => format!(
-            "{host} is expelled, but still has the gossip key: solve this, and repeat the command"
+            "{host} is expelled, but still has the gossip key: fix the \
+             errors listed, and run the command again"
         ),
     }];
     lines.push(format!(
@@ -70,8 +75,8 @@ fn report(expelled: &Expelled) -> Vec<String> {
     if !expelled.away.is_empty() {
         let away = at_most(&expelled.away, NAMED_MAX);
         lines.push(match expelled.guest {
-            true => format!("away, and told on their return: {away}"),
-            false => format!("away, and given the new key on their return: {away}; expel those that must not return"),
+            true => format!("offline, and notified when they return: {away}"),
+            false => format!("offline, and given the new key when they return: {away}; expel those that must not return"),
         });
     }
     for HostProblem { name, problem } in &expelled.unconfirmed {
@@ -82,16 +87,19 @@ fn report(expelled: &Expelled) -> Vec<String> {
     }
     if !expelled.ended_guests.is_empty() {
         let guests = at_most(&expelled.ended_guests, NAMED_MAX);
-        lines.push(format!("ended, since it has invited them: {guests}"));
+        lines.push(format!(
+            "also revoked, because the expelled host invited them: {guests}"
+        ));
     }
     lines.push(
-        "earlier lines of `sidecar join-token` admit no host any more: replace them in images and scripts; members keep working with theirs"
+        "earlier join lines from `sidecar join-token` no longer work: replace them \
+         in images and scripts; current members are not affected"
             .to_owned(),
     );
     if expelled.cancelled_invitations > 0 {
         let cancelled = counted(expelled.cancelled_invitations, "open invitation");
         lines.push(format!(
-            "cancelled: {cancelled}; `sidecar invite` makes a new one"
+            "cancelled: {cancelled}; `sidecar invite` creates a new one"
         ));
     }
     lines
@@ -106,7 +114,8 @@ fn warning_of_earlier(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
     let earlier = Vec::from_iter(earlier.map(|host| &host.name));
     (!earlier.is_empty()).then(|| {
         format!(
-            "a replaced proxy of version 0.4 keeps the connections of {}: on {}, end every `sidecar proxy-worker` but the newest",
+            "an old proxy process (version 0.4) keeps the connections of {} open: on \
+             {}, kill every `sidecar proxy-worker` but the newest",
             expelled.name,
             at_most(&earlier, NAMED_MAX)
         )
@@ -142,10 +151,10 @@ mod tests {
         expect![[r#"
             n3 (000102030405) is expelled, and the gossip key has changed without it
             confirmed by n1, n2
-            away, and given the new key on their return: n4; expel those that must not return
+            offline, and given the new key when they return: n4; expel those that must not return
             not confirmed: n5 does not answer: timed out
-            earlier lines of `sidecar join-token` admit no host any more: replace them in images and scripts; members keep working with theirs
-            cancelled: 2 open invitations; `sidecar invite` makes a new one"#]]
+            earlier join lines from `sidecar join-token` no longer work: replace them in images and scripts; current members are not affected
+            cancelled: 2 open invitations; `sidecar invite` creates a new one"#]]
         .assert_eq(&report(&serde_json::from_str(expelled).unwrap()).join("\n"));
     }
 }

@@ -44,19 +44,19 @@ const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Number of hosts that the line admits.
+    /// Number of hosts that can join with the invitation.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(USES_MAX)))]
     uses: u32,
-    /// Time for which the line is valid, up to 720h; default: 10m, or 8h for a guest.
+    /// How long the invitation is valid, up to 720h; default: 10m, or 8h for a guest.
     #[arg(long, value_name = "DURATION", value_parser = |text: &str| duration_up_to(TTL_MAX, text))]
     ttl: Option<Duration>,
-    /// Print a line for `sidecar connect`, which only uses services.
+    /// Invite a guest, which uses services through `sidecar connect` without joining the cluster.
     #[arg(long, conflicts_with = "uses")]
     guest: bool,
     /// Limit the guest to this service or project; may be repeated.
     #[arg(long, value_name = "SERVICE|PROJECT", requires = "guest", value_delimiter = ',', value_parser = scope_name)]
     only: Vec<String>,
-    /// Call the guest guest-NAME; default: a random name.
+    /// Name the guest guest-NAME; default: a random name.
     #[arg(long, requires = "guest", value_parser = guest_name)]
     name: Option<String>,
     /// Address at which the host or guest reaches this member, if it is not the advertised one; may be repeated.
@@ -94,7 +94,7 @@ fn member_address(text: &str) -> Result<String, &'static str> {
 }
 
 fn no_randomness(error: io::Error) -> Error {
-    Error::msg(format!("no random numbers: {error}"))
+    Error::msg(format!("cannot generate random numbers: {error}"))
 }
 
 pub(crate) async fn run(
@@ -147,7 +147,7 @@ async fn with_key(
         outcome => outcome?,
     };
     if joined.restarts && !had_key {
-        tell("this host has a key now, and is the first of a private cluster");
+        tell("created a cluster key; this host is the first member of a private cluster");
         if address.is_none() {
             tell_other_address(&running);
         }
@@ -162,7 +162,8 @@ fn tell_other_address(running: &KeyAgent) {
     };
     if let Some(other) = other_addresses(&running.config, address).first() {
         tell(&format!(
-            "hosts join at {address}; if they do not reach it, run `sidecar invite --via {other}`"
+            "hosts join at {address}; if they cannot reach that address, \
+             run `sidecar invite --via {other}`"
         ));
     }
 }
@@ -189,7 +190,8 @@ async fn invite_guest(
     let guest = running.agent.invite_guest(running.proof(&order)?).await?;
     output.write(&format!("{VARIABLE}={}\n", *line.encode()))?;
     tell(&format!(
-        "with this line, `sidecar connect` reaches {only} for {}; `sidecar expel {}` ends that",
+        "with this line, `sidecar connect` reaches {only} for {}; `sidecar \
+         expel {}` revokes the access",
         in_words(ttl),
         shell_word(&guest.name)
     ));
@@ -236,8 +238,8 @@ async fn invite_host(
     };
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
     tell(&format!(
-        "this line admits {} within {}, through the agent of {}: give it to `sidecar join` on the new host, or set it \
-         for the agent there",
+        "this line admits {} within {}, through the agent of {}: paste it into `sidecar \
+         join` on the new host, or set it in that agent's environment",
         counted(options.uses, "host"),
         in_words(ttl),
         invitation.by

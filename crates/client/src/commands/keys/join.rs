@@ -41,9 +41,9 @@ const INPUT_BYTES_MAX: u64 = 64 << 10;
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Line of `sidecar invite` or `join-token`; default: standard input, which other users cannot see.
+    /// Join line from `sidecar invite` or `join-token`; default: standard input, which other users cannot see.
     line: Vec<String>,
-    /// Leave the present cluster, although it has other hosts.
+    /// Leave the current cluster, even if it has other hosts.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -73,7 +73,7 @@ pub(crate) async fn run(
     output.table(&hosts_table(hosts))?;
     tell(match (joined.restarts, joined.has_peers) {
         (true, true) => "this host has joined the cluster",
-        (true, false) => "this host has taken its own line; other hosts can join it now",
+        (true, false) => "this host now uses its own join line; other hosts can join it now",
         (false, _) => "this host is a member of that cluster already",
     });
     if !overview.status.ready {
@@ -88,8 +88,8 @@ pub(crate) async fn run(
     if let Some(error) = joined.cannot_connect {
         let port = running.config.gossip_bind.port();
         tell(&format!(
-            "warning: a member cannot connect back to this host ({error}), so no other host can use its services; open TCP and \
-             UDP port {port} here, or set SIDECAR_ADVERTISE_IP"
+            "warning: a member cannot connect back to this host ({error}), so no other host can use its \
+             services; open TCP and UDP port {port} on this host, or set SIDECAR_ADVERTISE_IP"
         ));
     }
     Ok(Exit::Ok)
@@ -98,7 +98,7 @@ pub(crate) async fn run(
 fn read_input() -> Result<Zeroizing<String>, Error> {
     let mut text = Zeroizing::new(String::new());
     let read = if io::stdin().is_terminal() {
-        tell("paste the line of `sidecar invite`:");
+        tell("paste the line from `sidecar invite`:");
         read_pasted(&mut io::stdin().lock(), &mut text)
     } else {
         io::stdin()
@@ -128,7 +128,8 @@ fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
 fn line_in(text: &str) -> Result<JoinToken, Error> {
     let token = token::find(text).and_then(|line| JoinToken::parse(&line));
     token.map_err(|error| {
-        let problem = Problem::failed("join", "this is no join line for a host").because(error);
+        let problem =
+            Problem::failed("join", "this is not a valid join line for a host").because(error);
         Error::new(
             Exit::No,
             problem.fix("copy the whole line that `sidecar invite` prints on a member"),
@@ -147,8 +148,8 @@ pub(super) async fn give_line(
         && (running.settings.0.misnamed_key || service_with_key(flags, true).await?.is_some())
     {
         return Err(Error::msg(
-            "the agent's settings have a key that it does not use, and that would take precedence; `sudo sidecar doctor` \
-             shows the correction",
+            "the agent's settings have a key that it does not use, and that would take \
+             precedence; `sudo sidecar doctor` shows how to fix it",
         ));
     }
     // A restart of the agent would break the requests of a second command. Without the lock, the proof fails and says why.
@@ -159,7 +160,7 @@ pub(super) async fn give_line(
     let joined = match running.agent.join(running.proof(&order)?).await {
         Err(failure) if failure.is_not_found() => {
             return Err(Error::msg(format!(
-                "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this program",
+                "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this binary",
                 before.agent_version
             )));
         }
@@ -172,7 +173,8 @@ pub(super) async fn give_line(
         .await
         .map_err(|_| {
             Error::msg(
-                "the line is stored, but the agent has not started anew with it; see its log",
+                "the join line was saved, but the agent did not restart \
+                 with it; check the agent's log",
             )
         })?;
     }
@@ -197,11 +199,16 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Er
     let local = agent.local().await?;
     let seeds = local.cluster.unwrap_or_default().seeds;
     let reason = seeds.into_iter().find_map(|seed| seed.reason);
-    let problem = Problem::failed("join", "the cluster has admitted this host, but gossip with it fails")
-        .because(reason.unwrap_or_default())
-        .fix("the agent keeps the line and goes on trying; for the cause, such as a firewall, a small MTU, or a \
-              SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts")
-        .run("sidecar doctor");
+    let problem = Problem::failed(
+        "join",
+        "the cluster has admitted this host, but gossip with it fails",
+    )
+    .because(reason.unwrap_or_default())
+    .fix(
+        "the agent keeps retrying; to find the cause, such as a firewall, a small MTU, or a \
+             SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts",
+    )
+    .run("sidecar doctor");
     Err(problem.into())
 }
 

@@ -35,7 +35,7 @@ use crate::{
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Print a line with which hosts send all traffic through tunnels, as with SIDECAR_PRIVATE=true.
+    /// Print a join line that makes hosts send all traffic through tunnels, as with SIDECAR_PRIVATE=true.
     #[arg(long, conflicts_with = "open")]
     private: bool,
     /// Give all hosts a new key and encrypt with it; the old one stays valid until --finish.
@@ -61,8 +61,8 @@ pub(crate) async fn run(
 ) -> Result<Exit, Error> {
     let running = KeyAgent::find(&options.connection, &options.command()).await?;
     if let Some(change) = options.change() {
-        let text =
-            "no agent runs on this host: start it first, as it changes the keys of all hosts";
+        let text = "no agent runs on this host: start it first, because the agent \
+             distributes the keys to the other hosts";
         let running = running
             .as_ref()
             .ok_or_else(|| Error::msg(text).with_exit(Exit::Unreachable))?;
@@ -72,8 +72,8 @@ pub(crate) async fn run(
         }
         if options.open {
             tell(&format!(
-                "gossip is in plain text; now remove SIDECAR_JOIN on one host after the other, and any {LINE_FILE} in its \
-                 state directory, set SIDECAR_SEEDS, and restart the agent"
+                "gossip is in plain text; now remove SIDECAR_JOIN on one host at a time, and any \
+                 {LINE_FILE} in its state directory, set SIDECAR_SEEDS, and restart the agent"
             ));
             return Ok(Exit::Ok);
         }
@@ -85,18 +85,18 @@ pub(crate) async fn run(
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
     if token.is_open && token.is_private {
         tell(
-            "hosts with this line reach no instances on hosts without a key; to avoid that, convert the cluster with \
-             the line of `sidecar join-token` first",
+            "hosts with this line cannot reach instances on hosts without a key; to avoid that, \
+             convert the cluster with the join line from `sidecar join-token` first",
         );
     } else if becomes_private && is_running {
         tell(
-            "the running agent is not private yet: set this line on one host after the other and restart its agent",
+            "the running agent is not private yet: set this line on one host at a time and restart its agent",
         );
     }
     if token.is_open {
         tell(
-            "gossip of this cluster is in plain text: set this line on one host after the other and restart its agent, \
-             then run `sidecar join-token --finish`",
+            "gossip of this cluster is in plain text: set this line on one host at a time and \
+             restart its agent, then run `sidecar join-token --finish`",
         );
     }
     Ok(Exit::Ok)
@@ -155,8 +155,8 @@ pub(super) async fn service_with_key(
         .filter(|_| settings.key_in_force().is_some());
     if config.is_none() {
         return Err(Error::msg(format!(
-            "{place} has a key that the service cannot use, and a new key would begin a second cluster; `sidecar doctor` \
-             shows the correction. To begin a new cluster, delete that line"
+            "{place} has a key that the service cannot use, and a new key would create a second cluster; \
+             `sidecar doctor` shows how to fix it. To create a new cluster, delete that line"
         )));
     }
     if is_running {
@@ -217,8 +217,8 @@ impl Options {
         }
         if !report.done {
             tell(
-                "the change is not complete, and no host has lost contact: solve this and repeat the command, or accept \
-                 the loss of a host with --without HOST",
+                "the change is not complete, and no host has lost contact: fix the errors listed and run the \
+                 command again, or use --without HOST to let a host drop out of the cluster",
             );
         } else if self.rotate {
             tell(
@@ -314,7 +314,7 @@ impl KeyAgent {
             ));
         } else if self.hosts.len() <= 1 {
             tell(
-                "the running agent has no key yet: restart it with this line, or give the line to `sidecar join`",
+                "the running agent has no key yet: restart it with this line, or paste the line into `sidecar join`",
             );
         }
         stored_or_new(directory, self.hosts.len() > 1)
@@ -339,7 +339,7 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
     })?;
     if let Some(other) = other_addresses(config, address).first() {
         tell(&format!(
-            "hosts join at {address}; if they do not reach it, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
+            "hosts join at {address}; if they cannot reach that address, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
         ));
     }
     let own = Seed {
@@ -370,7 +370,7 @@ async fn configured(
     if let GossipKeys::Token(token) = keys {
         let keys = KeyDocument::resumed(stored(directory)?.as_ref(), token);
         if token.is_invitation && *keys.primary() == token.key {
-            let text = "this host has no key yet, since its invitation has not admitted it: run the command on a member";
+            let text = "this host has no key yet, because its invitation has not been accepted: run the command on a member";
             return Err(Error::msg(text));
         }
         return Ok(Some(keys));

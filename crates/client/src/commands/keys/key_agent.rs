@@ -110,18 +110,19 @@ impl KeyAgent {
         }
         Err(Error::msg(match running.has_key() {
             true => {
-                "this agent has no join line, but keys that you manage: give all hosts the line of `sidecar join-token` in \
-                     their place first"
+                "this agent uses manually managed gossip keys: first replace them on all \
+                 hosts with the join line from `sidecar join-token`"
             }
             false => {
-                "this agent has no join line: restart it with the line of `sidecar join-token` first"
+                "this agent has no join line: restart it with the join line from `sidecar join-token` first"
             }
         }))
     }
 
     async fn of(agent: Agent, command: &str) -> Result<Self, Error> {
         let settings = Settings(agent.settings().await?);
-        let unknown = "the running agent has settings that this version does not know";
+        let unknown = "the running agent has settings that this version does not know; \
+             run the command with the agent's own binary";
         let config = settings.config(&environment());
         let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this document.
@@ -229,7 +230,8 @@ pub(super) fn seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 pub(super) fn state_directory(config: &Config) -> Result<&Path, Error> {
-    let text = "SIDECAR_STATE_DIR is empty: this host cannot store the key of the cluster";
+    let text = "SIDECAR_STATE_DIR is empty: this host cannot store the cluster \
+         key; set it to a writable directory";
     config.state_dir.as_deref().ok_or_else(|| Error::msg(text))
 }
 

@@ -12,7 +12,7 @@ const BEGIN_MARK: &[u8] = b"# BEGIN services of sidecar";
 
 /// Error for a block with missing or repeated markers.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} is {what}; correct it by hand, as sidecar changes only its own lines")]
+#[error("line {line} is {what}; correct it by hand, because sidecar changes only its own lines")]
 pub(super) struct BadBlock {
     line: usize,
     what: &'static str,

@@ -133,6 +133,6 @@ mod tests {
         let ports = ports.map(|(name, protocol, port)| ((name.to_owned(), protocol), port));
         assert_eq!(named.ports, ports.into());
         let [reason] = Vec::from_iter(named.left_out).try_into().unwrap();
-        assert!(reason.starts_with("orders_db has no name: orders-db"));
+        assert!(reason.starts_with("orders_db has no DNS name: orders-db"));
     }
 }

@@ -83,7 +83,7 @@ async fn ask(agent: &Agent) -> Result<Entries, Error> {
         // An empty result would look as if there were no services.
         let awaited = overview.status.awaited.join(", ");
         return Err(Error::msg(format!(
-            "the agent at {} does not know the cluster yet; it waits for: {awaited}",
+            "the agent at {} does not know the cluster yet; it is waiting for: {awaited}",
             agent.place
         )));
     }
@@ -147,7 +147,8 @@ impl ServicesFile<'_> {
                 for name in others.names(protocol) {
                     if ports.remove(&(name.clone(), protocol)).is_some() {
                         left_out.insert(format!(
-                            "{path} already has the name {name} outside the lines of sidecar"
+                            "{path} already has the name {name} outside the \
+                             block that sidecar manages"
                         ));
                     }
                 }
@@ -250,7 +251,7 @@ mod tests {
         };
         let outcome = run(&options, &mut Output::kept()).await;
         let failure = outcome.unwrap_err().to_string();
-        assert!(failure.ends_with("it waits for: join"), "{failure}");
+        assert!(failure.ends_with("it is waiting for: join"), "{failure}");
         assert_eq!(fs::read_to_string(&file).unwrap(), "ntp 123/tcp\n");
     }
 }

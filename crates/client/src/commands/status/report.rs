@@ -222,7 +222,7 @@ fn problems(documents: &Documents) -> Vec<ClusterProblem> {
     let status = &documents.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
-            .because(format!("it waits for: {}", status.awaited.join(", ")))
+            .because(format!("it is waiting for: {}", status.awaited.join(", ")))
     });
     // Among failures, so that it comes before all that it puts in doubt.
     let stale = status.staleness().map(|stale| Problem {

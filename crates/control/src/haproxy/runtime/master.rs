@@ -204,10 +204,16 @@ mod tests {
         let reloading = async {
             let reload = async || process.reload().await.map_err(|error| error.to_string());
             let limit = reload().await.unwrap_err();
-            assert_contains(&limit, "serves as before: [haproxy.main()] Cannot raise FD");
+            assert_contains(
+                &limit,
+                "keeps its previous configuration: [haproxy.main()] Cannot raise FD",
+            );
             assert_contains(&limit, "LimitNOFILE");
             let busy = reload().await.unwrap_err();
-            assert_contains(&busy, "as before: Another reload is still in progress.");
+            assert_contains(
+                &busy,
+                "previous configuration: Another reload is still in progress.",
+            );
             assert_eq!([reload().await, reload().await], [Ok(()), Ok(())]);
         };
         tokio::join!(reloading, serving);

@@ -149,8 +149,10 @@ pub(super) fn other_family(
             "start the container that owns the network with {publication}, too"
         ))
     } else {
-        remark(format!("publish it there, too, with {publication}"))
-            .edit(Edit::Publish(port, option))
+        remark(format!(
+            "publish it at that address too, with {publication}"
+        ))
+        .edit(Edit::Publish(port, option))
     }
 }
 

@@ -74,10 +74,10 @@ impl DockerWatcher {
         let ChoicesState::Failed(cause) = &self.choices else {
             return None;
         };
-        let what = "cannot read the choices of `sidecar compose`, so a container outside of them may go unnoticed";
+        let what = "cannot read the placement saved by `sidecar compose`, so a container on the wrong host may go unnoticed";
         let problem = Problem::warning("docker", what)
             .because(cause)
-            .fix("let the agent list the engine's volumes: GET /volumes");
+            .fix("allow the agent to list Docker volumes: GET /volumes");
         self.spread.has_spread_project().then_some(problem)
     }
 }

@@ -190,18 +190,18 @@ impl PrivatePorts {
         let (cause, direct) = match self.engine {
             _ if self.way.is_bridged => (
                 format!("{ip} does not answer"),
-                format!("let the firewall pass packets from this host to {ip}"),
+                format!("allow traffic from this host to {ip} in the firewall"),
             ),
             _ if is_behind_mesh => (
                 format!("{ip} serves only the swarm's routing mesh"),
                 "publish the port with mode=host".to_owned(),
             ),
             EnginePlace::Rootless => (
-                "the engine is rootless".to_owned(),
+                "Docker is rootless".to_owned(),
                 "publish the port".to_owned(),
             ),
             EnginePlace::Remote => (
-                "the engine runs on another host".to_owned(),
+                "Docker runs on another host".to_owned(),
                 "publish the port".to_owned(),
             ),
             EnginePlace::Host | EnginePlace::Unknown => (

@@ -41,7 +41,7 @@ impl DockerWatcher {
         let remedy = format!("recreate it {correction}");
         if *correction == Correction::default() {
             return (
-                "recreate the container accordingly".to_owned(),
+                "recreate the container with corrected settings".to_owned(),
                 String::new(),
             );
         } else if let Some(advice) = correction.by_scheduler(container) {
@@ -71,7 +71,7 @@ impl DockerWatcher {
             match run_line::replacement(&old, &image, correction, self.config.naming.label()) {
                 Ok(line) => (format!("{remedy}; files outside of volumes are lost"), line),
                 Err(setting) => (
-                    format!("{remedy}, and mind this setting: {setting}"),
+                    format!("{remedy}, and keep this setting: {setting}"),
                     String::new(),
                 ),
             };
@@ -180,9 +180,10 @@ impl DockerWatcher {
             let summary = format!("container {name} ({id}) of service {service:?} has crashed");
             let problem = Problem::warning("check", summary).about(id).because(crash);
             Some(match crash.kept_until {
-                Some(_) => {
-                    problem.fix("run a new one; otherwise this ends an hour after the crash")
-                }
+                Some(_) => problem.fix(
+                    "start a new container; otherwise this problem \
+                         clears an hour after the crash",
+                ),
                 None => problem.run(format!("docker start {}", shell_word(name))),
             })
         });
@@ -233,7 +234,7 @@ pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Prob
     let truncated = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
     let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(truncated).collect();
     // A remark may quote `HealthCheckArgs`, and the remedy repeats the whole container.
-    let headline = warning(container, "it has a mistake in its settings").what;
+    let headline = warning(container, "its settings are invalid").what;
     (!texts.is_empty()).then(|| warning(container, &texts.join("; ")).confidential(&headline))
 }
 
@@ -244,7 +245,7 @@ pub(super) fn needs_tunnel(container: &Container, port: u16, advertise_ip: IpAdd
             "its network does not publish it at {advertise_ip}, this host's address, and without a gossip key there \
              is no tunnel"
         ))
-        .fix("start all agents with the line of this command")
+        .fix("start all agents with the join line that this command prints")
         .run("sidecar join-token")
 }
 

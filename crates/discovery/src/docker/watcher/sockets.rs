@@ -120,14 +120,12 @@ impl DockerWatcher {
         }
         let remedy = match host::process::container::own_id() {
             Some(_) => format!("start the agent's container with -v /proc:{HOST_PROC}:ro"),
-            None => {
-                "run the agent where /proc shows the engine's processes and their control groups"
-                    .to_owned()
-            }
+            None => "run the agent where /proc shows the containers' processes and their cgroups"
+                .to_owned(),
         };
         let problem = Problem::warning(
             "docker",
-            "only the declared ports of Compose services can be called",
+            "only the declared ports of Compose services are reachable",
         )
         .because(format!(
             "the agent does not see the processes of {}",

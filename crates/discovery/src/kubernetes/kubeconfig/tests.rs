@@ -198,7 +198,7 @@ async fn hanging_exec_plugin_times_out() {
     let user = json!({ "exec": { "command": "sleep", "args": ["3600"] } });
     let path = write(directory.path(), &json!({}), &user);
     let error = read(&path).await.err().unwrap();
-    let reason = "exec: the program did not end within 30s and was killed";
+    let reason = "exec: the program did not finish within 30s and was killed";
     assert!(error.ends_with(reason), "{error}");
 }
 
@@ -328,7 +328,7 @@ async fn errors_name_file_and_key_without_secrets() {
         ),
         (
             sh("echo secret; echo why >&2; exit 3"),
-            "exec: the program ended with exit status: 3: why",
+            "exec: the program failed with exit status: 3: why",
         ),
         (
             sh("echo secret"),
@@ -353,7 +353,7 @@ async fn errors_name_file_and_key_without_secrets() {
     fs::write(&path, text.replace(r#""user":"u""#, r#""user":"v""#)).unwrap();
     let error = read(&path).await.err().unwrap();
     assert!(
-        error.ends_with("users: the one of the current context is missing"),
+        error.ends_with("users: the entry for the current context is missing"),
         "{error}"
     );
     // The path leads to a token file by mistake.

@@ -271,7 +271,7 @@ fn remarks_explain_unreachable_pods() {
         service["spec"]["selector"]["app"] = "wbe".into();
     });
     let missed = format!(
-        "Service default/shop {label} does not lead to it: correct the selector, or the labels of the pod"
+        "Service default/shop {label} does not select the pod: correct the selector, or the labels of the pod"
     );
     assert_eq!(remarks, [missed]);
     let (_, remarks) = recorded("shop", |[_, service, _]| {

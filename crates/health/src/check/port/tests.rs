@@ -123,10 +123,7 @@ fn container_without_an_address_has_a_notice() {
     let mut instance = container(&[("", 32768, 80, 10080)], Some("Tcp"), "");
     instance.bindings[0].container_ips.clear();
     let notices = notices(&planned(&instance));
-    assert!(
-        notices.contains("the engine reports no address"),
-        "{notices}"
-    );
+    assert!(notices.contains("Docker reports no address"), "{notices}");
     // A container that is announced by its own address is checked there.
     let mut instance = container(&[("172.17.0.2", 80, 80, 10080)], Some("Tcp"), "");
     instance.service.ports.as_mut().unwrap()[0].ip = "172.17.0.2".to_owned();
