@@ -162,7 +162,7 @@ impl<'lab> Cluster<'lab> {
     }
 
     /// Repeats a command of `sidecar` on a host until it succeeds.
-    pub(super) fn insist(&self, host: usize, arguments: &str) {
+    pub(super) fn retry(&self, host: usize, arguments: &str) {
         let what = format!("`sidecar {arguments}` succeeds on {}", HOSTS[host]);
         eventually(&what, PATIENCE, || command(self.lab, host, arguments));
         self.step(format!("  {what}"));
@@ -170,7 +170,7 @@ impl<'lab> Cluster<'lab> {
 
     /// Repeats a command for a container until it succeeds. It starts the container first, which an engine that was stopped
     /// at the wrong moment does not.
-    pub(super) fn insist_on(&self, container: &Container<'_>, verb: &str, options: &str) {
+    pub(super) fn retry_for(&self, container: &Container<'_>, verb: &str, options: &str) {
         let what = format!("`sidecar {verb} {} {options}` succeeds", container.name);
         eventually(&what, PATIENCE, || {
             container.bring(State::Running);

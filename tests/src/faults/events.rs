@@ -44,7 +44,7 @@ impl Cluster<'_> {
         match change {
             Change::Deploy => self.with_container(event, |old| {
                 let new = self.run(event.service, old.host);
-                self.insist_on(&new, "wait", "--timeout 5s");
+                self.retry_for(&new, "wait", "--timeout 5s");
                 self.drain(old);
                 self.begin(Condition::Ending(old.name.clone()));
                 self.bring(old, State::Stopped);
@@ -55,7 +55,7 @@ impl Cluster<'_> {
                 self.drain(container);
                 sleep(hold);
                 self.end(&Condition::Drained(container.name.clone()));
-                self.insist_on(container, "undrain", "--wait=5s");
+                self.retry_for(container, "undrain", "--wait=5s");
             }),
             Change::Stop => self.take_out(event, |container| {
                 let ending = Condition::Ending(container.name.clone());
@@ -64,7 +64,7 @@ impl Cluster<'_> {
                 self.end(&ending);
                 sleep(hold);
                 self.bring(container, State::Running);
-                self.insist_on(container, "wait", "--timeout 5s");
+                self.retry_for(container, "wait", "--timeout 5s");
             }),
             Change::FailOver => {
                 let of_primary = Event {
@@ -261,7 +261,7 @@ impl<'lab> Cluster<'lab> {
     fn expel_and_invite(&self, event: &Event) {
         let _keys = lock(&self.keys);
         self.with_node(event, |node| {
-            self.insist(STEADY_HOST, &format!("expel {}", HOSTS[event.host]));
+            self.retry(STEADY_HOST, &format!("expel {}", HOSTS[event.host]));
             sleep(event.hold);
             let line = eventually("an invitation", PATIENCE, || {
                 command(self.lab, STEADY_HOST, "invite")
@@ -274,7 +274,7 @@ impl<'lab> Cluster<'lab> {
                 if !node.token.is_empty() {
                     node.restart_with(String::new());
                 }
-                self.insist(event.host, &format!("join --force {line}"));
+                self.retry(event.host, &format!("join --force {line}"));
             }
             // The next expulsion would cancel an unused invitation.
             node.await_peers();
@@ -321,12 +321,12 @@ impl<'lab> Cluster<'lab> {
             service_of(&String::from_utf8_lossy(&answer)),
             service.stem()
         );
-        self.insist(STEADY_HOST, &format!("expel guest-{name}"));
+        self.retry(STEADY_HOST, &format!("expel guest-{name}"));
         await_exit("the guest is refused", 4);
     }
 
     fn drain(&self, container: &Container<'_>) {
-        self.insist_on(container, "drain", "--wait=5s");
+        self.retry_for(container, "drain", "--wait=5s");
         self.begin(Condition::Drained(container.name.clone()));
     }
 
@@ -389,7 +389,7 @@ impl<'lab> Cluster<'lab> {
             .iter()
             .filter(|service| service.ports != Ports::Unpublished)
         {
-            self.insist(host, &format!("wait {} --timeout 5s", service.name));
+            self.retry(host, &format!("wait {} --timeout 5s", service.name));
         }
         self.end(&interrupted);
         if old == Plane::Classic {

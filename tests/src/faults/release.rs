@@ -23,7 +23,7 @@ impl Cluster<'_> {
         let deploy = |name: &str, replicas: usize| {
             format!("env NAME={name} REPLICAS={replicas} sidecar deploy app --watch 1s")
         };
-        let insist = |script: &str| {
+        let retry = |script: &str| {
             eventually(script, PATIENCE, || directory.attempts(script));
             self.step(format!("  `{script}` succeeds"));
         };
@@ -34,7 +34,7 @@ impl Cluster<'_> {
         // An attempt that meets a fault may stop either container.
         self.begin(Condition::Ending(old.clone()));
         self.begin(Condition::Ending(new.clone()));
-        insist(&deploy(&old, 1));
+        retry(&deploy(&old, 1));
         let killed = format!(
             "timeout -s KILL {}s {}",
             1.0 + event.hold.as_secs_f64(),
@@ -42,11 +42,11 @@ impl Cluster<'_> {
         );
         let outcome = directory.attempts(&killed);
         self.step(format!("  `{killed}`: {outcome:?}"));
-        insist(&deploy(&new, 1));
+        retry(&deploy(&new, 1));
         assert_eq!(containers(), format!("\"/{PROGRAM} serve {new}\""));
-        insist(&deploy(&new, 0));
+        retry(&deploy(&new, 0));
         assert_eq!(containers(), "");
-        insist(&format!("NAME={new} REPLICAS=0 sidecar compose --off"));
+        retry(&format!("NAME={new} REPLICAS=0 sidecar compose --off"));
     }
 }
 

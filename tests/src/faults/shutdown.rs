@@ -48,7 +48,7 @@ impl Cluster<'_> {
         self.boot(host);
         // All containers have to return without help: unlike a drain, the withdrawal does not outlast the boot.
         for id in ids {
-            self.insist(host, &format!("wait {id} --timeout 5s"));
+            self.retry(host, &format!("wait {id} --timeout 5s"));
         }
         if host == PRIMARY_HOST {
             lock(&self.journal).span(begun, now() + CLOSED_WITHIN, Condition::PrimaryAway);
