@@ -477,6 +477,7 @@ fn doctor_prints_cause_and_remedy_of_failures() {
         "✗ keys     gossip key file",
     ];
     let report = run(host, &line).prints(1, &findings).stdout;
+    assert!(report.starts_with("✗ docker"), "{report}");
     for failure in report.lines().filter(|line| line.starts_with('✗')) {
         assert_contains(failure, &[": ", " → "]);
     }

@@ -23,6 +23,7 @@ mod tests;
 use ::host::text::counted;
 use clap::Args;
 use config::{AgentFlags, Config, ConfigError, environment};
+use discovery::SourceName;
 use net::api_beacon;
 use problem::{Error, Exit, Finding, Mark, Problem};
 
@@ -114,7 +115,7 @@ async fn look(
             .as_ref()
             .is_some_and(|agent| !agent.place.is_this_host())
     {
-        return Ok(reported);
+        return Ok(docker_first(reported));
     }
     let settings = running
         .as_ref()
@@ -142,7 +143,7 @@ async fn look(
     findings.extend(packaged.iter().flat_map(Packaged::diagnosis));
     findings.extend(reported);
     let Some(config) = config else {
-        return Ok(findings);
+        return Ok(docker_first(findings));
     };
     let is_elsewhere = settings.is_some_and(Settings::is_of_another_network);
     findings.extend(container::look(&config, is_elsewhere).map(Finding::from));
@@ -164,7 +165,14 @@ async fn look(
             findings.extend(names::look(&config, &running).await);
         }
     }
-    Ok(findings)
+    Ok(docker_first(findings))
+}
+
+/// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not ready.
+fn docker_first(mut findings: Vec<Finding>) -> Vec<Finding> {
+    let docker = SourceName::Docker.part();
+    findings.sort_by_key(|finding| finding.step != docker || finding.state != Mark::Failed);
+    findings
 }
 
 fn warnings(config: &Config) -> Vec<Finding> {

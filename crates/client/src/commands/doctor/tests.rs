@@ -162,6 +162,24 @@ async fn running_agents_report_replaces_local_checks() {
 }
 
 #[tokio::test]
+async fn docker_outage_comes_first_with_a_running_agent() {
+    let outage = Problem::failed("docker", "unreachable").run("sudo systemctl start docker");
+    let effect = Problem::failed("compose", "no host runs shop/db");
+    let local = format!(r#""problems":{}"#, serde_json::json!([effect, outage]));
+    let findings = diagnosis(running(&[], &local), &[]).await;
+    assert_eq!(findings[0], Finding::from(outage));
+}
+
+#[tokio::test]
+async fn docker_outage_comes_first_without_an_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = format!("unix://{}/docker.sock", dir.path().display());
+    let config = modest(&[("SIDECAR_DISCOVERY", "docker"), ("DOCKER_URL", &socket)]);
+    let findings = look(None, Ok(config), None).await.unwrap();
+    assert_eq!(&findings[0], failure(&findings, "docker"));
+}
+
+#[tokio::test]
 async fn seed_with_the_api_port_is_corrected() {
     let config = modest(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
     let findings = seeds::look(&config.join_settings()).await;

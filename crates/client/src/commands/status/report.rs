@@ -9,6 +9,7 @@ use api::schema::{
     Cause, ClusterProblem, ClusterProblems, Condition, Host, HostState, Instance, Local, Overview,
     ServiceSummary,
 };
+use discovery::SourceName;
 use host::text::counted;
 use keys::problems::{INVITE, INVITE_AND_JOIN};
 use net::bind_address::reachable_ip;
@@ -89,6 +90,8 @@ impl<'a> Report<'a> {
         let (mut problems, warnings): (Vec<_>, Vec<_>) = problems(documents)
             .into_iter()
             .partition(|entry| entry.problem.severity == Severity::Failed);
+        // A Docker outage on any host causes other failures, such as services that are down.
+        problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.part());
         problems.extend(warnings);
         let next_step = problems.first().map(next_step);
         let problems: Vec<Problem> = problems.into_iter().map(with_hosts).collect();

@@ -103,6 +103,16 @@ async fn problem_of_another_member_names_its_host() {
 }
 
 #[tokio::test]
+async fn docker_outage_comes_before_other_failures() {
+    let problem = Problem::failed("docker", "Docker is unreachable");
+    let problems = json!({"problems": [{"hosts": ["web-02"], "problem": problem}]});
+    let text = printed(script(1).v2("problems", &problems.to_string()), false).await;
+    let first = text.lines().find(|line| line.starts_with('✗'));
+    assert_eq!(first, Some("✗ on web-02: Docker is unreachable"), "{text}");
+    assert!(text.contains("→ `sidecar doctor` on web-02"), "{text}");
+}
+
+#[tokio::test]
 async fn any_cluster_fits_on_one_screen_and_json_omits_nothing() {
     for projects in [0, 2, 3, 5, 40] {
         let text = printed(script(projects), false).await;
