@@ -7,6 +7,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
+    path::Path,
     sync::Arc,
 };
 
@@ -153,7 +154,9 @@ impl JoinCommands {
         let directory = self.directory.clone();
         let write =
             move || join_line_file::write(directory.path().ok_or(io::ErrorKind::NotFound)?, &token);
-        blocking(write).await.map_err(not_stored)?;
+        blocking(write)
+            .await
+            .map_err(|error| not_stored(self.directory.path(), &error))?;
         let joined = Joined {
             restarts: true,
             has_peers: admission.is_some() || (has_peers && new_line.stop == Stop::Restart),
@@ -223,7 +226,7 @@ impl JoinCommands {
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
         let key = blocking(move || state_files::first_key(&directory, &name)).await;
         Ok(JoinToken {
-            key: key.map_err(no_first_key)?,
+            key: key.map_err(|error| no_first_key(self.directory.path(), error))?,
             is_invitation: false,
             is_open: false,
             is_private: false,
@@ -451,9 +454,9 @@ fn key_in_settings(config: &Config) -> Problem {
     )
 }
 
-fn no_first_key(error: FirstKeyError) -> Problem {
+fn no_first_key(directory: Option<&Path>, error: FirstKeyError) -> Problem {
     match error {
-        FirstKeyError::Failed(error) => not_stored(error),
+        FirstKeyError::Failed(error) => not_stored(directory, &error),
         in_use @ FirstKeyError::InUse(_) => Problem::failed(
             PART,
             "this agent runs without its join line",
@@ -466,8 +469,31 @@ fn no_first_key(error: FirstKeyError) -> Problem {
     }
 }
 
-fn not_stored(error: io::Error) -> Problem {
-    Problem::failed(PART, "cannot store the line in SIDECAR_STATE_DIR")
+fn not_stored(directory: Option<&Path>, error: &io::Error) -> Problem {
+    let Some(directory) = directory else {
+        return Problem::failed(PART, "cannot store the join line")
+            .fix("set SIDECAR_STATE_DIR to a writable directory, and restart the agent");
+    };
+    let remedy = match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free space on that disk",
+        _ => "make that directory writable",
+    };
+    let path = directory.display();
+    let what = format!("cannot store the join line in SIDECAR_STATE_DIR {path}");
+    Problem::failed(PART, what)
         .because(error)
-        .fix("make that directory writable, and run the command again")
+        .fix(format!("{remedy}, and run the command again"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_is_reported_with_its_path() {
+        let error = io::Error::from(io::ErrorKind::StorageFull);
+        let problem = not_stored(Some(Path::new("/srv/state")), &error);
+        assert!(problem.what.ends_with("/srv/state"), "{problem}");
+        assert!(problem.remedy.starts_with("free space"), "{problem}");
+    }
 }

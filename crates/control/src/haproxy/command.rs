@@ -59,7 +59,11 @@ impl Process {
     /// Runs a command with its output in a file instead of a pipe: a master writes to it after the agent has exited.
     pub(super) async fn run_with_log(&self, line: &[String]) -> Result<(), HaproxyError> {
         let exit = async {
-            let log = fs::File::create(self.config.dir.join(LOG_FILE))?;
+            let path = self.config.dir.join(LOG_FILE);
+            let log = fs::File::create(&path).map_err(|error| {
+                let text = format!("cannot create {}: {error}", path.display());
+                std::io::Error::new(error.kind(), text)
+            })?;
             let mut command = tokio::process::Command::new(&line[0]);
             command
                 .args(&line[1..])

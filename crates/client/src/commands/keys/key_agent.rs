@@ -238,7 +238,10 @@ pub(super) fn state_directory(config: &Config) -> Result<&Path, Error> {
 pub(super) fn trouble(directory: &Path, error: &io::Error) -> Error {
     let remedy = match error.kind() {
         io::ErrorKind::PermissionDenied => "; run the command as root",
-        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::StorageFull => {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            "; free space on that disk, or run the command on another member"
+        }
+        io::ErrorKind::ReadOnlyFilesystem => {
             "; make its directory writable, or run the command on another member"
         }
         _ => "",
