@@ -55,7 +55,11 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
     match &cli.command {
         None => run_agent(cli)?,
         Some(Command::Client(command)) => {
-            let running = commands::run(command, &cli.agent, Cli::command, output);
+            #[cfg(feature = "deploy")]
+            let advice = commands::workstation_advice;
+            #[cfg(not(feature = "deploy"))]
+            let advice = || None;
+            let running = commands::run(command, &cli.agent, Cli::command, advice, output);
             return Ok(block_on(running)??);
         }
         #[cfg(feature = "deploy")]

@@ -23,6 +23,8 @@ use super::{
 };
 use crate::terminal::text::printable;
 
+/// Start of the error for an agent that does not respond.
+pub(crate) const UNREACHABLE: &str = "cannot reach the agent";
 /// Maximum length of a document. A document with 100,000 instances is half as long.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
@@ -274,7 +276,7 @@ impl Agent {
             "" => remedy.to_owned(),
             others => format!("select an agent of this host with --addr: {others}"),
         };
-        let problem = Problem::failed("agent", format!("cannot reach the agent at {place}"));
+        let problem = Problem::failed("agent", format!("{UNREACHABLE} at {place}"));
         Error::new(Exit::Unreachable, problem.because(cause).fix(remedy))
     }
 }

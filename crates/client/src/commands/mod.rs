@@ -31,15 +31,18 @@ mod traffic;
 mod up;
 mod wait;
 mod watch;
+mod workstation;
 
 use ::config::AgentFlags;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 pub use preview::preview_lines;
-use problem::{Error, Exit};
+use problem::{Error, Exit, Problem};
 
 use self::keys::{expel, invite, join, join_token};
-pub use self::{config::print_config, deploy_command::DeployCommand};
+pub use self::{
+    config::print_config, deploy_command::DeployCommand, workstation::workstation_advice,
+};
 use crate::{connect, terminal::Output};
 
 /// Commands for operators.
@@ -99,7 +102,8 @@ async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> R
     }
 }
 
-/// Runs a command to its end. `whole` returns the command line of the program.
+/// Runs a command to its end. `whole` returns the definition of the command line. `advice` is [`workstation_advice`], passed in
+/// so that the minimal build does not link the parser of `sidecar.yaml`.
 ///
 /// # Errors
 /// If the command fails.
@@ -107,16 +111,26 @@ pub fn run<'a>(
     command: &'a ClientCommand,
     agent: &'a AgentFlags,
     whole: fn() -> clap::Command,
+    advice: fn() -> Option<Problem>,
     output: &'a mut Output,
 ) -> LocalBoxFuture<'a, Result<Exit, Error>> {
     // Without the box, the calling crate would compile the commands a second time.
-    Box::pin(dispatch(command, agent, whole, output))
+    Box::pin(async move {
+        let outcome = dispatch(command, agent, whole, advice, output).await;
+        outcome.map_err(|error| match error.exit {
+            Exit::Unreachable => {
+                advice().map_or(error, |problem| Error::new(Exit::Unreachable, problem))
+            }
+            _ => error,
+        })
+    })
 }
 
 async fn dispatch(
     command: &ClientCommand,
     agent: &AgentFlags,
     whole: fn() -> clap::Command,
+    advice: fn() -> Option<Problem>,
     output: &mut Output,
 ) -> Result<Exit, Error> {
     match command {
@@ -136,7 +150,7 @@ async fn dispatch(
         ClientCommand::Join(options) => join::run(options, agent, output).await,
         ClientCommand::Expel(options) => expel::run(options, output).await,
         ClientCommand::Explain(options) => explain::run(options, agent, output).await,
-        ClientCommand::Doctor(options) => doctor::run(options, agent, output).await,
+        ClientCommand::Doctor(options) => doctor::run(options, agent, advice, output).await,
         ClientCommand::ServicesFile(options) => services_file::run(options, output).await,
         ClientCommand::Completions(options) => completions::print_script(options, output),
         ClientCommand::Complete(line) => completions::complete(line, whole(), output).await,

@@ -31,7 +31,7 @@ use super::open_api;
 use crate::{
     api_client::{
         address::{Connection, Place},
-        agent::Agent,
+        agent::{Agent, UNREACHABLE},
         settings::Settings,
     },
     packaged::Packaged,
@@ -54,6 +54,7 @@ pub struct Options {
 pub(super) async fn run(
     options: &Options,
     flags: &AgentFlags,
+    advice: fn() -> Option<Problem>,
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let config = flags.resolve();
@@ -67,7 +68,13 @@ pub(super) async fn run(
         (Err(_), Err(_)) if options.connection.addr.is_none() => None,
         (place, _) => Some(place?),
     };
-    let findings = look(place, config, Some(flags)).await?;
+    let mut findings = look(place, config, Some(flags)).await?;
+    let is_unreachable = |finding: &&mut Finding| finding.what.starts_with(UNREACHABLE);
+    if let Some(finding) = findings.iter_mut().find(is_unreachable)
+        && let Some(problem) = advice()
+    {
+        *finding = problem.into();
+    }
     let failed = count(&findings, Mark::Failed);
     let warnings = count(&findings, Mark::Warning);
     if options.json {

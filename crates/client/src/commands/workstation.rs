@@ -1,0 +1,122 @@
+//! Advice for a machine that deploys with `sidecar up` and has no agent of its own: run the command on a host.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
+
+use compose::files::names::MAIN_NAMES;
+use fleet::project::Settings;
+use host::files::user_file;
+use net::api_beacon;
+use problem::{Problem, shell_word};
+
+use crate::packaged::SETTINGS_FILE;
+
+const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
+const FILE_BYTES_MAX: u64 = 16 << 20;
+/// Variables that select an agent.
+const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
+
+/// Returns the problem to report instead of an unreachable agent. `None` if the user selected an agent, if this machine has
+/// one, or if the working directory is not in a project with a `sidecar.yaml`.
+pub fn workstation_advice() -> Option<Problem> {
+    let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
+    let has_agent = Path::new(SETTINGS_FILE).exists() || !api_beacon::published().is_empty();
+    if has_agent || ADDRESS_VARIABLES.iter().any(is_set) {
+        return None;
+    }
+    let args = env::args_os().skip(1);
+    let args = Vec::from_iter(args.map(|arg| arg.to_string_lossy().into_owned()));
+    advice(&env::current_dir().ok()?, &args)
+}
+
+/// Finds `sidecar.yaml` in `start` or above. The search ends at a Compose file, which may belong to another project.
+pub(super) fn project_file(start: &Path) -> Option<PathBuf> {
+    for directory in start.ancestors() {
+        let first = |names: &[&str]| {
+            let mut files = names.iter().map(|name| directory.join(name));
+            files.find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
+        };
+        let file = first(&FILE_NAMES);
+        if file.is_some() || first(&MAIN_NAMES).is_some() {
+            return file;
+        }
+    }
+    None
+}
+
+fn advice(directory: &Path, args: &[String]) -> Option<Problem> {
+    if args.iter().any(|arg| arg.starts_with("--addr")) {
+        return None;
+    }
+    let (ssh, sidecar) = match args.first()?.as_str() {
+        "status" | "members" | "services" | "watch" | "history" | "explain" | "doctor" | "home"
+        | "wait" | "drain" | "undrain" => ("ssh", "sidecar"),
+        "top" => ("ssh -t", "sidecar"),
+        "invite" | "expel" | "join-token" => ("ssh -t", "sudo sidecar"),
+        // The other commands act on this machine, and the argument of `join` is a secret.
+        _ => return None,
+    };
+    let file = project_file(directory)?;
+    let name = file.file_name()?.to_string_lossy();
+    let text = user_file::read(&file, FILE_BYTES_MAX).ok()?;
+    let settings = Settings::parse(&name, &text);
+    let destination = shell_word(&settings.hosts.first()?.0);
+    // Quoted twice: for the local shell, and for the remote one.
+    let args = Vec::from_iter(args.iter().map(|arg| shell_word(&shell_word(arg)))).join(" ");
+    let problem = Problem::failed("agent", "no agent is running on this machine")
+        .fix(format!("run the command on a host from {name}"))
+        .run(format!("{ssh} {destination} {sidecar} {args}"));
+    Some(problem)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn project() -> tempfile::TempDir {
+        let root = tempfile::tempdir().unwrap();
+        let text = "hosts:\n  deploy@web-01: [web]\n  web-02: [db]\n";
+        fs::write(root.path().join("sidecar.yaml"), text).unwrap();
+        root
+    }
+
+    fn command(directory: &Path, line: &str) -> Option<String> {
+        let args = Vec::from_iter(line.split(' ').map(str::to_owned));
+        advice(directory, &args).map(|problem| problem.command)
+    }
+
+    #[test]
+    fn typed_command_runs_on_the_first_host() {
+        let root = project();
+        for (line, expected) in [
+            ("status --json", "ssh deploy@web-01 sidecar status --json"),
+            ("top", "ssh -t deploy@web-01 sidecar top"),
+            ("invite", "ssh -t deploy@web-01 sudo sidecar invite"),
+            ("wait a;b", r"ssh deploy@web-01 sidecar wait ''\''a;b'\'''"),
+        ] {
+            assert_eq!(command(root.path(), line).as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn explicit_addresses_and_local_commands_get_no_advice() {
+        let root = project();
+        for line in ["status --addr a", "top --addr=a", "join s3cret", "connect"] {
+            assert_eq!(command(root.path(), line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn search_ends_at_another_project() {
+        let root = project();
+        let inner = root.path().join("inner");
+        fs::create_dir(&inner).unwrap();
+        assert!(command(&inner, "status").is_some());
+        fs::write(inner.join("compose.yaml"), "services: {}\n").unwrap();
+        assert_eq!(command(&inner, "status"), None);
+    }
+}
