@@ -450,7 +450,7 @@ fn key_in_settings(config: &Config) -> Problem {
     )
     .fix(
         "replace it with this line in SIDECAR_JOIN, or remove it and run the \
-             command again; restart the agent after either change",
+         command again; restart the agent after either change",
     )
 }
 
@@ -464,7 +464,7 @@ fn no_first_key(directory: Option<&Path>, error: FirstKeyError) -> Problem {
         .because(in_use)
         .fix(format!(
             "to rejoin that cluster, run `sidecar join` with the old join line or a new one; to \
-                 create a new cluster, delete {KEYS_FILE} in SIDECAR_STATE_DIR"
+             create a new cluster, delete {KEYS_FILE} in SIDECAR_STATE_DIR"
         )),
     }
 }

@@ -231,7 +231,7 @@ pub(super) fn subnets(text: &str) -> Parsed<Vec<Subnet>> {
 
 pub(super) fn named_clients(text: &str) -> Parsed<Vec<NamedClient>> {
     let expected = "names of interfaces such as virbr0 or tap*, networks such as \
-         10.0.0.0/8 without host bits, or addresses";
+                    10.0.0.0/8 without host bits, or addresses";
     list(text, expected, |item| match item.parse::<Subnet>() {
         // This gives a single address its prefix length, and an IPv4-mapped one its usual form.
         Ok(subnet) => standard(&subnet.to_string()),
@@ -295,7 +295,7 @@ pub(super) fn join_token(text: &str) -> Parsed<Option<JoinToken>> {
 
 pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
     let expected = "16, 24 or 32 bytes in base64, as printed by `sidecar keygen`; \
-         separate several keys with commas";
+                    separate several keys with commas";
     let reject = |problem: String| rejected(None, format!("{expected}; {problem}"));
     let keys = (1..).zip(parse_list(text)).map(|(number, key)| {
         parse_key(&key).map_err(|problem| reject(format!("number {number} is {problem}")))

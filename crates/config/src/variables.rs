@@ -96,14 +96,14 @@ table! {
         .help("Require a token from other hosts for everything except /health and /ready");
     API_HOSTS: Vec<String> = row("SIDECAR_API_HOSTS", "", api_hosts)
         .help("Additional hostnames at which this host's web UI and /api/v2 can be requested, such as \
-             sidecar.example.com or *.example.com; its own names and addresses are always accepted");
+               sidecar.example.com or *.example.com; its own names and addresses are always accepted");
     API_TLS_CERT: Option<PathBuf> = row("SIDECAR_API_TLS_CERT", "", secret_path)
         .help("PEM file with the API certificate chain; the API then accepts only TLS. Reloaded when it changes");
     API_TLS_KEY: Option<PathBuf> = row("SIDECAR_API_TLS_KEY", "", secret_path)
         .help("PEM file with the private key of this certificate");
     UI_DIR: Option<PathBuf> = row("SIDECAR_UI_DIR", "", absolute_path)
         .help("Directory with files that replace those of the web UI, such as \
-             style.css; none if empty");
+               style.css; none if empty");
     PROFILER: bool = row("SIDECAR_PROFILER", "false", switch)
         .flag(7, Some('p'), "cpuprofile", Nothing, "Enable the profiler (SIDECAR_PROFILER)")
         .help("Enable /debug/pprof/profile, the CPU profile of agent and proxy, for local clients and clients with a \
@@ -206,7 +206,7 @@ table! {
         .help("Docker daemon: unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT");
     DOCKER_TLS_VERIFY: bool = row("DOCKER_TLS_VERIFY", "", |text| Ok(!text.is_empty()))
         .help("If not empty, use TLS for a Docker daemon at tcp://. Its \
-             certificate is always verified");
+               certificate is always verified");
     DOCKER_CERT_PATH: Option<PathBuf> = row("DOCKER_CERT_PATH", "", optional_text)
         .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
     DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", time_limit)

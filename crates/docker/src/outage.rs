@@ -25,7 +25,7 @@ impl EngineError {
             }
             (Self::OldMount, _) => {
                 let remedy = "to prevent this, mount the socket's directory instead (-v /run:/host/run:ro,rslave -e \
-                     DOCKER_URL=unix:///host/run/docker.sock); once Docker is running, restart the agent's container";
+                              DOCKER_URL=unix:///host/run/docker.sock); once Docker is running, restart the agent's container";
                 let command = own_container().map(|id| format!("docker restart {id}"));
                 return problem.fix(remedy).run(command.unwrap_or_default());
             }
@@ -66,7 +66,7 @@ fn absent(problem: Problem, socket: &Path, kind: ErrorKind) -> Problem {
         ))
     } else if is_default {
         let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
-             static file, or SIDECAR_DISCOVERY= for no services)";
+                      static file, or SIDECAR_DISCOVERY= for no services)";
         problem.fix(remedy).run("sudo systemctl start docker")
     } else if Path::new(default).exists() {
         let problem = problem.fix(format!("{check}; there is a socket at the default path"));

@@ -28,7 +28,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH: &str = "sudo sidecar join-token --finish";
 /// Remedy and command for a single host without a key.
 pub const INVITE_AND_JOIN: &str = "to join a cluster, paste an invitation from one of its members into \
-     `sudo sidecar join`; to create a cluster";
+                                   `sudo sidecar join`; to create a cluster";
 /// See [`INVITE_AND_JOIN`].
 pub const INVITE: &str = "sudo sidecar invite";
 

@@ -82,7 +82,7 @@ fn copy_without_home(service: &str, copy: &str, home: &str) -> Problem {
     Problem::warning(DATA_PART, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .about(service)
         .because(format!("the copy was started with --force, so connections will be balanced \
-             across both copies when it runs on {home} again"))
+                          across both copies when it runs on {home} again"))
         .fix("if the volumes may differ, give it the label SidecarData=false; if the copy has the newer data")
         .run(choice(service, copy))
 }

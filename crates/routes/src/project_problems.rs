@@ -73,7 +73,7 @@ fn fallback(name: &str) -> Problem {
     .because("no instance is healthy, so all that accept connections are used")
     .fix(
         "if this persists, fix the service or its healthcheck; to route only to \
-     healthy containers, set the label HealthCheck=Docker",
+         healthy containers, set the label HealthCheck=Docker",
     )
 }
 

@@ -11,7 +11,7 @@ pub fn only_backups(service: &str) -> Problem {
         .about(service)
         .because("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
         .fix("restore the primary's host, or start an instance that is not a backup; if \
-             Backup=true is meant for another tool, add SidecarBackup=false")
+              Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
 impl Exclusion {

@@ -183,6 +183,6 @@ mod tests {
         );
         assert_eq!(document.problems.len(), 1);
         expect_test::expect!["hosts run different versions of shop/api, shop/web: n2 has image b, revision c2, deployed 0 \
-             s ago; n1 has image a; deploy the same version on each of these hosts"].assert_eq(&document.problems[0].problem.to_string());
+                              s ago; n1 has image a; deploy the same version on each of these hosts"].assert_eq(&document.problems[0].problem.to_string());
     }
 }

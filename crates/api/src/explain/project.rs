@@ -121,7 +121,7 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
             let absent = Problem::warning(
                 "stand-in",
                 "no stand-in (the container that forwards connections to the \
-                     service) on this host is connected to the proxy",
+                 service) on this host is connected to the proxy",
             )
             .fix(format!(
                 "if containers on this host use the service, {REDEPLOY}"

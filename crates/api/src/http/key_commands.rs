@@ -71,7 +71,7 @@ pub(super) async fn handle(member: &MemberCommands, wanted: KeyChange, head: &Pa
 async fn order<T: DeserializeOwned>(member: &MemberCommands, query: &Query) -> Outcome<T> {
     let Ok(order) = serde_json::from_slice(&authorise(member, query).await?) else {
         let message = "the agent cannot read the request; run the command with the \
-             same version of sidecar as the agent";
+                       same version of sidecar as the agent";
         return reject(StatusCode::BAD_REQUEST, message);
     };
     Ok(order)

@@ -123,7 +123,9 @@ async fn connect(
         Duration::MAX
     };
     let first = tokio::select! {
-        first = timeout(patience, status_reader.next()) => first.map_err(|_| Error::msg("no cluster member responded; check this machine's network or VPN").with_exit(Exit::Unreachable))?,
+        first = timeout(patience, status_reader.next()) => first.map_err(|_| {
+            Error::msg("no cluster member responded; check this machine's network or VPN").with_exit(Exit::Unreachable)
+        })?,
         failure = &mut following => return Err(failure),
         _ = stops.next() => return Ok(End::Stopped(Exit::No)),
     };

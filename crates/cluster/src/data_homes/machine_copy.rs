@@ -95,7 +95,7 @@ impl Namesake {
         let Self { name, address, .. } = self;
         Problem::failed(DATA_PART, format!("the machine at {address} is a copy of {name}"))
             .because("it started while the original machine was running, so its data \
-                 may be outdated; it is kept out of the cluster")
+                      may be outdated; it is kept out of the cluster")
             .fix(format!(
                 "shut down the copy, or give it another host name; only if it is to replace {name} for good, \
                  stop its agent, delete homes.json in its state directory, and start the agent"

@@ -51,7 +51,7 @@ pub(super) fn waits_for(
     members: &Members,
 ) -> Problem {
     const WITHOUT_AGENT: &str = "that host holds the lock; its agent is down, but the machine still \
-         responds, so the lock is not released";
+                                 responds, so the lock is not released";
     let (title, work) = (title(job), work(job));
     let problem = Problem::warning(PART, format!("{title} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {

@@ -95,7 +95,7 @@ fn find_mistake<'a>(
         let may_answer = instance.own_network.is_none() && by_real_port.is_some();
         return (by_service_port.is_some() && !may_answer).then_some(Mistake {
             reason: "the port of its own service, which is routed to any \
-                 healthy instance rather than this one",
+                     healthy instance rather than this one",
             meant: by_service_port,
             is_certain: true,
         });

@@ -206,7 +206,7 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Er
     .because(reason.unwrap_or_default())
     .fix(
         "the agent keeps retrying; to find the cause, such as a firewall, a small MTU, or a \
-             SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts",
+         SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts",
     )
     .run("sidecar doctor");
     Err(problem.into())

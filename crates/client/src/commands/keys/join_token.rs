@@ -62,7 +62,7 @@ pub(crate) async fn run(
     let running = KeyAgent::find(&options.connection, &options.command()).await?;
     if let Some(change) = options.change() {
         let text = "no agent runs on this host: start it first, because the agent \
-             distributes the keys to the other hosts";
+                    distributes the keys to the other hosts";
         let running = running
             .as_ref()
             .ok_or_else(|| Error::msg(text).with_exit(Exit::Unreachable))?;

@@ -122,7 +122,7 @@ impl KeyAgent {
     async fn of(agent: Agent, command: &str) -> Result<Self, Error> {
         let settings = Settings(agent.settings().await?);
         let unknown = "the running agent has settings that this version does not know; \
-             run the command with the agent's own binary";
+                       run the command with the agent's own binary";
         let config = settings.config(&environment());
         let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this document.
@@ -231,7 +231,7 @@ pub(super) fn seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
 
 pub(super) fn state_directory(config: &Config) -> Result<&Path, Error> {
     let text = "SIDECAR_STATE_DIR is empty: this host cannot store the cluster \
-         key; set it to a writable directory";
+                key; set it to a writable directory";
     config.state_dir.as_deref().ok_or_else(|| Error::msg(text))
 }
 

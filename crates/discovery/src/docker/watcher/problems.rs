@@ -182,7 +182,7 @@ impl DockerWatcher {
             Some(match crash.kept_until {
                 Some(_) => problem.fix(
                     "start a new container; otherwise this problem \
-                         clears an hour after the crash",
+                     clears an hour after the crash",
                 ),
                 None => problem.run(format!("docker start {}", shell_word(name))),
             })
