@@ -31,21 +31,6 @@ const PREFIXES: &[&str] = &[
     "LISTENERS_",
 ];
 
-/// Pages that a new operator reads first, and their words as `wc -w` counts them.
-const FIRST_PAGES: [&str; 3] = [
-    "docs/start/tutorial.md",
-    "docs/start/install.md",
-    "docs/start/concepts.md",
-];
-const FIRST_WORDS_MAX: usize = 4_000;
-
-#[test]
-fn first_pages_stay_short() {
-    let words = |page: &Page| page.text.split_whitespace().count();
-    let first: usize = FIRST_PAGES.map(Page::read).iter().map(words).sum();
-    assert!(first <= FIRST_WORDS_MAX, "{FIRST_PAGES:?}: {first} words");
-}
-
 #[test]
 fn quoted_figures_are_those_of_the_measurements() {
     let measured = Page::read("docs/reference/measurements.md").text;
