@@ -132,6 +132,26 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "compose/database.rs::postgres_is_moved_and_restored_as_the_manual_says",
     ),
     (
+        "docs/guides/databases.md",
+        "sidecar up --skip web-02 --force",
+        "it needs the reader's backup of uploaded files",
+    ),
+    (
+        "docs/guides/databases.md",
+        "ssh web-01 docker compose -p shop stop backend",
+        "it needs two major versions of PostgreSQL",
+    ),
+    (
+        "docs/guides/databases.md",
+        "sidecar up --force db",
+        "it needs two major versions of PostgreSQL",
+    ),
+    (
+        "docs/guides/releases.md",
+        "sidecar up --config staging.yaml",
+        "compose/up/down.rs::staging_goes_down_alone_and_production_finds_its_data_again",
+    ),
+    (
         "docs/guides/hosts.md",
         "sidecar drain --host",
         "documentation/mod.rs::reboot_and_retirement_work_as_shown",
