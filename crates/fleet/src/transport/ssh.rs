@@ -19,6 +19,7 @@ use rustix::{
 
 use super::{
     frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
+    login_error,
     session::{Connection, Input, Session},
 };
 use crate::messages::{Opening, Revision};
@@ -171,7 +172,7 @@ impl Ssh {
         let mut ssh = ssh.spawn().map_err(|error| {
             Problem::failed(destination, "cannot run ssh")
                 .because(error)
-                .fix("install the client of OpenSSH")
+                .fix("install the OpenSSH client on your machine")
         })?;
         let input = Arc::new(Mutex::new(ssh.stdin.take()));
         let output = BufReader::new(ssh.stdout.take().expect("it is piped"));
@@ -207,13 +208,18 @@ impl Ssh {
         match read_greeting(&mut self.output) {
             None => Err(self.failed_login().into()),
             Some(Greeting { protocol, .. }) if protocol != PROTOCOL => {
-                let problem =
-                    Problem::failed(&self.destination, "its sidecar does not fit this one")
-                        .because(format!(
-                            "its sessions have version {protocol}, expected {PROTOCOL}"
-                        ));
+                let problem = Problem::failed(
+                    &self.destination,
+                    format!(
+                        "{} runs an incompatible version of sidecar",
+                        self.destination
+                    ),
+                )
+                .because(format!(
+                    "expected protocol version {PROTOCOL}, got {protocol}"
+                ));
                 Err(problem
-                    .fix("install the same version here and there")
+                    .fix("install the same version on your machine and on all hosts")
                     .into())
             }
             Some(Greeting { has_banner, .. }) => {
@@ -229,24 +235,9 @@ impl Ssh {
     }
 
     fn failed_login(&mut self) -> Problem {
-        let (what, remedy) = match self.wait() {
-            Some(255) | None => (
-                "cannot log in",
-                format!("if the host is dead, add --skip {}", self.destination),
-            ),
-            Some(126 | 127) => (
-                "sidecar is not installed",
-                "install its package there".to_owned(),
-            ),
-            Some(_) => (
-                "its sidecar opens no session",
-                "each host needs the full build of version 0.6.0 or later".to_owned(),
-            ),
-        };
+        let code = self.wait();
         let lines = lock(&self.login_lines).take().unwrap_or_default();
-        Problem::failed(&self.destination, what)
-            .because(lines.join(" "))
-            .fix(remedy)
+        login_error::explain(&self.destination, code, &lines.join(" "))
     }
 
     /// Returns the exit code.

@@ -1,0 +1,99 @@
+//! The cause and fix of a failed SSH login. Pure.
+//!
+//! OpenSSH exits with 255 for all its errors, so only its messages, which are never translated, tell them apart. `--skip` leaves a
+//! host on its old version, and is suggested only for a host that may be down.
+
+use problem::{Problem, shell_word};
+
+const UNREACHABLE: [&str; 4] = [
+    "timed out",
+    "No route to host",
+    "is unreachable",
+    "Host is down",
+];
+
+/// Explains why `ssh` exited before the session began.
+pub(crate) fn explain(destination: &str, code: Option<i32>, stderr: &str) -> Problem {
+    let failed =
+        |what: String| Problem::failed(destination, what).because(stderr.trim_end_matches('.'));
+    match code {
+        Some(255) | None => with_fix(
+            failed(format!("cannot log in to {destination}")),
+            destination,
+            stderr,
+        ),
+        Some(126 | 127) => failed(format!("sidecar is not installed on {destination}"))
+            .fix(format!("install the sidecar package on {destination}")),
+        Some(_) => failed(format!("cannot run sidecar on {destination}")).fix(format!(
+            "install the full build of sidecar 0.6.0 or later on {destination}"
+        )),
+    }
+}
+
+fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
+    let word = shell_word(destination);
+    let login = format!("ssh {word}");
+    let is_unresolved = stderr.contains("Could not resolve hostname");
+    if has_port(destination) && (is_unresolved || stderr.contains("invalid characters")) {
+        problem
+            .because("ssh does not accept HOST:PORT")
+            .fix(format!(
+                "write the host as ssh://{destination} in sidecar.yaml"
+            ))
+    } else if let Some(name) = host_with_changed_key(stderr) {
+        problem
+            .because(
+                "its SSH host key has changed, so the host was reinstalled or someone is \
+                 intercepting the connection",
+            )
+            .fix("only if you expected the change, remove the old key and accept the new one")
+            .run(format!("ssh-keygen -R {} && {login}", shell_word(name)))
+    } else if stderr.contains("Host key verification failed") {
+        problem
+            .fix("log in once to check the host's fingerprint and add it to ~/.ssh/known_hosts")
+            .run(login)
+    } else if stderr.contains("Permission denied (")
+        || stderr.contains("Too many authentication failures")
+    {
+        problem
+            .fix(
+                "check the user name in sidecar.yaml (USER@HOST), and that your SSH key is loaded \
+                 and in that user's authorized_keys; test it with",
+            )
+            .run(login)
+    } else if is_unresolved {
+        problem.fix(format!(
+            "check the host's name in sidecar.yaml and ~/.ssh/config; if the host no longer \
+             exists, add --skip {word}"
+        ))
+    } else if stderr.contains("Connection refused") {
+        problem.fix(
+            "start sshd on the host; if it uses another port, write the host as \
+             ssh://USER@HOST:PORT in sidecar.yaml",
+        )
+    } else if UNREACHABLE.iter().any(|text| stderr.contains(text)) {
+        problem.fix(format!(
+            "check the address and your network; if the host is down, add --skip {word} to \
+             continue without it"
+        ))
+    } else {
+        problem
+            .fix("find the cause with")
+            .run(format!("ssh -v {word}"))
+    }
+}
+
+/// Whether a destination is `HOST:PORT`, as opposed to a URI or a bare IPv6 address.
+fn has_port(destination: &str) -> bool {
+    destination.rsplit_once(':').is_some_and(|(host, port)| {
+        port.parse::<u16>().is_ok()
+            && !host.contains('/')
+            && (!host.contains(':') || host.ends_with(']'))
+    })
+}
+
+/// Returns the name in `known_hosts`, which `~/.ssh/config` may have changed.
+fn host_with_changed_key(stderr: &str) -> Option<&str> {
+    let (start, _) = stderr.split_once(" has changed and you have requested strict checking")?;
+    start.rsplit(' ').next()
+}
