@@ -193,9 +193,12 @@ impl Checkout {
         if !left_out.is_empty() {
             let problem = Problem::failed(
                 "files",
-                format!("this clone lacks the content of {}", some_of(&left_out)),
+                format!("your checkout lacks the content of {}", some_of(&left_out)),
             );
-            problems.push(problem.fix("check it out, as by `git submodule update --init --recursive` or `git lfs pull`, or list it under `exclude`"));
+            problems.push(problem.fix(
+                "run `git submodule update --init --recursive` or `git lfs pull`; if the hosts do \
+                 not need it, list it under `exclude` in sidecar.yaml",
+            ));
         }
         untracked.retain(|path| {
             manifest.entry(path).is_none() && !manifest.excludes(path) && !self.is_own(path)
@@ -204,22 +207,27 @@ impl Checkout {
             let problem = Problem::warning(
                 "files",
                 format!(
-                    "not sent, since Git does not track them: {}",
+                    "not uploaded, because Git does not track them: {}",
                     some_of(&untracked)
                 ),
             );
-            problems.push(problem.fix("use `git add`, `include` in sidecar.yaml, or .gitignore"));
+            problems.push(problem.fix(
+                "to upload them, use `git add` or `include` in sidecar.yaml; otherwise add them \
+                 to .gitignore",
+            ));
         }
         let variables = &self.references.shell_variables;
         if !variables.is_empty() {
             let problem = Problem::warning(
                 "files",
                 format!(
-                    "the hosts do not get {} from this shell",
+                    "these shell variables are not forwarded to the hosts: {}",
                     some_of(variables)
                 ),
             );
-            problems.push(problem.fix("to forward variables, list them under `environment` in sidecar.yaml; otherwise put them into .env"));
+            problems.push(
+                problem.fix("list them under `environment` in sidecar.yaml, or put them into .env"),
+            );
         }
         Ok(problems)
     }
@@ -269,7 +277,8 @@ impl Checkout {
             .all(|file| file != path && is_placeholder(Path::new(file)))
         {
             return Err(io::Error::other(format!(
-                "{} includes {path}, which is missing or empty in this checkout; build it first, or remove it from `include` to keep the hosts' files",
+                "{} includes {path}, which is missing or empty in this checkout; build it first, \
+                 or remove it from `include` to keep the hosts' files",
                 self.settings.title
             )));
         }
@@ -278,7 +287,11 @@ impl Checkout {
 
     /// The files at or below a path, which itself may be a link.
     fn files_in(&self, path: &str, left_out: &[String]) -> io::Result<BTreeSet<String>> {
-        let real = self.root.join(path).canonicalize()?;
+        let real = self
+            .root
+            .join(path)
+            .canonicalize()
+            .map_err(at(path.as_ref()))?;
         let name = |file: &Path| {
             Some(
                 format!("{path}/{}", below(&real, file)?)

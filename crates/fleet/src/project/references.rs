@@ -91,7 +91,7 @@ impl References {
         let Some(first) = files.first().filter(|first| root.join(first).is_file()) else {
             let first = files.first().map_or(MAIN_NAMES[0], String::as_str);
             return Err(io::Error::other(format!(
-                "{} has no {first}; name the Compose files under `files` in sidecar.yaml",
+                "{} has no {first}; list the Compose files under `files` in sidecar.yaml",
                 root.display()
             )));
         };
@@ -120,7 +120,7 @@ impl References {
         let name = project_name(&name);
         if name.is_empty() {
             return Err(io::Error::other(
-                "cannot tell the name of the project; set `name` in sidecar.yaml",
+                "cannot determine the project name; set `name` in sidecar.yaml",
             ));
         }
         for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", NAME_VARIABLE] {

@@ -74,7 +74,9 @@ impl Settings {
         };
         match yaml::parse(text) {
             Ok(document) => settings.read(&document),
-            Err(cause) => settings.reject(&[], &cause),
+            Err(error) => settings
+                .errors
+                .push(settings.error_in_line(error.line, &error.text)),
         }
         settings
     }
@@ -101,7 +103,8 @@ impl Settings {
             self.reject(
                 &["hosts"],
                 &format!(
-                    "expected `hosts:` with 1 to {HOSTS_MAX} lines such as `web-01: [web, db]`"
+                    "expected `hosts:` followed by 1 to {HOSTS_MAX} indented lines such as \
+                     `web-01: [web, db]`, with a space after the colon and no leading dash"
                 ),
             );
         }
@@ -115,7 +118,10 @@ impl Settings {
         {
             return self.reject(
                 &["hosts", &host],
-                &format!("{host:?} is no destination of ssh, such as deploy@203.0.113.7"),
+                &format!(
+                    "{host:?} is not an SSH destination such as deploy@203.0.113.7 or \
+                     ssh://deploy@203.0.113.7:2222"
+                ),
             );
         }
         self.hosts.push((host, services));
@@ -139,7 +145,7 @@ impl Settings {
                     (_, None) => self.reject(
                         &key_path,
                         &format!(
-                            "{key} of {service} is {:?}, expected true or false",
+                            "services.{service}.{key}: expected true or false, got {:?}",
                             word(value).unwrap_or_default()
                         ),
                     ),
@@ -156,7 +162,13 @@ impl Settings {
     fn read_name(&mut self, value: &Value) {
         let name = word(value).unwrap_or_default();
         if name.is_empty() || name != project_name(&name) {
-            return self.reject(&["name"], &format!("the name is {name:?}, expected small letters and digits, with - or _ between them"));
+            return self.reject(
+                &["name"],
+                &format!(
+                    "invalid project name {name:?}: use lowercase letters and digits, with - or _ \
+                     between them"
+                ),
+            );
         }
         self.name = Some(name);
     }
@@ -167,10 +179,14 @@ impl Settings {
             let (name, _) = split_name(&item);
             let error = if !is_name(&item) {
                 format!(
-                    "an entry of environment has more than the name {name:?}; list only names, and set the values in your shell"
+                    "invalid entry for {name:?} under `environment`: list only variable names, \
+                     and set the values in your shell"
                 )
             } else if RESERVED_VARIABLES.contains(&name) {
-                format!("{name} cannot be forwarded, since it would redirect Docker on the hosts")
+                format!(
+                    "{name} cannot be forwarded, because it would change how Docker runs on the \
+                     hosts; remove it from `environment`"
+                )
             } else {
                 self.environment.push(item);
                 continue;
@@ -202,7 +218,7 @@ impl Settings {
         if names.len() < items(value).len() {
             self.reject(
                 key_path,
-                &format!("expected a list of names for {}", key_path.join(".")),
+                &format!("expected a list such as [a, b] for {}", key_path.join(".")),
             );
         }
         names
@@ -215,7 +231,13 @@ impl Settings {
                 Some(path) => paths.push(path),
                 // Such a file is on the hosts.
                 None if key == "env_files" && path.starts_with('/') => paths.push(path),
-                None => self.reject(&[key, &path], &format!("{key} has {path:?}, expected a path below the directory of this file, without wildcards")),
+                None => self.reject(
+                    &[key, &path],
+                    &format!(
+                        "{key}: expected a path inside the project directory, without wildcards, \
+                         got {path:?}"
+                    ),
+                ),
             }
         }
         paths
@@ -259,8 +281,11 @@ impl Settings {
     }
 
     fn error_at(&self, key_path: &[&str], text: &str) -> Problem {
-        let line = self
-            .line_of(key_path)
+        self.error_in_line(self.line_of(key_path), text)
+    }
+
+    fn error_in_line(&self, line: Option<usize>, text: &str) -> Problem {
+        let line = line
             .map(|line| format!(", line {line}"))
             .unwrap_or_default();
         Problem::failed("file", format!("{}{line}: {text}", self.title))
@@ -287,6 +312,12 @@ impl Settings {
 
 /// Names an unknown word, and the one that may be meant.
 pub fn unknown(kind: &str, word: &str, known: &[&str]) -> String {
+    if kind == "service" && word.contains([',', ' ']) {
+        return format!(
+            "unknown service {word:?}; in sidecar.yaml, write several services as a list such as \
+             [web, db]"
+        );
+    }
     match similar(word, known).first() {
         Some(meant) => format!("unknown {kind} {word:?}; did you mean {meant}?"),
         None => format!(

@@ -59,12 +59,12 @@ fn all_faults_are_reported_with_their_lines() {
     let settings = Settings::parse("f", text);
     let errors = [settings.errors.clone(), settings.unknown_services(&["web"])].concat();
     let expected = [
-        "f, line 3: \"-oProxyCommand=x\" is no destination",
+        "f, line 3: \"-oProxyCommand=x\" is not an SSH destination",
         "f, line 7: unknown key \"htpp\"; did you mean http?",
-        "f, line 7: data of web is \"maybe\", expected true or false",
+        "f, line 7: services.web.data: expected true or false, got \"maybe\"",
         "f, line 8: unknown key \"file\"; did you mean files?",
-        "f, line 9: exclude has \"../b\"",
-        "f, line 10: the name is \"My Shop\"",
+        "f, line 9: exclude: expected a path inside the project directory, without wildcards, got \"../b\"",
+        "f, line 10: invalid project name \"My Shop\"",
         "f, line 5: unknown service \"wbe\"; did you mean web?",
     ];
     assert_eq!(errors.len(), expected.len(), "{errors:?}");
@@ -137,7 +137,10 @@ services: {web: {<<: *app, ports: !reset []}}";
         .unwrap();
     let checkout = open(root.path());
     let omissions = checkout.omissions(&checkout.manifest().unwrap()).unwrap();
-    assert_eq!(omissions[0].what, "this clone lacks the content of theme");
+    assert_eq!(
+        omissions[0].what,
+        "your checkout lacks the content of theme"
+    );
 }
 
 #[test]

@@ -8,12 +8,90 @@ pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;
 /// One pass resolves only one level of merge keys that refer to other merge keys.
 const MERGE_DEPTH_MAX: usize = 8;
 
-pub(super) fn parse(text: &str) -> Result<Value, String> {
+/// Parts of the parser's messages, each with the usual mistake behind it.
+const MISTAKES: [(&str, &str); 9] = [
+    (
+        "while parsing a flow sequence",
+        "a list is not closed; write it as [web, db]",
+    ),
+    (
+        "while parsing a flow mapping",
+        "a mapping is not closed; write it as {http: true}",
+    ),
+    (
+        "while scanning a quoted scalar",
+        "invalid quoted string; check the closing quote and any backslashes",
+    ),
+    (
+        "could not find expected ':'",
+        "expected a colon and a space after the key, as in `web-01: [web]`",
+    ),
+    (
+        "mapping values are not allowed",
+        "unexpected colon; check the indentation, and that the key on the previous line is \
+         followed by a colon and a space",
+    ),
+    (
+        "while parsing a block",
+        "unexpected text or indentation; indent entries of the same level by the same number of \
+         spaces",
+    ),
+    (
+        "cannot start any token",
+        "a value starts with a special character; put it in quotes",
+    ),
+    (
+        "while scanning an alias",
+        "a value starts with *, but wildcards are not supported; list each name",
+    ),
+    (
+        "unknown anchor",
+        "a *name refers to an anchor that is not defined; define it with &name further up",
+    ),
+];
+
+#[derive(Debug)]
+pub(super) struct SyntaxError {
+    pub(super) line: Option<usize>,
+    pub(super) text: String,
+}
+
+pub(super) fn parse(text: &str) -> Result<Value, SyntaxError> {
     let parsed = yaml_serde::from_str(text).and_then(|mut document: Value| {
         (0..MERGE_DEPTH_MAX).try_for_each(|_| document.apply_merge())?;
         Ok(document)
     });
-    parsed.map_err(|error| user_file::without_value(&error.to_string()))
+    parsed.map_err(|error| explain(&error, text))
+}
+
+fn explain(error: &yaml_serde::Error, source: &str) -> SyntaxError {
+    let message = user_file::without_value(&error.to_string());
+    let mut line = error.location().map(|location| location.line());
+    let content = line
+        .and_then(|line| source.lines().nth(line.checked_sub(1)?))
+        .unwrap_or_default();
+    let text = if content.trim_start_matches([' ', '-']).starts_with('\t') {
+        "YAML does not allow tabs for indentation; indent with spaces".to_owned()
+    } else if let Some((_, rest)) = message.split_once("duplicate entry with key ") {
+        // The parser reports the start of the mapping.
+        line = None;
+        let key = rest.split(" at line ").next().unwrap_or(rest);
+        format!("the key {key} appears twice; merge the two entries")
+    } else if let Some((_, mistake)) = MISTAKES.iter().find(|(part, _)| message.contains(part)) {
+        // The parser notices an unclosed item only later, and names its start last.
+        if !message.contains("while parsing a block") {
+            line = last_line_number(&message).or(line);
+        }
+        (*mistake).to_owned()
+    } else {
+        format!("invalid YAML: {message}")
+    };
+    SyntaxError { line, text }
+}
+
+fn last_line_number(message: &str) -> Option<usize> {
+    let (_, rest) = message.rsplit_once(" at line ")?;
+    rest.split(' ').next()?.parse().ok()
 }
 
 /// A text, or a number that is meant as a name.
