@@ -79,7 +79,7 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
     make_directory(parent)?;
     fs::create_dir(path).map_err(at(path))?;
     copy_owner(parent, path);
-    fs::set_permissions(path, Permissions::from_mode(0o755))
+    fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(at(path))
 }
 
 pub fn make_private_directory(path: &Path) -> io::Result<()> {
@@ -87,7 +87,7 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     make_directory(path)?;
-    fs::set_permissions(path, Permissions::from_mode(0o700))
+    fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(at(path))
 }
 
 pub(super) fn copy_owner(model: &Path, path: &Path) {

@@ -28,7 +28,7 @@ const FILE: StateFile = StateFile {
     version: 1,
     bytes_max: 256 << 20,
     kind: Kind::Secret,
-    loss: "files that Git does not have are no longer replaced",
+    loss: "`sidecar up` no longer replaces files that are not in Git",
 };
 /// Has the contents of unfinished changes, by their IDs.
 const CONTENTS: &str = "contents";
@@ -154,7 +154,7 @@ impl Directory {
             let id = stored.file_name();
             let mut changes = self.record.changes.iter();
             if !changes.any(|change| change.knows(&id.to_string_lossy())) {
-                fs::remove_file(stored.path())?;
+                fs::remove_file(stored.path()).map_err(at(&stored.path()))?;
             }
         }
         Ok(())

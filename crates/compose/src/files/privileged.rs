@@ -24,6 +24,8 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::tree::at;
+
 /// An argument of `sidecar session`, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Operation {
@@ -44,11 +46,12 @@ impl Operation {
     pub(super) fn run_as_root(&self, input: &mut dyn Read) -> io::Result<Vec<u8>> {
         // Through a pipe, root could not tell the end of the content from the end of a killed session.
         let name = format!(".sidecar-up-{}", std::process::id());
-        let mut spool = Draft::create(env::temp_dir().join(name), 0o600)?;
-        spool.copy_from(input)?;
+        let path = env::temp_dir().join(name);
+        let mut spool = Draft::create(path.clone(), 0o600).map_err(at(&path))?;
+        spool.copy_from(input).map_err(at(&path))?;
         let mut sudo = as_root()?;
         sudo.args(["session", &json::encode_text(self)]);
-        let output = sudo.stdin(File::open(spool.path())?).output()?;
+        let output = sudo.stdin(File::open(&path).map_err(at(&path))?).output()?;
         complaint("sudo", &output).map_or(Ok(output.stdout), |text| Err(io::Error::other(text)))
     }
 }

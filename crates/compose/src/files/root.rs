@@ -61,7 +61,8 @@ impl Root {
     pub(super) fn put(&self, path: &str, source: &mut dyn Read, mode: u32) -> io::Result<()> {
         let file = self.resolve(path)?.ok_or_else(|| {
             io::Error::other(format!(
-                "cannot write {path}: one of its parent directories is a symbolic link of the project"
+                "cannot write {path}: one of its parent directories is a symbolic link of the \
+                 project"
             ))
         })?;
         change(&Operation::Put { path: file, mode }, source)
@@ -108,7 +109,7 @@ pub fn perform(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
         }
         Operation::Put { path, mode } => put(path, input, *mode),
         Operation::Remove(path) => remove(path),
-        Operation::RemoveEmptyDirectory(path) => fs::remove_dir(path),
+        Operation::RemoveEmptyDirectory(path) => fs::remove_dir(path).map_err(at(path)),
     }
 }
 

@@ -50,7 +50,7 @@ impl Scratch {
         if !view.is_dir() {
             fs::create_dir(&view).map_err(at(&view))?;
             for entry in directory.read_dir().into_iter().flatten().flatten() {
-                symlink(entry.path(), view.join(entry.file_name()))?;
+                symlink(entry.path(), view.join(entry.file_name())).map_err(at(&view))?;
             }
         }
         Ok(view)
@@ -64,7 +64,7 @@ impl Scratch {
         // Of a link, this removes only the link.
         match fs::remove_dir_all(&link) {
             Err(error) if !is_absence(&error) => Err(at(&link)(error)),
-            _ => target.map_or(Ok(()), |target| symlink(target, &link)),
+            _ => target.map_or(Ok(()), |target| symlink(target, &link).map_err(at(&link))),
         }
     }
 }

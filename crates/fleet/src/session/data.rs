@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use compose::files::{UnfinishedCopy, at, below};
+use compose::{
+    errors::Context as _,
+    files::{UnfinishedCopy, at, below},
+};
 use docker::{DockerClient, EngineError};
 use problem::{Error, shell_word};
 
@@ -46,7 +49,8 @@ pub(super) fn measure(
     if root.starts_with(path) {
         let name = &mount.service;
         return Err(io::Error::other(format!(
-            "{name} may write to the whole project, which is not moved; mount that with :ro, or set `{name}: {{data: false}}`"
+            "{name} mounts the whole project directory read-write, which cannot be moved; mount \
+             it with :ro, or set `{name}: {{data: false}}` under `services` in sidecar.yaml"
         )));
     }
     let mut extent = storage::measure(path)?;
@@ -85,7 +89,8 @@ fn backup_command(mount: &DataMount, path: &Path, last_write: i64) -> String {
     } else {
         // A mount point cannot be renamed.
         format!(
-            "{sudo}mkdir {backup} && {sudo}find {original} -mindepth 1 -maxdepth 1 -exec mv -t {backup} {{}} +"
+            "{sudo}mkdir {backup} && {sudo}find {original} -mindepth 1 -maxdepth 1 -exec mv -t \
+             {backup} {{}} +"
         )
     }
 }
@@ -102,7 +107,8 @@ pub(super) async fn receive(
     // Builds and other releases have taken time since the check.
     if measure(deployment, &mount, &path)?.has_data {
         return Err(Error::msg(format!(
-            "{} has got data since the check",
+            "refusing to overwrite {}: files appeared in it after the preflight checks; run the \
+             command again to compare both copies",
             mount.source
         )));
     }
@@ -117,7 +123,7 @@ pub(super) async fn receive(
         docker
             .create_volume(&mount.source, &labels)
             .await
-            .map_err(io::Error::other)?;
+            .context(format!("cannot create the volume {}", mount.source))?;
         path = path_of(docker, &mount).await?;
     }
     let outcome = storage::receive(&path, inbox);
@@ -182,5 +188,11 @@ pub(super) async fn path_of(docker: &DockerClient, mount: &DataMount) -> io::Res
         .as_ref()
         .map(PathBuf::from)
         .filter(|path| volume.is_plain_directory() && path.is_dir());
-    path.ok_or_else(|| io::Error::other(format!("the volume {name} has a driver or options; unless both hosts share its storage, copy its data yourself; then use --force in place of --move-data")))
+    path.ok_or_else(|| {
+        io::Error::other(format!(
+            "cannot copy the volume {name}, because it has a driver or driver options; copy its \
+             data yourself unless both hosts share the storage, and then use --force instead of \
+             --move-data"
+        ))
+    })
 }

@@ -12,7 +12,7 @@ use std::{
 use compose::{
     deploy::{lock, logs},
     files::{
-        Directory, Event, Manifest, Scratch, Upload,
+        Directory, Event, Manifest, Scratch, Upload, at,
         content::{make_private_directory, quick_id},
         scratch::VIEW,
     },
@@ -73,7 +73,10 @@ impl Deployment {
             .collect();
         Frame::of(&paths).write(&mut io::stdout())?;
         for entry in lacking {
-            inbox.receive(&mut File::create(&received)?)?;
+            inbox.receive(
+                &mut File::create(&received).map_err(at(&received))?,
+                &received,
+            )?;
             upload.accept(entry, &received)?;
         }
         let view = upload.view()?;
@@ -141,10 +144,9 @@ impl Deployment {
         if self.services.iter().any(|service| service.is_built) {
             self.upload.complete()?;
         }
-        let mut child = self
-            .check
-            .take()
-            .ok_or_else(|| io::Error::other("the release is not checked"))?;
+        let mut child = self.check.take().ok_or_else(|| {
+            io::Error::other("protocol error: a build was requested before the preflight checks")
+        })?;
         let answer = ask(&mut child, &Frame::of(&Request::Prepare));
         inbox.wait(child)?;
         let Prepared {
@@ -215,7 +217,8 @@ impl Deployment {
         let view = self.upload.scratch.path.join(VIEW);
         error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
         if error.problem.cause.contains("no such file") {
-            error.problem.remedy = "put that file into your checkout, or on this host".to_owned();
+            error.problem.remedy =
+                "add the missing file to your checkout, or create it on the host".to_owned();
         }
         error
     }
@@ -294,6 +297,8 @@ fn ask(child: &mut Child, question: &Frame) -> io::Result<Frame> {
         .write(child.stdin.as_mut().expect("it is piped"))
         .and_then(|()| Frame::read(child.stdout.as_mut().expect("it is piped")));
     answer.map_err(|_| {
-        io::Error::other("`sidecar deploy` has ended without an answer; repeat the command")
+        io::Error::other(
+            "the deploy process on the host exited unexpectedly; run the command again",
+        )
     })
 }

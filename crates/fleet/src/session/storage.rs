@@ -43,13 +43,16 @@ const NAME: &str = "data";
 pub(super) fn measure(path: &Path) -> io::Result<Extent> {
     let tar = Command::new("tar").arg("--version").output();
     if !tar.is_ok_and(|tar| tar.stdout.starts_with(b"tar (GNU")) {
-        return Err(io::Error::other("a move of data needs GNU tar; install it"));
+        return Err(io::Error::other(
+            "--move-data needs GNU tar; install it on the host",
+        ));
     }
     let disk = rustix::fs::statvfs(
         path.ancestors()
             .find(|above| above.exists())
             .unwrap_or(path),
-    )?;
+    )
+    .map_err(|error| at(path)(error.into()))?;
     let mut extent = Extent {
         free_bytes: disk.f_bavail * disk.f_frsize,
         ..Extent::default()
@@ -104,7 +107,7 @@ impl Probe {
     }
 
     pub(super) fn exists(mount: &Path, name: &str) -> io::Result<bool> {
-        Self::path(mount, name).try_exists()
+        Self::path(mount, name).try_exists().map_err(at(mount))
     }
 
     fn path(mount: &Path, name: &str) -> PathBuf {
@@ -128,7 +131,11 @@ pub(super) fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     let mut tar = tar(path, NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
         .arg(path.file_name().unwrap_or_default());
-    let mut tar = tar.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+    let mut tar = tar
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(at(path))?;
     inbox.supervise(&tar);
     let mut archive = tar.stdout.take().expect("it is piped");
     let outcome = stream(
@@ -146,8 +153,8 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     make_directory(path.parent().unwrap_or(path))?;
     // The directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
-        let entry = entry?;
-        let remove = if entry.file_type()?.is_dir() {
+        let entry = entry.map_err(at(path))?;
+        let remove = if entry.file_type().map_err(at(path))?.is_dir() {
             fs::remove_dir_all
         } else {
             fs::remove_file
@@ -163,12 +170,18 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
         "--preserve-permissions",
         "--warning=no-timestamp",
     ]);
-    let mut tar = tar.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    let mut tar = tar
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .map_err(at(path))?;
     inbox.supervise(&tar);
-    let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"));
+    let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"), path);
     finish(tar, inbox, path)?;
     outcome?;
-    rustix::fs::syncfs(File::open(path)?).map_err(io::Error::from)?;
+    File::open(path)
+        .and_then(|file| Ok(rustix::fs::syncfs(file)?))
+        .map_err(at(path))?;
     Ok(checksum(path)?)
 }
 
@@ -190,7 +203,7 @@ fn finish(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
     let status = inbox.wait(tar)?;
     if !status.success() {
         return Err(io::Error::other(format!(
-            "cannot copy {}: tar has ended with {status}",
+            "cannot copy {}: tar failed ({status}); see its output above",
             path.display()
         )));
     }

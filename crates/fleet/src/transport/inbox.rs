@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, ErrorKind, Read, Write},
+    path::Path,
     process::{Child, ExitStatus},
     sync::{
         Arc, Mutex,
@@ -10,6 +11,7 @@ use std::{
     thread,
 };
 
+use compose::files::at;
 use host::lock;
 use problem::Error;
 use rustix::{
@@ -71,8 +73,8 @@ impl Inbox {
         self.frames.recv().ok()
     }
 
-    /// Writes one stream.
-    pub fn receive(&self, sink: &mut dyn Write) -> Result<(), Error> {
+    /// Writes one stream. A write error names `path`.
+    pub fn receive(&self, sink: &mut dyn Write, path: &Path) -> Result<(), Error> {
         loop {
             let frame = self
                 .next()
@@ -81,7 +83,7 @@ impl Inbox {
             if chunk.is_empty() {
                 return Ok(());
             }
-            sink.write_all(&chunk)?;
+            sink.write_all(&chunk).map_err(at(path))?;
         }
     }
 
@@ -124,5 +126,25 @@ impl Read for TimedInput {
             return Err(ErrorKind::TimedOut.into());
         }
         Ok(rustix::io::read(input, buffer)?)
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_is_reported_with_the_path() {
+        let (sender, frames) = sync_channel(1);
+        sender.send(Frame::Chunk(vec![0])).unwrap();
+        let inbox = Inbox {
+            frames,
+            state: Arc::default(),
+        };
+        let path = Path::new("/dev/full");
+        let mut file = std::fs::File::options().write(true).open(path).unwrap();
+        let error = inbox.receive(&mut file, path).unwrap_err().to_string();
+        assert!(error.starts_with("/dev/full: No space left"), "{error}");
     }
 }
