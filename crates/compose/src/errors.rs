@@ -33,7 +33,7 @@ pub(crate) fn cause_of(error: &EngineError) -> String {
         _ => return error.to_string(),
     };
     format!(
-        "{} (engine, status {status})",
+        "{} (Docker daemon, status {status})",
         message.trim().replace('\n', " ")
     )
 }
@@ -44,7 +44,7 @@ pub(crate) fn program_error(what: &str, cause: &str) -> Error {
     // That message quotes the whole request, which would hide the remedy.
     if cause.to_lowercase().contains(SOCKET_DENIED) {
         let problem = problem.because("this user has no permission to use Docker's socket");
-        return Error::from(problem.fix("repeat the command with sudo"));
+        return Error::from(problem.fix("run the command again with sudo"));
     }
     let quotation = QUOTATIONS
         .iter()
@@ -65,13 +65,16 @@ mod tests {
                 .contains("sudo")
         };
         for cause in [
-            "Got permission denied while trying to connect to the Docker daemon socket at unix:///var/run/docker.sock",
-            "permission denied while trying to connect to the docker API at unix:///var/run/docker.sock",
+            "Got permission denied while trying to connect to the Docker daemon socket at \
+             unix:///var/run/docker.sock",
+            "permission denied while trying to connect to the docker API at \
+             unix:///var/run/docker.sock",
         ] {
             assert!(advises_sudo(cause), "{cause}");
         }
         for cause in [
-            "Cannot connect to the Docker daemon at unix:///var/run/docker.sock. Is the docker daemon running?",
+            "Cannot connect to the Docker daemon at unix:///var/run/docker.sock. Is the docker \
+             daemon running?",
             "exec /entrypoint.sh: permission denied",
         ] {
             assert!(!advises_sudo(cause), "{cause}");

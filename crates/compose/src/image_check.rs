@@ -87,10 +87,11 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
             Some(NewTarget::OutsideOfMount) => false,
         };
         if has_files(old).await {
-            let mut check = redirected_by_image(name, &variable, old, &new);
+            let mut check = redirected_by_image(name, &variable, old, &new, plan.advice());
             if is_migrated {
                 let what = format!(
-                    "{name} now uses the files in {new} in place of {old}, since its image has another {variable}"
+                    "{name} now uses the files in {new} instead of {old}, because its new image \
+                     changes {variable}"
                 );
                 check.problem = Problem::warning("data", what);
             }

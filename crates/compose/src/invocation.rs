@@ -77,7 +77,7 @@ impl Invocation {
         }
         let previous = previous.ok_or_else(|| {
             Error::usage(format!(
-                "name the services to run on this host; {}",
+                "pass the services to run on this host as arguments; {}",
                 expected(project)
             ))
         })?;
@@ -87,7 +87,9 @@ impl Invocation {
             .cloned()
             .partition(|name| project.services.contains_key(name));
         for name in gone {
-            (console.line)(&format!("the project no longer has the service {name}"));
+            (console.line)(&format!(
+                "the service {name} is no longer in the Compose file"
+            ));
         }
         Ok(kept)
     }
@@ -112,7 +114,8 @@ impl Invocation {
             match project.services[&name].label("ProxyMode") {
                 None | Some("http") => Ok(name),
                 Some(mode) => Err(Error::usage(format!(
-                    "--http {name}: its label ProxyMode={mode} decides; change or remove that"
+                    "--http {name} conflicts with the service's label ProxyMode={mode}; change or \
+                     remove the label"
                 ))),
             }
         };

@@ -45,7 +45,8 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     }
     for name in plan.names().filter(|name| plan.is_skipped_job(name)) {
         notes.push(format!(
-            "{name} is a job, which a guest leaves to the cluster. It does nothing here, also with `run`, unless you name it."
+            "{name} is a one-off job, which is skipped under `sidecar connect`, even with `docker \
+             compose run`. To run it on this machine, add it to the arguments."
         ));
     }
     let is_leaving = |name: &&String| {
@@ -54,7 +55,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let leaving = Vec::from_iter(plan.previous.services.iter().filter(is_leaving));
     if !leaving.is_empty() {
         notes.push(format!(
-            "This host no longer runs {}, which the arguments leave out.",
+            "This host no longer runs {}, which you left out of the arguments.",
             some_of(leaving)
         ));
     }
@@ -63,13 +64,15 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     notes.extend(differences::notes(plan));
     if keeps_earlier_image(plan) {
         notes.push(format!(
-            "New stand-ins and jobs need the image {}, which `docker system prune -a` may remove. Repeat this command after that.",
+            "Sidecar's helper containers need the image {}. If `docker system prune -a` removes \
+             it, run this command again.",
             image::NAME
         ));
     }
     for name in &plan.placement.kept_tools {
         notes.push(format!(
-            "{name} runs here without being named, as before the upgrade. Name it once; a later call can then leave it out."
+            "{name} is not in the arguments, but keeps running on this host as before the \
+             upgrade. To remove it, run this command once with {name}, then without."
         ));
     }
     let mut awaited = Vec::new();
@@ -79,7 +82,10 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         if let Some(note) = note_on_hidden(plan, name) {
             notes.push(note);
         } else if !stand_in.is_active {
-            notes.push(format!("{name} is in a profile. Name it to run it here, or repeat this command once another host runs it."));
+            notes.push(format!(
+                "{name} is in a profile. Add it to the arguments to run it on this host, or run \
+                 this command again once another host runs it."
+            ));
         } else if is_missing && stand_in.has_check {
             awaited.push(name);
         }
@@ -87,18 +93,24 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
             && stand_in.image_ports.is_empty()
             && plan.project.ports(name).is_empty()
         {
-            notes.push(format!("A reverse proxy here will not find the port of {name}. Repeat this command once another host runs it."));
+            notes.push(format!(
+                "A reverse proxy on this host cannot detect the port of {name} yet. Run this \
+                 command again once another host runs {name}."
+            ));
         }
     }
     // The warning about another project stands in its place, since this note invites a second database.
     if !awaited.is_empty() && unmanaged::other_projects(plan).is_empty() {
         let awaited = some_of(awaited);
         let unseen = if plan.cluster.is_guest {
-            ", as far as this guest sees"
+            ", or your invitation does not include it"
         } else {
             ""
         };
-        notes.push(format!("No host runs {awaited} yet{unseen}. Until one does, `up --wait` and `condition: service_healthy` wait."));
+        notes.push(format!(
+            "No host runs {awaited} yet{unseen}. Until one does, `docker compose up --wait` and \
+             `condition: service_healthy` keep waiting."
+        ));
     }
     let notes = notes.iter().map(|note| printable::message(note));
     notes.chain(cautions(plan)).collect()
@@ -159,7 +171,7 @@ fn notes_on_new_labels(plan: &Plan<'_>) -> Vec<String> {
 
 fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
     plan.project.services[name].is_hidden().then(|| {
-        format!("{name} has the label SidecarDiscover=false, so no other host reaches it.")
+        format!("{name} has the label SidecarDiscover=false, so other hosts cannot reach it.")
     })
 }
 
@@ -170,10 +182,11 @@ fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
     let effect = if has_files(plan, name) {
         ""
     } else {
-        " It starts empty."
+        " The service starts empty; restore a backup if you need the data."
     };
     Some(Note::Warning(format!(
-        "this host is the home of {name}, but {mount} has no data.{effect}"
+        "{name} last had its data on {}, but {mount} has no data.{effect}",
+        plan.cluster.hostname
     )))
 }
 
@@ -183,7 +196,9 @@ fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
     let names: Vec<_> = running.map(|stand_in| &stand_in.service).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "These stand-ins are outdated, and may end before their callers in a shutdown: {}. `--renew-stand-ins` replaces them, which ends their open connections.",
+            "These stand-ins (sidecar's forwarding containers) are outdated, and may stop before \
+             their clients at shutdown: {}. Use --renew-stand-ins to replace them, which closes \
+             their open connections.",
             some_of(names)
         )
     })
@@ -204,34 +219,50 @@ fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     if hosts.is_empty() || is_labelled || plan.cluster.is_guest {
         return None;
     }
-    let (hosts, lacking) = (some_of(hosts), if is_http { "there" } else { "here" });
+    let hosts = some_of(hosts);
+    let lacking = if is_http {
+        &hosts
+    } else {
+        &plan.cluster.hostname
+    };
     Some(format!(
-        "{name} has another mode on {hosts}, so its calls use tcp. For http, add `--http {name}` {lacking}."
+        "{name} has a different proxy mode on {hosts}, so its traffic is proxied as tcp. For \
+         http, add `--http {name}` on {lacking}."
     ))
 }
 
 fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
     let explained = |drawback: &Drawback| match drawback {
-        Drawback::WrongLink(host) => format!("the name {host} has another meaning now"),
-        Drawback::NewAddress(callee) => format!("{callee} may get another address"),
+        Drawback::WrongLink(host) => {
+            format!("the hostname {host} now refers to a different service")
+        }
+        Drawback::NewAddress(callee) => format!("{callee} may get a new IP address"),
         Drawback::NoLink(callee) => {
-            format!("it would call only this host's {callee}, without the stand-in")
+            format!("it would reach only the local {callee}, not those on other hosts")
         }
         Drawback::Detour(callee) => {
-            format!("its calls to {callee} pass a stand-in, in spite of the label SidecarDirect")
+            format!(
+                "its connections to {callee} still go through sidecar despite the label \
+                 SidecarDirect"
+            )
         }
-        Drawback::Dependency(other) => format!("{other} changes, and Compose is older than 2.29.3"),
-        Drawback::UnknownPort(port) => format!("the cluster does not know its port {port}"),
+        Drawback::Dependency(other) => {
+            format!("its dependency {other} changes, and Compose is older than 2.29.3")
+        }
+        Drawback::UnknownPort(port) => format!("other hosts do not know its port {port} yet"),
     };
     let mut notes = Vec::new();
     for (name, drawback) in &plan.recreated {
         let reason = drawback.as_ref().map(explained);
         if relocates(plan, name) {
-            notes.push(Note::Warning(format!("Compose recreates {name} with another place for its data. The old one is not deleted.")));
-        } else if plan.persistence(name) == Persistence::Stateful {
-            let reason = reason.as_deref().unwrap_or("its settings have changed");
             notes.push(Note::Warning(format!(
-                "Compose recreates {name}, which has data: {reason}. Its volumes stay."
+                "Compose recreates {name} with a different volume or bind mount for its data. The \
+                 old one is not deleted."
+            )));
+        } else if plan.persistence(name) == Persistence::Stateful {
+            let reason = reason.as_deref().unwrap_or("its configuration changed");
+            notes.push(Note::Warning(format!(
+                "Compose recreates {name}, which is stateful: {reason}. Its volumes are kept."
             )));
         } else if let Some(reason) = reason {
             notes.push(Note::Info(format!("Compose recreates {name}: {reason}.")));
@@ -240,10 +271,11 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
     for (name, drawback) in &plan.drawbacks {
         let remedy = match drawback {
             Drawback::NewAddress(_) => {
-                "If it caches addresses, as nginx does, restart it after `up`"
+                "If it caches DNS results, as nginx does, restart it afterwards"
             }
             _ => {
-                "If that matters, change any of its settings, such as a label, and repeat this command"
+                "To recreate it, change any of its settings, such as a label, and run this \
+                 command again"
             }
         };
         notes.push(Note::Info(format!(
@@ -258,25 +290,27 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
     let note = |name: &str| {
         if plan.remote_tools.contains_key(name) {
             return Some(format!(
-                "{name} needs a host that runs {}.",
+                "Run {name} on a host that runs {}.",
                 plan.host_hint(name)
             ));
         }
         if plan.tools.contains(name) && plan.has_other_volume(name) {
             return Some(format!(
-                "{name} has volumes of its own on each host, so always run it on the same one."
+                "{name} has separate volumes on each host, so always run it on the same one."
             ));
         }
         let successor = plan.successor(name)?;
         Some(format!(
-            "{successor} has taken over a name of {name}. Repeat this command once a host runs {name} again."
+            "{successor} now answers to a hostname of {name}. Run this command again once a host \
+             runs {name}."
         ))
     };
     let mut notes = Vec::from_iter(plan.names().filter_map(|name| note(name)));
     // Only its image may show that one is a server.
     if !plan.tools.is_empty() {
         notes.push(format!(
-            "These services start only with `docker compose run`: {}. If one should keep running, name it on its host, and then repeat this command here.",
+            "These services start only with `docker compose run`: {}. If one should keep running, \
+             add it to the arguments on its host, and then run this command again on this host.",
             some_of(&plan.tools)
         ));
     }
@@ -292,7 +326,8 @@ fn notes_on_sources(plan: &Plan<'_>) -> Vec<String> {
                 && plan.is_active(other)
             {
                 notes.push(format!(
-                    "{name} does not share {} with {other}. If it uses those files, run both on one host.",
+                    "{name} does not share {} with {other}. If it uses those files, run both on \
+                     one host.",
                     mount.title()
                 ));
             }
@@ -311,7 +346,9 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
         if plan.local.contains(name.as_str()) {
             notes.extend(note_on_empty_home(plan, name));
         } else {
-            notes.push(Note::Info(format!("The home of {name} is still this host, so its callers reach no instance. Add it to `sidecar compose` on its new host."
+            notes.push(Note::Info(format!(
+                "The data of {name} is still registered on this host (its home), so clients \
+                 cannot reach {name}. Add it to the arguments of this command on its new host."
             )));
         }
     }
@@ -332,13 +369,14 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     let mut notes = Vec::new();
     if plan.takes_lock(name) {
         notes.push(format!(
-            "{name} is a job: it runs on each host that needs it, on one at a time. If it waits or does not start, see `{compose} logs {}`.",
+            "{name} is a job: it runs on each host that needs it, one host at a time. If it waits \
+             or does not start, see `{compose} logs {}`.",
             plan.lock_of(name)
         ));
     } else if plan.project.is_job(name) {
         let reason = match plan.cluster.is_guest {
-            true => "a guest takes no locks",
-            false => "this agent is older than this command, or does not watch Docker",
+            true => "`sidecar connect` cannot lock jobs",
+            false => "the agent is older than this command, or does not watch Docker",
         };
         notes.push(format!(
             "{name} is a job, and may run on another host at the same time: {reason}."
@@ -350,20 +388,21 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     }
     if let Some(label) = service.label("ServiceName") {
         notes.push(format!(
-            "{name} is known as {}, not by its label ServiceName={label}.",
+            "{name} is known as {} in the cluster; its label ServiceName={label} is ignored.",
             plan.project.qualified(name)
         ));
     }
     if plan.placement.copies.contains(name) {
         notes.push(format!(
-            "Warning: callers of {name} are balanced over its volumes on several hosts. If these may differ, give it the label SidecarData=false."
+            "Warning: connections to {name} are balanced across several hosts, each with its own \
+             data. If that is intended, give it the label SidecarData=false."
         ));
     } else if let Some(host) = plan
         .data_host(name)
         .filter(|_| !plan.previous.services.contains(name))
     {
         notes.push(format!(
-            "{name} has had data on {host}. It starts here with the data of this host."
+            "{name} previously had its data on {host}. It now starts with the data on this host."
         ));
     }
     notes
@@ -375,10 +414,13 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
     let orphans = Vec::from_iter(release.orphans().cloned());
     if !orphans.is_empty() && !changes.options.remove_orphans {
         let what = format!(
-            "the project no longer has {}, whose containers stay",
+            "found orphan containers for services that are no longer in the Compose file: {}",
             services_of(&orphans)
         );
-        warnings.push(Problem::warning("compose", what).fix("add --remove-orphans"));
+        warnings.push(Problem::warning("compose", what).fix(format!(
+            "to remove them, {}",
+            release.plan.advice().project_flag("--remove-orphans")
+        )));
     }
     let mut unmanaged = release.plan.containers.to_vec();
     unmanaged.retain(|container| {
@@ -386,13 +428,12 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
     });
     if !unmanaged.is_empty() {
         let what = format!(
-            "calls to {} may fail in this one deploy",
+            "requests to {} may fail during this first deploy",
             services_of(&unmanaged)
         );
-        warnings.push(
-            Problem::warning("compose", what)
-                .because("Compose has started their callers without stand-ins"),
-        );
+        warnings.push(Problem::warning("compose", what).because(
+            "containers that plain `docker compose` started connect directly, not through sidecar",
+        ));
     }
     warnings
 }
@@ -401,8 +442,9 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
 fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
     (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
         format!(
-            "With the label {DIRECT}, the containers of this host call only their own {name}. These calls fail while it is \
-             down or being replaced, and `sidecar top` does not count them."
+            "With the label {DIRECT}, containers connect only to the {name} on their own host. \
+             These connections fail while it is down or being replaced, and `sidecar top` does \
+             not count them."
         )
     })
 }
@@ -411,7 +453,10 @@ fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
 pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     if !plan.has_ingress(name) {
         return plan.asks_for_ingress(name).then(|| {
-            format!("The label {INGRESS} of {name} has no effect here: it needs `ports`, a replica, and a host that is no guest.")
+            format!(
+                "The label {INGRESS} of {name} has no effect: it needs `ports` and at least one \
+                 replica, and does not work under `sidecar connect`."
+            )
         });
     }
     let label = plan.project.services[name].label("ProxyMode");
@@ -419,19 +464,22 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
         Some(mode) => (mode != Some(ProxyMode::Tcp), "ProxyMode=http".to_owned()),
         None => (
             plan.placement.http.contains(name),
-            format!("`--http {name}`"),
+            plan.advice().http_setting(name),
         ),
     };
     let address = if is_http {
-        "The visitor's address is the last in X-Forwarded-For; TLS and other protocols lose it"
+        "The client's IP address is the last one in X-Forwarded-For; with TLS and other \
+         protocols, it is lost"
             .to_owned()
     } else {
         format!(
-            "Mode tcp loses the visitor's address; for plain HTTP, {remedy} appends it to X-Forwarded-For"
+            "In tcp mode, the client's IP address is lost; for plain HTTP, {remedy} appends it to \
+             X-Forwarded-For"
         )
     };
     Some(format!(
-        "{} publishes the ports of {name}, which sees all visitors come from a private address of its host. {address}.",
+        "{} publishes the ports of {name}, so {name} sees all connections come from a private \
+         address of its host. {address}.",
         plan.ingress_of(name)
     ))
 }
@@ -448,7 +496,11 @@ pub fn lost_values(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             .get(variable)
             .is_some_and(|old| *old != host::fnv1a(value.bytes()));
         if is_changed && (value.is_empty() || container.is_unmanaged()) {
-            let kind = if value.is_empty() { "no" } else { "another" };
+            let kind = if value.is_empty() {
+                "an empty"
+            } else {
+                "a different"
+            };
             lost.push(format!("{kind} {variable}"));
         }
     }
@@ -456,11 +508,16 @@ pub fn lost_values(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         && container.is_unmanaged()
         && old != new
     {
-        lost.push(format!("the image {new} in place of {old}"));
+        lost.push(format!("the image {new} instead of {old}"));
     }
     let what = format!(
-        "compared with its present container, {name} gets {}",
+        "compared with its current container, {name} gets {}",
         lost.join(", ")
     );
-    (!lost.is_empty()).then(|| Problem::warning("variables", what).fix("if a value came from a shell, set it there, and list the variable under `environment` in sidecar.yaml"))
+    (!lost.is_empty()).then(|| {
+        Problem::warning("variables", what).fix(
+            "if the old value came from a shell variable, export it in your shell and list it \
+             under `environment` in sidecar.yaml",
+        )
+    })
 }

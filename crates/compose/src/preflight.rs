@@ -35,7 +35,7 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
             Copying::No
         };
         let facts = data_facts(plan, name, containers);
-        failed_checks.extend(data::apply(name, &[facts], copying).failed_checks);
+        failed_checks.extend(data::apply(name, &[facts], copying, plan.advice()).failed_checks);
     }
     failed_checks.extend(separations(plan));
     failed_checks
@@ -63,16 +63,20 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PART, "the agent has no gossip key")
-            .because("services on different hosts need it for their tunnels")
-            .fix("run `sudo sidecar invite` on one host, and `sudo sidecar join` on the others");
+            .because("sidecar needs that key to encrypt the traffic between hosts")
+            .fix(
+                "run `sudo sidecar invite` on one host, and paste its output into `sudo sidecar \
+                 join` on the others",
+            );
         let check = FailedCheck::new(Code::NoGossipKey, NO_SUBJECTS, problem);
         // `sidecar up` gives the hosts a key before its first stage.
         return plan.stage.is_none().then_some(check);
     }
     (!status.ready).then(|| {
-        let what = "the agent may not know the services of the other hosts yet";
+        let what =
+            "the sidecar agent is still starting, and may not know the services on other hosts yet";
         let problem = Problem::failed(PART, what)
-            .because(format!("it waits for: {}", status.awaited.join(", ")))
+            .because(format!("it is waiting for: {}", status.awaited.join(", ")))
             .fix("try again in a few seconds");
         FailedCheck::new(Code::AgentNotReady, NO_SUBJECTS, problem)
     })
@@ -109,10 +113,24 @@ fn name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
         }
     }
     (!foreign.is_empty()).then(|| {
-        let problem = Problem::failed(PART, format!("another project named {} runs on {}", project.name, some_of(&hosts)))
-            .because(format!("it has services that this one lacks: {}", some_of(foreign)))
-            .fix("use the same file on all hosts, or give this project another name with COMPOSE_PROJECT_NAME in .env");
-        FailedCheck::new(Code::NameConflict, [&project.name].into_iter().chain(hosts), problem)
+        let problem = Problem::failed(
+            PART,
+            format!(
+                "another project named {} runs on {}",
+                project.name,
+                some_of(&hosts)
+            ),
+        )
+        .because(format!(
+            "it has services that are not in your Compose file: {}",
+            some_of(foreign)
+        ))
+        .fix(plan.advice().name_conflict());
+        FailedCheck::new(
+            Code::NameConflict,
+            [&project.name].into_iter().chain(hosts),
+            problem,
+        )
     })
 }
 
@@ -127,12 +145,15 @@ fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
         .instances
         .iter()
         .flat_map(|instance| &instance.project);
-    let what = format!("this guest sees no service of the project {}", project.name);
+    let what = format!(
+        "`sidecar connect` sees no service of the project {} in the cluster",
+        project.name
+    );
     let problem = Problem::failed(PART, what);
     let problem = match BTreeSet::from_iter(parts.map(|part| &part.name)) {
-        seen if seen.is_empty() => {
-            problem.because("no host runs it, or the invitation does not allow it")
-        }
+        seen if seen.is_empty() => problem
+            .because("no host runs the project, or your invitation does not include it")
+            .fix("deploy the project, or ask for an invitation that includes it"),
         seen => problem
             .because(format!("it sees only {}", some_of(seen)))
             .fix(
@@ -170,12 +191,13 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let other_way = if thing.starts_with('`') {
             String::new()
         } else {
-            let hint = data::separable_hint(plan.stage.is_some());
+            let hint = plan.advice().separable();
             format!(
-                ", since they may write to it; if none does, mount it with :ro; if it may differ, {hint}"
+                "; if they only read it, mount it with :ro; if each host may have its own copy, \
+                 {hint}"
             )
         };
-        let what = format!("{local} would share {thing} with {remote}, but not a host");
+        let what = format!("{local} and {remote} share {thing}, but would run on different hosts");
         let problem =
             Problem::failed(PART, what).fix(format!("run them on the same host{other_way}"));
         FailedCheck::new(Code::Separation, [thing].into_iter().chain(lists), problem)
@@ -189,9 +211,11 @@ pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
         for label in [INGRESS, DIRECT] {
             if let Some(cause) = obstacle_to_label(plan, name, label) {
                 let what =
-                    format!("the label {label} of {name} cannot work, so nothing was changed");
+                    format!("cannot apply the label {label} of {name}, so nothing was changed");
                 let problem = Problem::failed("compose", what).because(cause);
-                return Err(Error::from(problem.fix("change that, or remove the label")));
+                return Err(Error::from(
+                    problem.fix("fix that in the Compose file, or remove the setting"),
+                ));
             }
         }
     }
@@ -203,7 +227,7 @@ fn obstacle_to_label(plan: &Plan<'_>, name: &str, label: &str) -> Option<String>
     let value = plan.project.services[name].label(label);
     let value = value.filter(|value| !value.is_empty())?;
     match parse_switch(value) {
-        None => Some(format!("its value is {value:?}, expected true or false")),
+        None => Some(format!("expected true or false, got {value:?}")),
         Some(true) if label == INGRESS && plan.publishes_for_cluster(name) => {
             plan.obstacle_to_ingress(name)
         }
@@ -219,8 +243,11 @@ pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
     };
     let what = format!("Podman cannot run {name}, so nothing was changed");
     let problem = Problem::failed("compose", what)
-        .because("it rejects `external_links`, which lead the calls of a service to stand-ins")
-        .fix("use Docker on this host, or plain Compose with ServicePort labels");
+        .because(
+            "Podman does not support `external_links`, which sidecar needs to route traffic \
+             between services",
+        )
+        .fix("use Docker on the host, or plain Compose with ServicePort labels");
     Err(problem.into())
 }
 
@@ -245,9 +272,19 @@ pub(crate) fn rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
     let name = plan.local.iter().find(|name| {
         !project.is_job(name) && !project.services[**name].is_hidden() && may_be_called(name)
     })?;
-    let problem = Problem::failed("compose", format!("the engine is rootless, so calls would not reach {name}"))
-        .because("its networks are in a namespace of their own")
-        .fix("use an engine of root; or insist if the agent runs as the engine's user with CAP_SYS_ADMIN and CAP_SYS_PTRACE, or if nothing calls this host's services");
+    let problem = Problem::failed(
+        "compose",
+        format!(
+            "Docker on {} is rootless, so sidecar cannot route traffic to {name}",
+            cluster.hostname
+        ),
+    )
+    .because("the agent cannot enter the network namespace of a rootless daemon")
+    .fix(
+        "run the Docker daemon as root; use --force only if nothing connects to the host's \
+         services, or if the agent runs as the daemon's user with CAP_SYS_ADMIN and \
+         CAP_SYS_PTRACE",
+    );
     Some(FailedCheck::new(
         Code::RootlessEngine,
         [&project.name],

@@ -243,9 +243,12 @@ impl Facts {
         if self.cluster.has_locks || self.cluster.is_guest {
             return Ok(());
         }
-        let problem = Problem::failed("agent", "the agent cannot follow a deploy")
-            .because("it is older than this command, or does not watch Docker")
-            .fix("restart it with this version, and with `docker` in SIDECAR_DISCOVERY");
+        let problem = Problem::failed(
+            "agent",
+            "the running sidecar agent does not support deploys",
+        )
+        .because("it is older than this command, or does not watch Docker")
+        .fix("restart the agent with this version, and with `docker` in SIDECAR_DISCOVERY");
         Err(problem.into())
     }
 
@@ -395,11 +398,13 @@ fn enforce(
     }
     if would_leave_data {
         return Err(Error::msg(
-            "a service would lose its data, so this step was not run",
+            "the deploy stopped, because a service would lose its data; see the error above",
         ));
     }
     if !new.is_empty() && !is_forced {
-        return Err(Error::msg("nothing was changed; to insist, add --force"));
+        return Err(Error::msg(
+            "nothing was changed; fix the errors above, or use --force to continue anyway",
+        ));
     }
     for check in failed_checks {
         plan.placement.override_check(check.id);

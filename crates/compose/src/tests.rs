@@ -21,7 +21,7 @@ use crate::{
     plan::{ClusterFacts, Placement, Plan},
     preflight,
     project::{Contents, Files, LocalContainer, MountSource, Project},
-    rules::{CheckId, Code},
+    rules::{Advice, CheckId, Code},
 };
 
 /// Services are in the default network unless they name others.
@@ -225,7 +225,7 @@ fn services_that_share_files_or_namespaces_stay_together() {
         let project = project(json!({ "a": one, "b": other }));
         for chosen in ["a", "b"] {
             assert_eq!(
-                failed_checks(&project, chosen, &cluster(&[]), &[]).contains("not a host"),
+                failed_checks(&project, chosen, &cluster(&[]), &[]).contains("different hosts"),
                 is_refused,
                 "{one} {other}"
             );
@@ -243,7 +243,11 @@ fn source_directory_does_not_share_the_data_below_it() {
         project.find_sources(directory.path());
         for chosen in ["web", "db"] {
             let failed_checks = failed_checks(&project, chosen, &cluster(&[]), &[]);
-            assert_eq!(failed_checks.contains("not a host"), is_refused, "{path}");
+            assert_eq!(
+                failed_checks.contains("different hosts"),
+                is_refused,
+                "{path}"
+            );
         }
     }
 }
@@ -286,7 +290,7 @@ fn volume_of_an_image_counts_as_data_unless_a_label_denies_it() {
     }];
     assert_eq!(
         failed_checks(&plain, "", &cluster(&[]), &stopped),
-        "db has data on this host"
+        "db has data on here, but would no longer run on that host"
     );
     assert_eq!(failed_checks(&cache, "", &cluster(&[]), &stopped), "");
 }

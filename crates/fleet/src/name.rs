@@ -18,11 +18,18 @@ pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
     let value = std::env::var(NAME_VARIABLE).ok()?;
     let project = &checkout.references.name;
     (!value.is_empty() && project_name(&value) != *project).then(|| {
-        Problem::failed("file", format!("{NAME_VARIABLE} is {value:?} in this shell, but this command acts on the project {project:?}"))
-            .fix(format!(
-                "for {project}, unset the variable; for {value}, set `name: {value}` in a copy of {}, and pass that with --config",
-                checkout.settings.title
-            ))
+        Problem::failed(
+            "file",
+            format!(
+                "{NAME_VARIABLE} is {value:?} in this shell, but this command acts on the project \
+                 {project:?}"
+            ),
+        )
+        .fix(format!(
+            "for {project}, unset the variable; for {value}, set `name: {value}` in a copy of {}, \
+             and pass that with --config",
+            checkout.settings.title
+        ))
     })
 }
 
@@ -55,7 +62,7 @@ pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Proble
     let (cause, confirmation) = if !deployed.is_empty() && !deployed.iter().any(is_known) {
         (
             format!("its services are {}", Vec::from_iter(deployed).join(", ")),
-            "list one of them".to_owned(),
+            "list one of these services".to_owned(),
         )
     } else if references.name_source == NameSource::Directory && has_resources && !is_managed {
         (
@@ -70,7 +77,7 @@ pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Proble
     Some(
         problem
             .because(cause)
-            .fix(format!("if it does, {confirmation} in {file}")),
+            .fix(format!("to remove it anyway, {confirmation} in {file}")),
     )
 }
 

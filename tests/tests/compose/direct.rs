@@ -44,7 +44,7 @@ fn local_callers_are_seen_with_their_address_and_keep_that_of_the_service() {
     };
 
     let started = one.types("sidecar deploy early web bus --watch 0s");
-    assert_says(&started, &["call only their own bus"]);
+    assert_says(&started, &["connect only to the bus on their own host"]);
     assert_says(&call(&one, "bus"), &[&format!("{}:", address("web"))]);
     two.types("sidecar deploy web --watch 0s");
     assert_says(&call(&two, "bus"), &["first"]);
@@ -58,7 +58,7 @@ fn local_callers_are_seen_with_their_address_and_keep_that_of_the_service() {
     );
     assert_says(
         &ends(&one, "V=bad sidecar deploy", 6),
-        &["the old bus serves again"],
+        &["the old bus is running again"],
     );
     assert_says(&call(&one, &known), &["first"]);
     one.types("V=second sidecar deploy --watch 0s");
@@ -77,7 +77,7 @@ fn local_callers_are_seen_with_their_address_and_keep_that_of_the_service() {
     });
     assert_says(
         &one.types("V=second sidecar deploy --watch 0s"),
-        &["bus has been down, and may have a new address; restart shop-web-1"],
+        &["bus was down, and may have a new IP address; restart shop-web-1"],
     );
     assert_eq!(address("bus"), known);
     one.types("sidecar deploy web --watch 0s --remove-orphans");

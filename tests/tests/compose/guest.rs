@@ -52,7 +52,7 @@ fn laptop_calls_the_cluster_and_gets_none_of_its_traffic() {
     );
     assert_says(
         &laptop.types("sidecar compose web && docker compose up -d"),
-        &["leaves to the cluster"],
+        &["is skipped under `sidecar connect`"],
     );
     assert_says(
         &laptop.types("docker compose run --rm -T migrate 2>&1"),

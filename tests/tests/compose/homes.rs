@@ -126,7 +126,7 @@ fn outdated_database_gets_no_caller_after_a_restore() {
         "sidecar home shop/db old",
     ];
     assert_says(&report, &outcome);
-    assert!(!report.contains("insist"), "{report}");
+    assert!(!report.contains("use --force"), "{report}");
     store(new, "restored");
     wait_reads(front, "restored");
 
@@ -158,7 +158,7 @@ fn outdated_database_gets_no_caller_after_a_restore() {
     }
     assert_says(
         &old.attempts("sidecar compose").unwrap_err(),
-        &["the home of shop/db is new", "it was restored there"],
+        &["shop/db now has its data on new", "it was restored there"],
     );
     old.types("sidecar compose --force && docker compose up -d");
     assert_eq!(read(old).as_deref(), Ok("restored"));
@@ -325,11 +325,11 @@ fn project_of_plain_compose_keeps_its_data_through_each_change() {
     refuses(&new, "sidecar compose db", "shop/db already runs on old");
     old.types("docker compose down");
     refuses(&new, "sidecar compose db", "the volume shop_rows at /data");
-    refuses(&old, "sidecar compose web", "db has data on this host");
+    refuses(&old, "sidecar compose web", "db has data on old, but");
     refuses(
         &old,
         &format!("DOCKER_HOST={} sidecar compose web", engines[NEW].url()),
-        "another engine",
+        "different Docker daemons",
     );
 
     old.types("sidecar compose web db && docker compose up -d");
@@ -339,7 +339,7 @@ fn project_of_plain_compose_keeps_its_data_through_each_change() {
         refuses(
             &old,
             &format!("DATA={place} sidecar deploy"),
-            "db would leave its data in the volume shop_rows",
+            "db would leave its data behind in the volume shop_rows",
         );
     }
 

@@ -67,7 +67,7 @@ fn published_port_stays_open_through_a_good_and_a_broken_release() {
     // The port passes from a container of plain Compose to the stand-in, and back.
     two.types("docker compose up -d");
     let added = two.types("sidecar compose web --http= && docker compose up -d");
-    assert_says(&added, &["Mode tcp loses the visitor's address"]);
+    assert_says(&added, &["In tcp mode, the client's IP address is lost"]);
     gets(1, "/", "two");
     gets(1, "/", "good");
     two.types("export INGRESS=false; sidecar compose && docker compose up -d");

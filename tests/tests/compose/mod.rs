@@ -149,7 +149,7 @@ fn second_database_is_refused_or_reported(
     assert_says(&refusal, &["shop/db already runs on back", "--force"]);
     assert_says(
         &back.attempts("sidecar compose web").unwrap_err(),
-        &["db has data on this host"],
+        &["db has data on back, but"],
     );
     let reports = |text| {
         wait(text, || {

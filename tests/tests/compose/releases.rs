@@ -167,7 +167,7 @@ fn releases_lose_no_request_and_failed_ones_leave_the_old_containers() {
         one.write("crash-3", "");
         let parts = [
             "| out of luck",
-            "it has ended with code 3; the old api serves",
+            "the container exited with code 3; rolled back: the old api is running",
         ];
         assert_says(&crashing.join().unwrap(), &parts);
     });
@@ -192,7 +192,7 @@ fn releases_lose_no_request_and_failed_ones_leave_the_old_containers() {
     for _repetition in 0..2 {
         assert_says(
             &ends(&one, "DB=false sidecar deploy", 6),
-            &["shop-db-1 has failed"],
+            &["shop-db-1 failed"],
         );
         assert_says(
             &engines[0].inspect("shop-db-1")["Config"]["Cmd"].to_string(),
@@ -231,7 +231,7 @@ fn hosts_take_turns_and_interrupted_releases_are_undone_or_repaired() {
         one.types("kill -INT $(cat pid)");
         assert_says(
             &interrupted.join().unwrap().unwrap_err(),
-            &["interrupted; the old worker serves again"],
+            &["interrupted; rolled back: the old worker is running again"],
         );
         waiting.join().unwrap();
     });
@@ -249,7 +249,7 @@ fn hosts_take_turns_and_interrupted_releases_are_undone_or_repaired() {
     one.write("crash-w3", "");
     assert_says(
         &ends(&one, "WORKER=w3 sidecar deploy --watch 1h", 6),
-        &["the old worker serves again"],
+        &["the old worker is running again"],
     );
     await_output(&one, starts, "w1\nw1\nw1");
     assert_eq!(one.types("docker images -q 'sidecar-previous/*'"), "");
@@ -265,7 +265,7 @@ fn hosts_take_turns_and_interrupted_releases_are_undone_or_repaired() {
     assert_says(&response.unwrap().body, &["api-2"]);
 
     let failing = ends(&one, "API=2 sidecar deploy --recreate db", 2);
-    assert_says(&failing, &["expected a service of this host: api, worker"]);
+    assert_says(&failing, &["this host runs only api, worker"]);
     assert_says(
         &one.types("API=2 sidecar deploy --recreate api --dry-run"),
         &["replace api"],
@@ -337,9 +337,11 @@ fn rollback_keeps_the_data_and_flags_decide_on_jobs_and_pulls() {
 
         assert_says(
             &ends(shop, "V=bad sidecar deploy", 6),
-            &["the old web serves again"],
+            &["the old web is running again"],
         );
-        assert_says(&ends(shop, "V=older sidecar deploy", 6), &["add --no-jobs"]);
+        let failure = ends(shop, "V=older sidecar deploy", 6);
+        assert_says(&failure, &["until this job succeeds"]);
+        assert!(!failure.contains("--no-jobs"), "{failure}");
         shop.types("V=older sidecar deploy --no-jobs --watch 0s");
         assert_eq!(
             shop.types("docker exec shop-web-1 busybox ls /uploads"),
@@ -371,11 +373,11 @@ done",
         );
         assert_says(
             &shop.types("V=second sidecar deploy --watch 1s"),
-            &["start again at the old address", "no calls seen"],
+            &["start again at the old IP address", "no requests seen"],
         );
         assert_says(
             &ends(shop, "V=bad sidecar deploy", 6),
-            &["the old app serves"],
+            &["the old app is running"],
         );
         await_output(shop, "docker logs entrance", "second");
         let answers = shop.types("docker logs entrance");
@@ -395,7 +397,7 @@ done",
         shop.write("compose.yaml", &server("app", settings));
         assert_says(
             &shop.types("V=third sidecar deploy --watch 0s"),
-            &["app has a new address; restart entrance"],
+            &["app has a new IP address; restart entrance"],
         );
     });
 }
@@ -409,7 +411,10 @@ fn dry_run_needs_no_image_of_the_release() {
         shop.types("V=first sidecar deploy app --watch 0s");
         shop.write("compose.yaml", &file.replace("lab/app:1", "lab/app:2"));
         let plan = shop.types("V=first sidecar deploy --dry-run");
-        assert_says(&plan, &["pull app", "replace app: start it beside"]);
+        assert_says(
+            &plan,
+            &["pull app", "replace app: start the new container before"],
+        );
     });
 }
 
@@ -423,7 +428,9 @@ fn blue_and_green_are_never_down_together() {
         );
         shop.types("V=first sidecar deploy blue green --watch 0s");
         let output = shop.types("V=second sidecar deploy --watch 0s");
-        let (before_green_stops, _) = output.split_once("green stops first").unwrap();
+        let (before_green_stops, _) = output
+            .split_once("green stops before its new container starts")
+            .unwrap();
         assert_says(before_green_stops, &["blue: wait until all hosts route"]);
         assert_says(
             &shop.types("busybox wget -qO- http://127.0.0.1:8082/"),
@@ -451,7 +458,7 @@ fn deploy_from_a_new_directory_may_leave_logs_behind_but_no_data() {
         shop.write("second/logs/orders.db", "SQLite format 3\0");
         assert_says(
             &ends(shop, &deploy("third"), 1),
-            &["app would leave its data in", "second/logs"],
+            &["app would leave its data behind in", "second/logs"],
         );
     });
 }

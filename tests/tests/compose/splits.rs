@@ -89,7 +89,7 @@ fn lost_override_file_is_a_failure_that_a_bare_call_repairs() {
     front.types("docker compose up -d");
     doctor_fails_soon(&front, "shop/queue runs outside of this host's choice");
     let refusal = front.attempts(repair).unwrap_err();
-    assert_says(&refusal, &["queue has data on this host"]);
+    assert_says(&refusal, &["queue has data on front, but"]);
     front.types("sidecar compose --off; docker compose down --remove-orphans");
     assert!(!front.types("docker volume ls").contains("sidecar-choice"));
 }
@@ -198,7 +198,7 @@ fn other_project_is_named_and_an_empty_volume_is_no_copy() {
     assert_says(&refusal, &["db has its data on back"]);
     let fill = "dd if=/dev/zero of=/data/empty/rows bs=1M count=20";
     let output = front.types(&format!("{in_volume} {fill}; sidecar compose web db"));
-    assert!(!output.contains("cannot look"), "{output}");
+    assert!(!output.contains("cannot check whether"), "{output}");
     assert_eq!(front.types("docker ps -aq -f volume=shop_rows"), "");
 }
 
@@ -230,6 +230,6 @@ fn advice_repeats_the_flags_and_misses_no_service_that_may_have_finished() {
     });
     assert_says(
         &back.types("sidecar deploy -p live --dry-run"),
-        &["this call reads compose.yaml, but the last one read prod.yaml and my env"],
+        &["this run uses compose.yaml, but the previous one used prod.yaml and my env"],
     );
 }

@@ -36,7 +36,7 @@ services:
     );
     shop.types("docker network create --subnet 172.29.0.0/24 outer; sidecar compose clerk web cpu && docker compose up -d");
     let refusal = shop.attempts("timeout 60 docker compose run --rm -T mail");
-    assert_says(&refusal.unwrap_err(), &["this is a stand-in"]);
+    assert_says(&refusal.unwrap_err(), &["this container is a stand-in"]);
     let web = engines[0].inspect("shop-web-1")["Id"].clone();
 
     shop.types("sidecar compose clerk web gpu; sidecar compose; docker compose up -d --remove-orphans; sidecar wait shop/gpu");

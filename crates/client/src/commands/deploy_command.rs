@@ -20,15 +20,15 @@ use crate::terminal::Output;
 /// Commands for Compose projects.
 #[derive(Debug, Subcommand)]
 pub enum DeployCommand {
-    /// Release a Compose project on all hosts of sidecar.yaml, by ssh.
+    /// Deploy a Compose project to all hosts in sidecar.yaml.
     Up(Box<up::Options>),
-    /// Remove the project from all hosts of sidecar.yaml.
+    /// Remove the project from all hosts in sidecar.yaml.
     Down(up::down::Options),
-    /// Show the containers on all hosts of sidecar.yaml.
+    /// Show the containers on all hosts in sidecar.yaml.
     Ps(up::containers::PsOptions),
-    /// Show the logs of services on all hosts of sidecar.yaml.
+    /// Show the logs of services on all hosts in sidecar.yaml.
     Logs(up::containers::LogsOptions),
-    /// Run a command in a service, on a host of sidecar.yaml.
+    /// Run a command in a service's container, over SSH.
     Exec(up::containers::ExecOptions),
     /// Answer `sidecar up`, which runs this on each host.
     #[cfg(target_os = "linux")]
@@ -38,10 +38,10 @@ pub enum DeployCommand {
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
     DeployPart(deploy::StageOptions),
-    /// Spread a Compose project: run these services on this host.
+    /// Write a Compose override to run some services on this host.
     #[cfg(target_os = "linux")]
     Compose(Box<compose::Options>),
-    /// Release a Compose project on this host without an outage.
+    /// Deploy a Compose project on this host without downtime.
     #[cfg(target_os = "linux")]
     Deploy(Box<deploy::Options>),
 }

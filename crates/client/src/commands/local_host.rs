@@ -60,15 +60,22 @@ impl Cluster for Connection {
         let overview = agent.overview().await?;
         let Some(directory) = overview.proxy.stand_ins else {
             let problem = match overview.guest {
-            Some(_) => Problem::failed("guest", "this guest cannot serve stand-ins")
-                .because(
-                    "another `sidecar connect` has its state directory, or that is not writable",
+                Some(_) => Problem::failed(
+                    "guest",
+                    "`sidecar connect` cannot route the traffic of Compose projects",
                 )
-                .fix("restart it alone, or with another SIDECAR_STATE_DIR"),
-            None => Problem::failed("agent", "the agent cannot serve stand-ins")
+                .because(
+                    "its state directory is not writable, or is in use by another `sidecar \
+                     connect`",
+                )
+                .fix("restart `sidecar connect` with another SIDECAR_STATE_DIR"),
+                None => Problem::failed(
+                    "agent",
+                    "the sidecar agent cannot route the traffic of Compose projects",
+                )
                 .because("it has no state directory, or is older than this command")
-                .fix("restart it with this version and a writable SIDECAR_STATE_DIR"),
-        };
+                .fix("restart the agent with this version and a writable SIDECAR_STATE_DIR"),
+            };
             return Err(problem.into());
         };
         let all = agent.instances().await?;
@@ -132,7 +139,8 @@ impl Member for Connection {
             .or_else(|answer| *answer)?;
         if overview.guest.is_some() {
             return Err(Error::msg(
-                "it is a guest, whose services no other host can call",
+                "the host runs `sidecar connect` instead of an agent, so other hosts cannot reach \
+                 its services; stop that command and start the agent",
             ));
         }
         host.name = overview.hostname;
@@ -202,7 +210,8 @@ impl Member for Connection {
         // An older agent lacks the path.
         if let Some(error) = noted.as_ref().err().filter(|error| !error.is_not_found()) {
             tell(&format!(
-                "the agent cannot record this deploy, so a service that fails later may go unnoticed: {error}"
+                "the agent cannot record this deploy, so a service that fails later may go \
+                 unnoticed: {error}"
             ));
         }
         noted.is_ok()

@@ -11,34 +11,34 @@ use super::drain::duration_up_to;
 /// Longest time that a flag may name.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The way of a release.
+/// Options of a deploy.
 #[derive(Debug, Args)]
 pub(super) struct ReleaseOptions {
     /// Print the steps, and change nothing.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Also replace these services, or run these jobs.
+    /// Recreate these services, or rerun these jobs, even if they are unchanged.
     #[arg(long, value_name = "SERVICE,…", value_delimiter = ',')]
     pub(super) recreate: Vec<String>,
-    /// Also pull the images that a host has already.
+    /// Pull images even if the host already has them.
     #[arg(long)]
     pub(super) pull: bool,
-    /// Build nothing; pull the images of services with a `build` too.
+    /// Do not build images; pull them instead.
     #[arg(long)]
     pub(super) no_build: bool,
-    /// Run no jobs, as for a rollback whose migration rejects the newer schema.
+    /// Skip one-off jobs, to roll back to a version whose migration rejects the newer schema.
     #[arg(long)]
     pub(super) no_jobs: bool,
-    /// Number of independent services to replace at a time; default: as many as the free memory holds.
+    /// Number of independent services to replace at a time; default: as many as fit in free memory.
     #[arg(long, value_name = "NUMBER")]
     pub(super) parallel: Option<NonZeroUsize>,
-    /// Remove services that the project no longer has, or that no host would run.
+    /// Remove services that are no longer in the Compose file, or that no host would run.
     #[arg(long)]
     pub(super) remove_orphans: bool,
-    /// Time for a new container to become healthy; default: 60s, or the time of its healthcheck.
+    /// Time for a new container to become healthy; default: 60s, or as long as its health check needs.
     #[arg(long, value_name = "DURATION", value_parser = |text: &str| duration_up_to(DURATION_MAX, text))]
     pub(super) timeout: Option<Duration>,
-    /// Time for which it has to stay healthy; default: 5s, or its update_config.monitor.
+    /// Time that a new container must stay healthy; default: 5s, or its update_config.monitor.
     #[arg(long, value_name = "DURATION", value_parser = watch_time)]
     pub(super) watch: Option<Duration>,
 }

@@ -113,8 +113,7 @@ mod tests {
         }
         expect_test::expect![[r#"
             sidecar: cannot log in to web-02: permission denied; install your key: ssh-copy-id web-02
-            sidecar: cannot log in to web-02
-              permission denied
+            sidecar: cannot log in to web-02: permission denied
               → install your key:
               ssh-copy-id web-02
         "#]]

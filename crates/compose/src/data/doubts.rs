@@ -72,7 +72,7 @@ fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
                 mount.title_with_path()
             ),
         )
-        .fix("if it is a database, run only one")
+        .fix(format!("if {name} is a database, run only one replica"))
     })
 }
 
@@ -86,26 +86,27 @@ fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         .find(|(_, record)| record.service == name);
     let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
         (Some((container, record)), _) => format!(
-            "{container} has {}, but belongs to a project with another name",
+            "the container {container} uses {}, but belongs to a project with another name",
             record.source
         ),
         (_, []) if mount.is_bind() => {
-            "no host shows earlier data, but `docker compose down` leaves no trace of a directory"
+            "no earlier data was found, but sidecar cannot find bind mounts after `docker compose \
+             down`"
                 .to_owned()
         }
         (_, []) => return None,
         (_, hosts) => format!(
-            "{} cannot be asked for earlier data: the host or its engine is away, or its agent is older than 0.6.0",
+            "cannot check {} for earlier data: the host or its Docker daemon is down, or its \
+             agent is older than 0.6.0",
             some_of(hosts)
         ),
     };
     let what = format!("{name} starts without data in {}", mount.title());
     let problem = Problem::warning(DATA_PART, what);
-    Some(
-        problem
-            .because(cause)
-            .fix("if it is to go on with earlier data, run it where that is, or copy that first"),
-    )
+    Some(problem.because(cause).fix(format!(
+        "if {name} has existing data, copy it to {} first",
+        plan.cluster.hostname
+    )))
 }
 
 fn unproven_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
@@ -113,15 +114,20 @@ fn unproven_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         remote_data(plan, name).filter(|from| !from.service.is_running && has_files(plan, name))?;
     let host = some_of(&from.hosts);
     let cause = match (from.service.last_run, empty_mount(plan, name)) {
-        (None, _) => format!("no container on {host} shows when it last ran"),
+        (None, _) => {
+            format!("cannot tell when {name} last ran on {host}, because its container was removed")
+        }
         (Some(_), mount) => format!("{} is empty", mount?.title()),
     };
-    let what = format!("the copy of {name} on this host may be incomplete");
+    let what = format!(
+        "the data that was copied for {name} to {} may be incomplete",
+        plan.cluster.hostname
+    );
     let problem = Problem::warning(DATA_PART, what);
     Some(
         problem
             .because(cause)
-            .fix(format!("if {host} has more, copy again")),
+            .fix(format!("if {host} has newer data, copy it again")),
     )
 }
 
@@ -135,15 +141,17 @@ fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && !mount.is_source
             && !is_borrowed(plan, name, mount)
     })?;
+    let own = &plan.cluster.hostname;
     let problem = Problem::warning(
         DATA_PART,
         format!(
-            "{name} is left out, and {} has files on this host",
+            "{name} will not run on {own}, but {} has files on that host",
             mount.title()
         ),
     );
     Some(problem.fix(format!(
-        "if they are its data and no settings, name {name} here"
+        "if these files are data rather than configuration, {}",
+        plan.advice().add(name, own)
     )))
 }
 
@@ -161,23 +169,24 @@ fn changed_mount(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && !service.stores_at(path)
         {
             let what = format!(
-                "{name} now gets {source} at {} in place of {path}",
+                "{name} now mounts {source} at {} instead of {path}",
                 mount.target
             );
-            return Some(
-                Problem::warning(DATA_PART, what)
-                    .fix("make sure that the program looks for its data at the new path"),
-            );
+            return Some(Problem::warning(DATA_PART, what).fix(format!(
+                "make sure that {name} looks for its data at the new path"
+            )));
         }
         let is_left_empty = project.scan.of(Some(source)).files == Files::None
             && project.next_source(name, record).as_ref() != Some(source);
         let what = format!(
-            "{name} gets another volume at {path}, and whatever it saves on exit stays in {source}"
+            "{name} gets a different volume at {path}, and whatever the old container saves on \
+             exit stays in {source}"
         );
         (is_running && is_left_empty && source.is_anonymous() && !service.saves_on_exit(name)).then(
             || {
-                Problem::warning(DATA_PART, what)
-                    .fix("if it keeps data in memory, stop it and copy the files first")
+                Problem::warning(DATA_PART, what).fix(format!(
+                    "if {name} keeps data in memory, stop it and copy the files first"
+                ))
             },
         )
     })

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     plan::Plan,
     project::{Mount, MountRecord, MountSource},
-    rules::{Code, FailedCheck, data::disposable_hint},
+    rules::{Code, FailedCheck},
 };
 
 const PART: &str = "compose";
@@ -25,37 +25,61 @@ pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Fail
         Hazard::Arrival { from, mount, gap } => {
             let source = match (mount, from.service.volume_paths.first()) {
                 (Some(mount), _) => mount.title_with_path(),
-                (None, Some(path)) => format!("a volume at {path}"),
-                (None, None) => "a volume of its image".to_owned(),
+                (None, Some(path)) => format!("an anonymous volume at {path}"),
+                (None, None) => "an anonymous volume".to_owned(),
             };
+            let how_to_move = how_to_move(plan, name, &from, mount);
             if has_outdated_copy(plan, name) {
                 former_home(plan, name, &source)
             } else if from.service.is_running {
-                second_copy(plan, name, &from, &source)
+                second_copy(plan, name, &from, &source, &how_to_move)
             } else {
-                missing_copy(plan, name, &from, &source, gap)
+                missing_copy(plan, name, &from, &source, gap, &how_to_move)
             }
         }
         Hazard::Relocation { from, to, gap } => relocation(plan, name, &from, to, gap),
-        Hazard::Redirection { title, path } => redirection(name, &title, path),
+        Hazard::Redirection { title, path } => redirection(plan, name, &title, path),
         Hazard::Departure(source) => departure(plan, name, &source),
-        Hazard::SecondWriter { container, record } => second_writer(name, container, record),
+        Hazard::SecondWriter { container, record } => second_writer(plan, name, container, record),
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
     };
     check.problem.subject = name.to_owned();
-    let hint = disposable_hint(name, plan.stage.is_some());
-    // The remedy may end with a command.
-    check.problem.cause += &format!(" (if that is no data to keep, {hint})");
+    let hint = format!(
+        "if this data is disposable, {}",
+        plan.advice().disposable(name)
+    );
+    // A remedy with a command has to end with that command.
+    if check.problem.command.is_empty() {
+        check.problem.remedy += &format!("; {hint}");
+    } else {
+        check.problem.cause += &format!(" ({hint})");
+    }
     check
 }
 
-/// Completes a sentence about a mount source.
+/// Data can only be copied into a bind mount or a local named volume.
+fn how_to_move(plan: &Plan<'_>, name: &str, from: &RemoteData, mount: Option<&Mount>) -> String {
+    let (from, to) = (some_of(&from.hosts), &plan.cluster.hostname);
+    let steps = plan.advice().move_data(name, &from, to);
+    match mount.filter(|mount| !mount.is_anonymous()) {
+        Some(mount) if plan.project.has_driver(mount) => format!(
+            "to move the data, stop {name} on {from}, copy the volume to {to} yourself, and {}",
+            plan.advice().force()
+        ),
+        Some(_) => steps,
+        None => format!(
+            "the volume is anonymous, so first mount a named volume at that path; then, {steps}"
+        ),
+    }
+}
+
+/// Completes a sentence about the volume or bind mount that should have the data.
 fn explained(gap: Gap) -> &'static str {
     match gap {
-        Gap::Empty => "does not have the data",
-        Gap::Running => "lacks what the running original still writes",
-        Gap::Used => "has been in use itself, and may have other data",
-        Gap::Older => "was filled before the original stopped",
+        Gap::Empty => "is empty or missing",
+        Gap::Running => "may be outdated, because the original is still in use",
+        Gap::Used => "was used before, and may hold different data",
+        Gap::Older => "may be outdated, because it was copied before the service stopped",
     }
 }
 
@@ -71,18 +95,37 @@ fn home_command(plan: &Plan<'_>, name: &str) -> String {
 }
 
 fn former_home(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
+    let own = &plan.cluster.hostname;
     let (host, why) = plan
         .home(name)
         .map(|home| (&*home.host, home.reason.explanation()))
         .unwrap_or_default();
-    let problem = Problem::failed(PART, format!("the home of {} is {host}", plan.project.qualified(name)))
-        .because(format!("{why}, so the copy on this host gets no callers; it may write to {source}"))
-        .fix(format!("name the services of this host without {name}, which keeps its volume; only if this host has the newer data"))
-        .run(home_command(plan, name));
+    let problem = Problem::failed(
+        PART,
+        format!(
+            "{} now has its data on {host} ({why})",
+            plan.project.qualified(name)
+        ),
+    )
+    .because(format!(
+        "the old copy on {own}, in {source}, gets no traffic"
+    ))
+    .fix(format!(
+        "{}, which keeps the volume; only if {own} has the newer data, run this on {own}",
+        plan.advice().remove(name, own)
+    ))
+    .run(home_command(plan, name));
     FailedCheck::new(Code::OutdatedCopy, [name, host], problem)
 }
 
-fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, source: &str) -> FailedCheck {
+fn second_copy(
+    plan: &Plan<'_>,
+    name: &str,
+    from: &RemoteData,
+    source: &str,
+    how_to_move: &str,
+) -> FailedCheck {
+    let (own, advice) = (&plan.cluster.hostname, plan.advice());
     let (qualified, instances) = (plan.project.qualified(name), plan.other_copies(name));
     let mut living = from.hosts.clone();
     living.retain(|host| {
@@ -104,16 +147,24 @@ fn second_copy(plan: &Plan<'_>, name: &str, from: &RemoteData, source: &str) -> 
         )
     };
     let problem = Problem::failed(PART, what).because(format!(
-        "it may write to {source}, and this host would have other data"
+        "{name} keeps data in {source}, so a second instance on {own} would have different data"
     ));
+    let remove = advice.remove(name, own);
     let problem = if !instances.is_empty() && !has_working_copy(plan, name) {
-        problem.fix("that copy does not work; if its data is lost, insist, which makes this host its home, and then restore a backup")
+        problem.fix(format!(
+            "get {name} working again on {}; if its data is lost, {} to switch to {own}, and \
+             restore a backup",
+            some_of(&from.hosts),
+            advice.force()
+        ))
     } else if !instances.is_empty() && !present_records(plan, name).is_empty() {
         problem
-            .fix("leave it out here; only if this host has the right data")
+            .fix(format!(
+                "{remove}; only if {own} has the current data, run this on {own}"
+            ))
             .run(home_command(plan, name))
     } else {
-        problem.fix("name it only on that host; to move it, stop it there and copy its data")
+        problem.fix(format!("{how_to_move}; to leave it where it is, {remove}"))
     };
     FailedCheck::new(
         Code::SecondCopy,
@@ -128,32 +179,33 @@ fn missing_copy(
     from: &RemoteData,
     source: &str,
     gap: Gap,
+    how_to_move: &str,
 ) -> FailedCheck {
-    let host = some_of(&from.hosts);
+    let (host, own) = (some_of(&from.hosts), &plan.cluster.hostname);
+    let force = plan.advice().force();
     let (code, remedy) = match gap {
         Gap::Empty => (
             Code::EmptyCopy,
-            "name it on that host, or copy all its mounts here, also empty ones; or insist, which makes this host its home, and then restore a backup",
+            format!("{how_to_move}; to start empty and restore a backup, {force}"),
         ),
         _ => (
             Code::OutdatedCopy,
-            "if this host has the right data, insist, which keeps all volumes; otherwise name it on that host, or back up the files here, replace them with a new copy, and insist",
+            format!(
+                "if {own} has the current data, {force}, which keeps all volumes; otherwise back \
+                 up the files on {own}, replace them with a new copy from {host}, and then use \
+                 --force"
+            ),
         ),
     };
     let is_undecided = gap == Gap::Used && plan.home_elsewhere(name).is_none();
     let has = if is_undecided { "also has" } else { "has its" };
-    let problem = Problem::failed(
-        PART,
-        format!(
-            "{name} {has} data on {host}{}",
-            earlier_name(name, &from.service.service)
-        ),
-    )
-    .because(format!(
-        "it may write to {source}, which on this host {}",
-        explained(gap)
-    ))
-    .fix(remedy);
+    let what = format!(
+        "{name} {has} data on {host}{}",
+        earlier_name(name, &from.service.service)
+    );
+    let problem = Problem::failed(PART, what)
+        .because(format!("on {own}, {source} {}", explained(gap)))
+        .fix(remedy);
     FailedCheck::new(code, [name, &host], problem)
 }
 
@@ -161,7 +213,7 @@ fn earlier_name(name: &str, earlier: &str) -> String {
     if earlier.is_empty() || earlier == name {
         return String::new();
     }
-    format!(", if it is the former {earlier}")
+    format!(" (assuming that {earlier} was renamed to {name})")
 }
 
 fn relocation(
@@ -177,76 +229,97 @@ fn relocation(
         source,
         ..
     } = from;
-    let problem = Problem::failed(
-        PART,
-        format!(
-            "{name} would leave its data in {source}{}",
-            earlier_name(name, service)
-        ),
+    let (own, force) = (&plan.cluster.hostname, plan.advice().force());
+    let what = format!(
+        "{name} would leave its data behind in {source} on {own}{}",
+        earlier_name(name, service)
     );
+    let problem = Problem::failed(PART, what);
     let problem = if let Some(to) = &to {
         let (copy, otherwise) = match gap {
-            Gap::Empty => ("copy the data", "to go on without it"),
+            Gap::Empty => (format!("copy the data into {to}"), "to start empty"),
             _ => (
-                "back up the new place and replace its files with a copy",
-                "if the new place has the right data",
+                format!("copy the data into {to} after backing that up"),
+                "if it already has the current data",
             ),
         };
-        let end = if was_used(plan, to) {
-            ", and insist"
+        let end = if was_used(plan, to) || gap == Gap::Older {
+            ", then use --force"
         } else {
             ""
         };
         problem
             .because(format!(
-                "it may write to {path}, where it now gets {to}, which {}",
+                "at {path}, the Compose file now mounts {to}, which {}",
                 explained(gap)
             ))
             .fix(format!(
-                "mount {source} there; or stop {service}, then {copy}{end}; {otherwise}, insist"
+                "change the mount back, or stop {service} and {copy}{end}; {otherwise}, {force}"
             ))
     } else {
         problem
-            .because(format!(
-                "it may write to {path}, where the file no longer mounts that"
-            ))
+            .because(format!("the Compose file no longer mounts it at {path}"))
             .fix(format!(
-                "mount {source} there; if the program no longer looks at that path, insist"
+                "mount {source} at {path} again; if {name} no longer uses that path, {force}"
             ))
     };
     let new = to.map(|to| to.to_string()).unwrap_or_default();
     FailedCheck::new(Code::Relocation, [name, &source.to_string(), &new], problem)
 }
 
-fn redirection(name: &str, title: &str, path: &str) -> FailedCheck {
-    let what = format!("{name} would look for its data in another place");
+fn redirection(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCheck {
+    let what = format!(
+        "{name} would no longer find its data on {}",
+        plan.cluster.hostname
+    );
     let problem = Problem::failed(PART, what)
         .because(format!(
-            "it may write to {path}, and {title} leads elsewhere now"
+            "the data is in {path}, but {title} now points to a different path"
         ))
         .fix(format!(
-            "change that back; or stop {name}, move the data, and insist"
+            "change {title} back; or stop {name}, move the files to the new path, and {}",
+            plan.advice().force()
         ));
     FailedCheck::new(Code::Relocation, [name, path, title], problem)
 }
 
 fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
-    let problem = Problem::failed(PART, format!("{name} has data on this host"));
-    let cause = format!("its callers would no longer see what it may write to {source}");
+    let own = &plan.cluster.hostname;
+    let (add, force) = (plan.advice().add(name, own), plan.advice().force());
+    let problem = Problem::failed(
+        PART,
+        format!("{name} has data on {own}, but would no longer run on that host"),
+    );
+    let cause = format!("clients would lose access to the data in {source}");
     let problem = match plan.home_elsewhere(name) {
-        None => problem.because(cause).fix(format!("name {name} too, or move it to its new host first; if another host has the right data, insist, which keeps all volumes")),
+        None => problem.because(cause).fix(format!(
+            "{add}; if another host has the current data, {force}, which keeps all volumes"
+        )),
         Some(home) if has_handed_over(plan, name, plan.container(name)) => problem
-            .because(format!("its home is {} now, and it may write to {source}", home.host))
-            .fix("save what you still need from that volume, and then insist"),
+            .because(format!(
+                "{name} has moved to {}, and its old data is in {source}",
+                home.host
+            ))
+            .fix(format!(
+                "save what you still need from that volume, and then {force}"
+            )),
         Some(home) => problem
-            .because(format!("its home is {} because {}, so {cause}", home.host, home.reason.explanation()))
-            .fix(format!("if that host has the right data, insist; otherwise name {name} here, after this command"))
+            .because(format!(
+                "sidecar routes {name} to {} ({}), so {cause}",
+                home.host,
+                home.reason.explanation()
+            ))
+            .fix(format!(
+                "if {} has the current data, {force}; otherwise {add}, after running this on {own}",
+                home.host
+            ))
             .run(home_command(plan, name)),
     };
     FailedCheck::new(Code::AbandonedData, [name], problem)
 }
 
 fn second_writer(
+    plan: &Plan<'_>,
     name: &str,
     container: &str,
     MountRecord { source, path, .. }: &MountRecord,
@@ -254,27 +327,33 @@ fn second_writer(
     let word = shell_word(container);
     let what = format!("{name} would share {source} with the container {container}");
     let problem = Problem::failed(PART, what)
-    .because(format!(
-        "that one is no service of this project, keeps running, and may write to it at {path}"
-    ))
-    .fix("if it is the same service under an earlier name, release with --remove-orphans; or remove that container, which keeps the data")
-    .run(format!("docker stop {word} && docker rm {word}"));
+        .because(format!(
+            "{container} is not in the Compose file but is still running, and two writers could \
+             corrupt the data in {path}"
+        ))
+        .fix(format!(
+            "remove that container on {}, which keeps the data",
+            plan.cluster.hostname
+        ))
+        .run(format!("docker stop {word} && docker rm {word}"));
     FailedCheck::new(Code::SecondWriter, [name, container], problem)
 }
 
 fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> FailedCheck {
-    let problem = Problem::failed(
-        PART,
-        format!(
-            "this host is the home of {}, but has lost its data",
-            plan.project.qualified(name)
-        ),
-    )
-    .because(format!(
-        "it may write to {}, which {}",
-        mount.title_with_path(),
-        explained(Gap::Empty)
-    ))
-    .fix("copy the data here; or insist, and then restore a backup");
-    FailedCheck::new(Code::EmptyCopy, [name, &plan.cluster.hostname], problem)
+    let own = &plan.cluster.hostname;
+    let what = format!(
+        "{} had its data on {own}, but that data is gone",
+        plan.project.qualified(name)
+    );
+    let problem = Problem::failed(PART, what)
+        .because(format!(
+            "{} {}",
+            mount.title_with_path(),
+            explained(Gap::Empty)
+        ))
+        .fix(format!(
+            "copy the data back to {own}; to start empty and restore a backup, {}",
+            plan.advice().force()
+        ));
+    FailedCheck::new(Code::EmptyCopy, [name, own], problem)
 }

@@ -116,10 +116,7 @@ impl Engine for DockerEngine {
     }
 
     async fn start(&self, id: &str) -> Result<(), Error> {
-        self.docker
-            .start(id)
-            .await
-            .context("`docker start` has failed")
+        self.docker.start(id).await.context("`docker start` failed")
     }
 
     async fn stop(
@@ -131,14 +128,11 @@ impl Engine for DockerEngine {
         self.docker
             .stop(&container.id)
             .await
-            .context("`docker stop` has failed")
+            .context("`docker stop` failed")
     }
 
     async fn remove(&self, id: &str) -> Result<(), Error> {
-        self.docker
-            .remove(id)
-            .await
-            .context("`docker rm` has failed")
+        self.docker.remove(id).await.context("`docker rm` failed")
     }
 
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error> {
@@ -152,7 +146,7 @@ impl Engine for DockerEngine {
 
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let taken = Snapshot::take(&self.docker, container).await;
-        taken.context(format!("cannot save {}", container.name))
+        taken.context(format!("cannot take a snapshot of {}", container.name))
     }
 
     async fn create(
@@ -161,7 +155,7 @@ impl Engine for DockerEngine {
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, Error> {
         let created = snapshot.create(&self.docker, returned).await;
-        let id = created.context(format!("cannot bring back {}", snapshot.container.name))?;
+        let id = created.context(format!("cannot restore {}", snapshot.container.name))?;
         // Its image is about to lose the snapshot's name. The end of the command repeats this, and reports a failure.
         let _ = snapshots::keep_images(&self.docker, &self.project).await;
         Ok(id)
@@ -174,7 +168,7 @@ impl Engine for DockerEngine {
 
     async fn occupy(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Error> {
         let started = Placeholder::start(network).await;
-        let what = || format!("cannot occupy a free address in {network}");
+        let what = || format!("cannot reserve an IP address in the network {network}");
         let placeholder = started.map_err(|cause| program_error(&what(), &cause))?;
         let addresses = self.inspect(&placeholder.id).await?.addresses;
         Ok((placeholder, addresses))
@@ -190,8 +184,9 @@ impl Engine for DockerEngine {
         };
         let changed =
             Directory::open(root).and_then(|mut directory| directory.follow(event, Some(services)));
-        changed
-            .map_err(|error| program_error("cannot change the mounted files", &error.to_string()))
+        changed.map_err(|error| {
+            program_error("cannot update the bind-mounted files", &error.to_string())
+        })
     }
 
     async fn store(&self, record: &Record) -> Result<(), Error> {

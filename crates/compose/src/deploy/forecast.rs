@@ -51,7 +51,7 @@ pub(super) async fn changes(
     let report = run_for_messages(&line.with(services)).await;
     let report = report.map_err(|cause| {
         program_error(
-            "Compose rejects the release, so nothing was changed",
+            "`docker compose up --dry-run` failed, so nothing was changed",
             &cause,
         )
     })?;
@@ -157,9 +157,13 @@ fn has_temporary_name(container: &LocalContainer) -> bool {
 }
 
 fn changed_network(network: &str) -> Error {
-    let what = format!("the network {network} has new settings, so nothing was changed");
+    let what =
+        format!("cannot apply the new settings of the network {network}, so nothing was changed");
     let problem = Problem::failed("compose", what)
-    .because("Compose would stop all its containers at once")
-    .fix("give the changed network a new name in the Compose file, or accept the outage: run `sidecar compose` with the same files, and then the line that it prints");
+        .because("Compose would stop all containers in that network at once to recreate it")
+        .fix(
+            "rename the network in the Compose file; or, to accept the downtime, run `sidecar \
+             compose` with the changed file on the host, and then the command that it prints",
+        );
     problem.into()
 }

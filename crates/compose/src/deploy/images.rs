@@ -112,7 +112,7 @@ async fn run_compose(
     }
     let cause = match command.status().await {
         Ok(status) if status.success() => return Ok(()),
-        Ok(status) => format!("Compose has ended with {status}"),
+        Ok(status) => format!("Compose failed ({status}); see its output above"),
         Err(error) => format!("cannot run Compose: {error}"),
     };
     Err(program_error(

@@ -90,12 +90,15 @@ impl Required {
         let (wanted, expectation) = if !missing.is_empty() {
             (
                 &missing,
-                format!("the old container listened at {}", list(&missing)),
+                format!("the old container listened on {}", list(&missing)),
             )
         } else if !self.one_of.is_empty() && self.one_of.is_disjoint(&open) {
-            (&self.one_of, format!("not at {}", list(&self.one_of)))
+            (
+                &self.one_of,
+                format!("it is expected to listen on {}", list(&self.one_of)),
+            )
         } else if self.any && open.is_empty() {
-            return Some("it listens at no port, unlike the old container".to_owned());
+            return Some("it does not listen on any port, unlike the old container".to_owned());
         } else {
             return None;
         };
@@ -105,9 +108,12 @@ impl Required {
                 .find(|listener| wanted.contains(&listener.port()))
             {
                 Some(local) => {
-                    format!("it listens at {local}, which only the container itself reaches")
+                    format!(
+                        "it listens only on {local}, which other containers cannot reach; make it \
+                         listen on 0.0.0.0"
+                    )
                 }
-                None => format!("it listens at {}, but {expectation}", list(&open)),
+                None => format!("it {}, but {expectation}", listening(&open)),
             },
         )
     }
@@ -121,9 +127,16 @@ pub(crate) fn open(listeners: &[SocketAddr]) -> Ports {
     reachable.map(SocketAddr::port).collect()
 }
 
+/// Completes a sentence about a container with these open ports.
+pub(crate) fn listening(open: &Ports) -> String {
+    if open.is_empty() {
+        return "does not listen on any port".to_owned();
+    }
+    format!("listens on {}", list(open))
+}
+
 pub(crate) fn list(ports: &Ports) -> String {
     match ports.len() {
-        0 => "no port".to_owned(),
         1 => format!("port {}", some_of(ports)),
         _ => format!("ports {}", some_of(ports)),
     }
@@ -207,12 +220,15 @@ mod tests {
     fn fault_says_where_the_program_listens() {
         assert_eq!(
             mismatch("80do", "80d 9o").unwrap(),
-            "it listens at port 9, but the old container listened at port 80"
+            "it listens on port 9, but the old container listened on port 80"
         );
         let required = release("80do").required(&[80].into(), &Ports::new());
         let mismatch = required
             .mismatch(&["127.0.0.1:80".parse().unwrap()])
             .unwrap();
-        assert!(mismatch.contains("127.0.0.1:80, which only"), "{mismatch}");
+        assert!(
+            mismatch.contains("127.0.0.1:80, which other containers"),
+            "{mismatch}"
+        );
     }
 }

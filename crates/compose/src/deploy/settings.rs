@@ -74,11 +74,11 @@ impl ComposeService {
         if self.container_name.is_some() {
             Some("it has a container_name")
         } else if self.lacks_ports_for(old.max(1) + self.replicas()) {
-            Some("it has a fixed port")
+            Some("it publishes a fixed host port")
         } else if has_fixed_address || self.mac_address.is_some() {
-            Some("it has a fixed address")
+            Some("it has a fixed IP or MAC address")
         } else if self.network_mode == "host" || self.network_mode.contains(':') {
-            Some("it shares a network")
+            Some("it uses the network of the host or of another container")
         } else {
             None
         }

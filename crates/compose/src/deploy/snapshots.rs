@@ -36,7 +36,7 @@ pub struct Snapshot {
 
 /// The snapshots of a project. They exist only during a replacement, and after a killed one.
 pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Error> {
-    let what = "cannot list the images of this host";
+    let what = "cannot list the Docker images";
     let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(project));
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
     let mut snapshots = Vec::new();
@@ -52,7 +52,7 @@ pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Sna
 
 /// Keeps the images of a project's containers where the engine would not.
 pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
-    let what = "cannot keep the images of the running containers";
+    let what = "cannot tag the images of the running containers for a rollback";
     if !docker.info().await.context(what)?.has_containerd_store() {
         return Ok(());
     }
@@ -69,7 +69,7 @@ pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Err
 
 /// Ends that for the removed containers of all projects, unless they have a snapshot.
 pub async fn release_images(docker: &DockerClient) -> Result<(), Error> {
-    let what = "cannot release the images of removed containers";
+    let what = "cannot untag the images of removed containers";
     let pattern = format!("{REPOSITORY}/*");
     let names = docker
         .image_names(&[Filter::Reference(KEPT), Filter::Reference(&pattern)])

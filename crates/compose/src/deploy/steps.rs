@@ -188,9 +188,9 @@ impl<'a> Release<'a> {
     fn replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
         let services = self.with_companions(name, changes);
         let strategy = if self.changed_ingress(name, changes).is_some() {
-            Strategy::StopFirst("its published ports pass to another container")
+            Strategy::StopFirst("its published ports move to another container")
         } else if services.len() > 1 {
-            Strategy::StopFirst("other containers join it")
+            Strategy::StopFirst("other containers share its namespaces or volumes")
         } else {
             self.own_strategy(name, changes)
         };
@@ -204,9 +204,9 @@ impl<'a> Release<'a> {
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
         let reason = match (service.order(), service.obstacle(old.count())) {
             // Only Compose's own replacement passes such a volume on.
-            _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it has data",
-            (Order::StopFirst, _) => "its update_config says so",
-            (Order::Unstated, _) if service.is_stateful() => "it has data",
+            _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it is stateful",
+            (Order::StopFirst, _) => "its update_config has `order: stop-first`",
+            (Order::Unstated, _) if service.is_stateful() => "it is stateful",
             // Also with `SidecarData=false`, two servers must not write to one mount source.
             (Order::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
                 "it has a writable mount"
@@ -214,9 +214,11 @@ impl<'a> Release<'a> {
             (_, Some(obstacle)) => obstacle,
             (Order::StartFirst, None) => return Strategy::StartFirst,
             _ if self.has_direct_callers(name) => {
-                "it is called directly, so it has to keep its address"
+                "clients connect to it directly, so it must keep its IP address"
             }
-            _ if !self.has_port(name, changes) => "it has no port, and may be a scheduler",
+            _ if !self.has_port(name, changes) => {
+                "it has no port, and may be a scheduler that must not run twice"
+            }
             // The label asks for a start beside the old containers, as `start-first` does.
             _ if self.ingress(name).is_some() => return Strategy::StartFirst,
             _ if changes.has_neighbours(name) => return Strategy::ViaTemporary,

@@ -30,7 +30,7 @@ pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
     if docker.image(NAME).await.is_ok() {
         return Ok(());
     }
-    let fail = |cause: String| program_error(&format!("cannot make the image {NAME}"), &cause);
+    let fail = |cause: String| program_error(&format!("cannot create the image {NAME}"), &cause);
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let draft = format!("{NAME}-unfinished-{}", now.as_nanos());
     let archive = archive(&draft).map_err(|error| fail(error.to_string()))?;

@@ -37,7 +37,7 @@ pub fn project_label(project: &str) -> String {
 /// Lists the containers of all projects, with one request.
 pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Error> {
     let listed = docker.list_labelled(OF_UP).await;
-    listed.context("cannot list the containers of this host")
+    listed.context("cannot list the containers")
 }
 
 pub async fn containers(
@@ -86,9 +86,19 @@ pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Resul
     {
         return Ok(());
     }
-    let problem = Problem::failed("compose", "`docker` leads to another engine than the agent watches, so nothing was changed")
-        .because(format!("it reaches {}, and the agent {}", own.join(" "), identity.join(" ")))
-        .fix("run the command on the engine's host, with an agent that watches it; or unset DOCKER_HOST and DOCKER_CONTEXT, and run `docker context use default`");
+    let problem = Problem::failed(
+        "compose",
+        "`docker` and the sidecar agent use different Docker daemons, so nothing was changed",
+    )
+    .because(format!(
+        "`docker` connects to {}, and the agent to {}",
+        own.join(" "),
+        identity.join(" ")
+    ))
+    .fix(
+        "on the agent's host, unset DOCKER_HOST and DOCKER_CONTEXT, run `docker context use \
+         default`, and try again",
+    );
     Err(problem.into())
 }
 
@@ -127,9 +137,16 @@ pub async fn host_path(
     match covering.min_by_key(|(_, rest)| rest.as_os_str().len()) {
         Some((source, rest)) if source.is_absolute() => Ok(source.join(rest).display().to_string()),
         _ => {
-            let problem = Problem::failed("agent", "stand-ins cannot reach the agent's container")
-                .because(format!("{} is in no volume", directory.path))
-                .fix("start it with a volume for its state directory: -v sidecar:/var/lib/sidecar");
+            let problem = Problem::failed(
+                "agent",
+                "other containers cannot mount the socket of the sidecar agent, which runs in a \
+                 container",
+            )
+            .because(format!("{} is not on a volume", directory.path))
+            .fix(
+                "start the agent with a volume for its state directory: -v \
+                 sidecar:/var/lib/sidecar",
+            );
             Err(problem.into())
         }
     }
@@ -140,7 +157,7 @@ pub async fn describe_all(
     filters: &[Filter<'_>],
 ) -> Result<Vec<Description>, Error> {
     let described = docker.describe_all(filters).await;
-    described.context("cannot list the containers of this host")
+    described.context("cannot list the containers")
 }
 
 /// Runs the `pre_stop` hooks of a service. Failures are ignored: an old container may lack the program of a new hook.
@@ -167,7 +184,7 @@ pub async fn list_volumes(
     filters: &[Filter<'_>],
 ) -> Result<Vec<Volume>, Error> {
     let listed = docker.volumes(filters).await;
-    let mut volumes = listed.context("cannot list the volumes of this host")?;
+    let mut volumes = listed.context("cannot list the volumes")?;
     volumes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(volumes)
 }

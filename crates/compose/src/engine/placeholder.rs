@@ -55,7 +55,7 @@ impl Placeholder {
         };
         match timeout(TIMEOUT, started).await {
             Ok(outcome) => outcome.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no container has started within {TIMEOUT:?}")),
+            Err(_) => Err(format!("the container did not start within {TIMEOUT:?}")),
         }
     }
 

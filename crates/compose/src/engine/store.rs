@@ -53,9 +53,13 @@ impl Store {
             return Ok(None);
         };
         let unreadable = || {
-            let what = format!("cannot read this host's choice for {}", head.project);
+            let what = format!(
+                "cannot read the stored list of the host's services for {}",
+                head.project
+            );
             let cause = format!(
-                "it has version {}, and this command reads version {VERSION}; use the newer command, or begin anew with --off",
+                "expected format version {VERSION}, got {}; upgrade sidecar on the host, or run \
+                 `sidecar compose --off` on it to start over",
                 head.version
             );
             program_error(&what, &cause)
@@ -116,7 +120,7 @@ impl Store {
             self.docker.create_volume(&name, &[(LABEL, &label)]),
         )
         .await
-        .context("cannot store the choice in the engine")?;
+        .context("cannot create the Docker volume that records the host's services")?;
         self.clear().await
     }
 
@@ -125,7 +129,9 @@ impl Store {
         for volume in &self.volumes {
             within(TIMEOUT, self.docker.remove_volume(volume))
                 .await
-                .context("cannot remove the earlier choice")?;
+                .context(
+                    "cannot remove the Docker volume that recorded the host's previous services",
+                )?;
         }
         Ok(())
     }

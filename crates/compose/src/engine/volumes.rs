@@ -220,9 +220,9 @@ async fn scan_volumes(
             Files::Data
         };
         warnings.extend(has_data.err().map(|cause| {
-            Problem::warning("compose", format!("cannot look into {source}"))
+            Problem::warning("compose", format!("cannot check whether {source} is empty"))
                 .because(cause)
-                .fix("make sure that it has the data")
+                .fix("sidecar assumes that it contains data; check that yourself")
         }));
         scan.contents.push((
             source,
@@ -308,6 +308,6 @@ async fn has_files_at(
         }
     };
     removed.map_err(cause)?;
-    let outcome = outcome.map_err(|_| format!("docker cp has not ended within {TIMEOUT:?}"))?;
-    outcome.map_err(|error| format!("docker cp has failed: {error}"))
+    let outcome = outcome.map_err(|_| format!("`docker cp` timed out after {TIMEOUT:?}"))?;
+    outcome.map_err(|error| format!("`docker cp` failed: {error}"))
 }

@@ -56,6 +56,20 @@ pub fn commit(directory: &Path) -> Option<String> {
     Some(format!("{}{mark}", head.get(..COMMIT_DIGITS)?))
 }
 
+/// Whether the checked-out commit is a proper ancestor of `commit`, which a host has reported.
+pub fn is_behind(directory: &Path, commit: &str) -> bool {
+    let is_ancestor = |pair: [&str; 2]| {
+        run_blocking(
+            git(directory)
+                .args(["merge-base", "--is-ancestor", "--"])
+                .args(pair),
+            "",
+        )
+        .is_ok()
+    };
+    is_ancestor(["HEAD", commit]) && !is_ancestor([commit, "HEAD"])
+}
+
 fn list(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
     let listed = run_blocking(git(directory).args(["ls-files", "-z"]).args(flags), "")?.stdout;
     let listed = String::from_utf8(listed)

@@ -41,10 +41,22 @@ impl Parent<'_> {
                 .any(|entry| self.has_top_level_file(entry));
         (!belongs).then(|| {
             let root = self.root.display();
-            Problem::failed("files", format!("the repository would be written into {root}"))
-                .because(format!("the project runs in {root}/{}, and nothing shows that {root} belongs to it", self.base))
-                .fix(format!("put sidecar.yaml beside the Compose file; if {root} holds only this project, confirm that on the host"))
-                .run(format!("mkdir -m 700 {}", shell_word(&record.to_string_lossy())))
+            Problem::failed(
+                "files",
+                format!("refusing to upload the repository into {root}"),
+            )
+            .because(format!(
+                "the project runs in {root}/{}, and {root} may contain unrelated files",
+                self.base
+            ))
+            .fix(format!(
+                "put sidecar.yaml next to the Compose file; or, if {root} holds only this \
+                 project, run this on the host"
+            ))
+            .run(format!(
+                "mkdir -m 700 {}",
+                shell_word(&record.to_string_lossy())
+            ))
         })
     }
 

@@ -118,8 +118,18 @@ impl Case<'_> {
     }
 
     fn kept_as_data(&self, service: &str) -> Problem {
-        Problem::warning(PART, format!("{} differs from yours, and is kept because {service} may have written to it", self.path))
-            .fix("if it is data, list it under `exclude` in sidecar.yaml; if it is configuration, delete it on the host")
+        Problem::warning(
+            PART,
+            format!(
+                "{} on the host differs from your copy, and is kept because {service} may have \
+                 written to it",
+                self.path
+            ),
+        )
+        .fix(
+            "if it is data, list it under `exclude` in sidecar.yaml; if it is configuration, \
+             delete it on the host",
+        )
     }
 
     /// A file keeps the permissions that it has on the host, unless the release changes them.
@@ -147,9 +157,16 @@ impl Case<'_> {
             mount.is_used_here && wanted != self.found && !is_placeholder(Path::new(path));
         let service = mount.service;
         if !new.is_declared {
-            let problem = Problem::failed(PART, format!("{directory} is not sent"))
-                .because(format!("{service} may write to it, and without Git nothing tells code from data"))
-                .fix(format!("for code or configuration, list it under `include` in sidecar.yaml, and set `{service}: {{data: false}}` or mount it with :ro; for data, list it under `exclude`"));
+            let problem = Problem::failed(PART, format!("{directory} is not uploaded"))
+                .because(format!(
+                    "{service} mounts it read-write, and without Git, sidecar cannot tell whether \
+                     it holds code or data"
+                ))
+                .fix(format!(
+                    "if it is data, list it under `exclude` in sidecar.yaml; if it is code or \
+                     configuration, list it under `include`, and mount it with :ro or set \
+                     `{service}: {{data: false}}` under `services`"
+                ));
             // Data differs between two machines anyway. A file that no container has written differs because the user has edited it.
             let is_edited =
                 mount.is_untouched && self.found.is_some_and(|found| found.id != new.content.id);
@@ -166,14 +183,19 @@ impl Case<'_> {
         if wanted == self.found || (is_same_release && is_changed_by_service) {
             return Some((Verdict::Keep, None));
         }
-        let what = format!("{path} would be sent into a directory of data");
+        let what = format!("{path} would be uploaded into a data directory");
         let problem = Problem::failed(PART, what)
-        .because(format!(
-            "{service} may write to {directory}, and {} there is no file of the project",
-            mount.data?
-        ))
-        .about(directory)
-        .fix(format!("if {service} only generates files there, as from templates, set `{service}: {{data: false}}` under `services` in sidecar.yaml; if it writes nothing, mount the directory with :ro; for data, list it under `exclude`"));
+            .because(format!(
+                "{service} mounts ./{directory} read-write, and {} on the host did not come from \
+                 your checkout",
+                mount.data?
+            ))
+            .about(directory)
+            .fix(format!(
+                "if that directory holds data, list it under `exclude` in sidecar.yaml; if it \
+                 holds code or templates, mount it with :ro or set `{service}: {{data: false}}` \
+                 under `services`"
+            ));
         Some((Verdict::Withhold, is_missed.then(|| problem.into())))
     }
 
@@ -186,12 +208,22 @@ impl Case<'_> {
                 "deleted"
             };
             let problem = Problem::failed(PART, format!("{path} would be {verb}"))
-                .because("its content on the host was not sent by this command, and is not in Git")
-                .fix("to keep it, copy it here, or list it under `exclude` in sidecar.yaml; otherwise move it out of the project directory on the host");
+                .because(
+                    "the host's version is not in Git and was not uploaded by sidecar, so it \
+                     would be lost",
+                )
+                .fix(
+                    "to keep the host's version, copy it into your checkout or list it under \
+                     `exclude` in sidecar.yaml; otherwise move it out of the project directory on \
+                     the host",
+                );
             let problem = match self.writable.filter(|_| self.is_included) {
-Some(Writable { service, path, .. }) => problem.fix(format!("{service} may have written it; if {path} has no data, mount it with :ro, or set `{service}: {{data: false}}` under `services`")),
-None => problem,
-};
+                Some(Writable { service, path, .. }) => problem.fix(format!(
+                    "{service} may have written it; if {path} holds no data, mount it with :ro, \
+                     or set `{service}: {{data: false}}` under `services` in sidecar.yaml"
+                )),
+                None => problem,
+            };
             return Some(Conflict {
                 id: found.id.clone(),
                 ..problem.into()
@@ -201,8 +233,14 @@ None => problem,
         if self.new?.sender.as_ref() == Some(sender) {
             return None;
         }
-        let problem = Problem::failed(PART, format!("{path} differs from the one that {sender} has sent"))
-            .fix("if yours is meant for these hosts, add --replace-secrets; otherwise move it away, or list it under `exclude` in sidecar.yaml");
+        let problem = Problem::failed(
+            PART,
+            format!("your {path} differs from the one that was uploaded from {sender}"),
+        )
+        .fix(
+            "to deploy yours, add --replace-secrets; to keep the host's, list it under `exclude` \
+             in sidecar.yaml",
+        );
         Some(Conflict {
             is_of_other_sender: true,
             ..problem.into()

@@ -386,7 +386,7 @@ fn secret_is_replaced_only_by_its_sender_and_never_deleted() {
     site.send(&Files::new()).unwrap();
     assert_eq!(
         site.send(&files(&[(".env", "3")])).unwrap_err(),
-        ".env differs from the one that ana has sent"
+        "your .env differs from the one that was uploaded from ana"
     );
     assert_eq!(site.read(".env").unwrap(), "2");
 }
@@ -399,7 +399,7 @@ fn data_of_a_laptop_without_git_is_not_sent() {
     };
     assert_eq!(
         site.send(&files(&[("data/rows", "test")])).unwrap_err(),
-        "data is not sent"
+        "data is not uploaded"
     );
 }
 
@@ -413,7 +413,7 @@ fn file_and_directory_change_places_unless_the_host_has_more_in_it() {
     write(&site.root().join("a/own"), "");
     assert_eq!(
         site.send(&files(&[("a", "1")])).unwrap_err(),
-        "a/own is in the way of a"
+        "cannot upload a: it conflicts with a/own on the host"
     );
 }
 
@@ -432,4 +432,31 @@ fn emptied_directories_go_unless_a_container_mounts_them() {
     );
     site.follow(Event::Rollback);
     assert!(exists("conf/1_init/up.sql"));
+}
+
+#[test]
+fn checkout_is_behind_only_its_descendants() {
+    let root = tempfile::tempdir().unwrap();
+    for line in [
+        "init",
+        "commit --allow-empty -m 1",
+        "tag old",
+        "commit --allow-empty -m 2",
+        "commit --allow-empty -m 3",
+        "tag new",
+        "checkout HEAD~",
+    ] {
+        let git = std::process::Command::new("git")
+            .current_dir(&root)
+            .env("GIT_CONFIG_GLOBAL", "/dev/null")
+            .args(["-c", "user.name=a", "-c", "user.email=a@example.com"])
+            .args(line.split(' '))
+            .output();
+        assert!(git.unwrap().status.success(), "{line}");
+    }
+    let is_behind = |commit| super::git::is_behind(root.path(), commit);
+    assert_eq!(
+        ["new", "HEAD", "old", "unknown"].map(is_behind),
+        [true, false, false, false]
+    );
 }

@@ -22,7 +22,7 @@ use super::{
     root::{self, DRAFT, Root, content_of},
     rule::{Case, Conflict, Verdict, Writable},
     scratch::{FILES, Scratch},
-    tree::{OWN_DIRECTORY, below, files, is_placeholder, may_be_data, parents},
+    tree::{OWN_DIRECTORY, at, below, files, is_placeholder, may_be_data, parents},
 };
 
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Upload {
         let old = &directory.record.manifest;
         if !old.project.is_empty() && old.project != manifest.project {
             return Err(io::Error::other(format!(
-                "{} has the files of the project {} too; give each its own directory",
+                "{} already holds the files of the project {}; give each project its own directory",
                 root.display(),
                 old.project
             )));
@@ -133,15 +133,18 @@ impl Upload {
 
     /// Stores a lacking file, whose bytes are in `received`.
     pub fn accept(&self, entry: &Entry, received: &Path) -> io::Result<()> {
-        self.received
-            .put(&entry.path, &mut File::open(received)?, entry.content.mode)?;
+        self.received.put(
+            &entry.path,
+            &mut File::open(received).map_err(at(received))?,
+            entry.content.mode,
+        )?;
         if self
             .received
             .content(&entry.path)?
             .is_none_or(|content| content.id != entry.content.id)
         {
             return Err(io::Error::other(format!(
-                "{} has changed while it was sent; repeat the command",
+                "{} changed during the upload; run the command again",
                 entry.path
             )));
         }
@@ -290,7 +293,8 @@ impl Upload {
         align_type_changes(&mut self.changes);
         if !self.displaced.is_empty() {
             let what = format!(
-                "`include` replaces the host's own {}; a backup goes to {OWN_DIRECTORY}/{BACKUPS}",
+                "`include` in sidecar.yaml replaces the host's own {}; a backup is saved in \
+                 {OWN_DIRECTORY}/{BACKUPS}",
                 some_of(&self.displaced)
             );
             conflicts.push(Problem::warning("files", what).into());
@@ -312,14 +316,16 @@ impl Upload {
             Problem::failed(
                 "files",
                 format!(
-                    "the login user may not write to {}",
+                    "the SSH user has no permission to write to {}",
                     file.parent()?.display()
                 ),
             )
         } else if is_private && case.new.is_some() && has_foreign_owner(&file) {
             Problem::warning(
                 "files",
-                format!("{path} will lose its owner, so a container may be unable to read it"),
+                format!(
+                    "{path} will be owned by the SSH user, so a container may be unable to read it"
+                ),
             )
         } else {
             return None;
@@ -335,10 +341,16 @@ impl Upload {
         let on_host = view.and_then(|view| behind_links(&view.join(path)));
         let differs = on_host.is_none_or(|content| content.id != offered.content.id);
         (real_path.is_none() && differs).then(|| {
-            Problem::failed("files", format!("{path} differs on the host, and cannot be sent"))
-                .because("a symbolic link in its path leaves the project directory")
-                .fix("copy it to the host yourself; to use the host's version, list it under `exclude` in sidecar.yaml")
-                .into()
+            Problem::failed(
+                "files",
+                format!("{path} differs on the host, and cannot be uploaded"),
+            )
+            .because("a symbolic link in its path points outside the project directory")
+            .fix(
+                "copy it to the host yourself; to use the host's version, list it under `exclude` \
+                 in sidecar.yaml",
+            )
+            .into()
         })
     }
 
@@ -444,9 +456,14 @@ impl Upload {
             |file: &str| self.is_of_project(file) && self.manifest.entry(file).is_none();
         let foreign = self.other_file(file.unwrap_or(path), |_| true, is_deleted)?;
         Some(
-            Problem::failed("files", format!("{foreign} is in the way of {path}"))
-                .fix("move it away on the host")
-                .into(),
+            Problem::failed(
+                "files",
+                format!("cannot upload {path}: it conflicts with {foreign} on the host"),
+            )
+            .fix(format!(
+                "on the host, move {foreign} out of the project directory"
+            ))
+            .into(),
         )
     }
 
@@ -480,7 +497,7 @@ impl Upload {
             let path = directory.root.join(&change.path);
             if self.installed.content(&change.path)? != change.found {
                 return Err(io::Error::other(format!(
-                    "{} has changed since the check; repeat the command",
+                    "{} changed after the preflight checks; run the command again",
                     path.display()
                 )));
             }

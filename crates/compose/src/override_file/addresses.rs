@@ -45,8 +45,8 @@ impl Addresses {
         };
         let what = format!("the network {network} has too few free addresses");
         let problem = Problem::failed("compose", what)
-            .because("each service needs up to two, with its stand-in")
-            .fix("give it a larger subnet");
+            .because("sidecar needs up to two IP addresses for each service")
+            .fix("give the network a larger subnet in the Compose file");
         Err(problem.into())
     }
 

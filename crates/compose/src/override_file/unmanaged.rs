@@ -47,8 +47,8 @@ pub fn unnamed_in_profiles(plan: &Plan<'_>) -> Option<Problem> {
     names.retain(|name| plan.project.services[*name].is_switched_on);
     (!names.is_empty()).then(|| {
         Problem::warning("compose", format!("no host runs {}", names.join(", ")))
-            .because("a service of an active profile runs only where it is named")
-            .fix("name it on one host")
+            .because("with sidecar, an active profile alone does not start a service")
+            .fix("add the service to the arguments of this command on one host")
     })
 }
 
@@ -75,11 +75,18 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let anonymous = anonymous.map(|id| format!("the anonymous volume {id}"));
     let mount = plan.project.services[name].data_mount().map(Mount::title);
     let host = plan.data_host(name).unwrap_or_default();
-    let problem = Problem::warning("data", format!("a second {name} was started on this host"))
-        .because(format!("`up` leads its callers back to the data on {host}"));
+    let problem = Problem::warning(
+        "data",
+        format!("a second {name} was started on {}", plan.cluster.hostname),
+    )
+    .because(format!(
+        "its clients will be switched back to the data on {host}"
+    ));
     problem.fix(match anonymous.or(mount) {
-        Some(source) => format!("the data that they have written here stays in {source}"),
-        None => "export the data in its container before that".to_owned(),
+        Some(source) => format!("what they wrote in the meantime stays in {source}"),
+        None => {
+            "export what they wrote in the meantime before its container is replaced".to_owned()
+        }
     })
 }
 

@@ -19,7 +19,7 @@ const CLUSTER_WORDS: [&str; 11] = [
     "slave",
 ];
 /// The way to do without stand-ins.
-const DIRECT: &str = "run it on the host of its callers, with the label SidecarDirect=true";
+const DIRECT: &str = "run it on the same host as its clients, with the label SidecarDirect=true";
 
 pub fn notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::from_iter(allow_lists(plan));
@@ -49,8 +49,8 @@ fn allow_lists(plan: &Plan<'_>) -> Option<String> {
     }
     (!callers.is_empty()).then(|| {
         format!(
-            "Calls by name come from the gateway of the network, not from the fixed address of {}. If a service has an allow \
-             list, add the gateway, or {DIRECT}.",
+            "Connections through sidecar come from the network's gateway, not from the fixed \
+             address of {}. If a service has an IP allow list, add the gateway, or {DIRECT}.",
             some_of(callers)
         )
     })
@@ -76,13 +76,17 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
             }
         }
     }
-    members.iter().any(|name| plan.local.contains(name)).then(|| {
-        format!(
-            "{} have the same image and name each other. If they pass on the addresses of their peers, as NATS and Redis \
-             Sentinel do, run them on one host with the label SidecarDirect=true.",
-            some_of(members)
-        )
-    })
+    members
+        .iter()
+        .any(|name| plan.local.contains(name))
+        .then(|| {
+            format!(
+                "{} have the same image and refer to each other. If they exchange peer IP \
+                 addresses, as NATS and Redis Sentinel do, run them on one host with the label \
+                 SidecarDirect=true.",
+                some_of(members)
+            )
+        })
 }
 
 /// A worker also names the server whose image it shares, but not in a setting for a cluster.
@@ -113,7 +117,10 @@ fn passive_ftp(plan: &Plan<'_>, name: &str) -> Option<String> {
     let is_ftp = project.ports(name).contains(&(Protocol::Tcp, FTP_PORT))
         || variables.any(|variable| variable.contains("PASV"));
     (is_ftp && passes_stand_in(plan, name)).then(|| {
-        format!("{name} looks like an FTP server, and passive transfers fail through a stand-in. If the project's services use it, {DIRECT}.")
+        format!(
+            "{name} looks like an FTP server, and passive transfers fail through sidecar's proxy. \
+             If the project's services use it, {DIRECT}."
+        )
     })
 }
 
@@ -123,10 +130,15 @@ fn host_network(plan: &Plan<'_>, name: &str) -> Option<String> {
     }
     if plan.local.contains(name) {
         return Some(format!(
-            "{name} uses the network of the host, so it reaches no service of another host, neither by name nor at localhost."
+            "{name} uses the network of the host, so it cannot reach services on other hosts, \
+             either by name or on localhost."
         ));
     }
     (plan.is_active(name) && !plan.local.is_empty()).then(|| {
-        format!("{name} uses the network of another host, so neither localhost nor host.docker.internal leads to it from here.")
+        format!(
+            "{name} uses the network of another host, so containers on {} cannot reach it through \
+             localhost or host.docker.internal.",
+            plan.cluster.hostname
+        )
     })
 }

@@ -46,20 +46,22 @@ impl Plan<'_> {
         let (project, service) = (self.project, &self.project.services[name]);
         let count = service.declared_ports().len() + project.implied_ports(name).len();
         Some(if project.is_job(name) {
-            format!("{name} is a job, to which no stand-in leads")
+            format!("{name} is a one-off job, which gets no traffic")
         } else if service.is_hidden() {
-            format!("{name} has the label SidecarDiscover=false, so no stand-in leads to it")
+            format!(
+                "{name} has the label SidecarDiscover=false, so sidecar routes no traffic to it"
+            )
         } else if service.networks.is_empty() {
             let mode = &service.network_mode;
             format!(
-                "{name} has `network_mode: {mode}`, and a stand-in needs a network of the project"
+                "{name} has `network_mode: {mode}`, but must be in one of the project's networks"
             )
         } else if count > PORTS_MAX {
-            format!("{name} has {count} ports, and a stand-in leads to at most {PORTS_MAX}")
+            format!("{name} has {count} ports, and sidecar forwards at most {PORTS_MAX}")
         } else {
             let port = service.ports.iter().find(|port| port.key().is_none())?;
             let (number, protocol) = (port.target, port.protocol());
-            format!("{name} publishes {number}/{protocol}, expected a port of TCP or UDP")
+            format!("{name} publishes {number}/{protocol}, and sidecar forwards only TCP and UDP")
         })
     }
 }

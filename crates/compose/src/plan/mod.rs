@@ -29,7 +29,7 @@ pub use self::placement::{Placement, StandInPlacement};
 use crate::{
     options::Stage,
     project::{LocalContainer, MountRecord, Project, storage::renew},
-    rules::order::reachable,
+    rules::{Advice, order::reachable},
 };
 
 /// Maximum length of all names in [`Placement::announced`]. Every record of the project carries them.
@@ -366,6 +366,11 @@ impl<'a> Plan<'a> {
                 .collect();
         }
         Some(stand_in)
+    }
+
+    /// Words a fix for the command that the user typed.
+    pub fn advice(&self) -> Advice {
+        Advice::for_stage(self.stage.as_ref())
     }
 }
 

@@ -147,12 +147,15 @@ impl Placement {
             Problem::warning(
                 "compose",
                 format!(
-                    "this call reads {}, but the last one read {}",
+                    "this run uses {}, but the previous one used {}",
                     files.join(" and "),
                     self.files.join(" and ")
                 ),
             )
-            .fix("unless you mean that, repeat it with the same -f and --env-file")
+            .fix(
+                "if that is a mistake, run the command again with the previous -f and --env-file \
+                 flags",
+            )
         })
     }
 

@@ -75,7 +75,7 @@ impl Files {
         of_user.retain(|path| !is_own(path));
         let Some(directory) = of_user.first().and_then(|first| first.parent()) else {
             return Err(Error::usage(
-                "no compose.yaml in this directory or above it; name the file with --file",
+                "no compose.yaml in this directory or its parents; pass its path with --file",
             ));
         };
         let env_files = variables.env_files.clone();
@@ -124,7 +124,8 @@ impl Files {
                 previous: None,
             }),
             None => Err(Error::msg(format!(
-                "{} was not written for project {project}; rename it",
+                "cannot write the override file for the project {project}: {} already exists; \
+                 rename that file",
                 paths[2].display()
             ))),
         }
@@ -211,8 +212,8 @@ impl Files {
         let path = target.path.display();
         let what = format!("Compose reads {OWN_NAME} by default, and not {path}");
         let problem = Problem::warning("compose", what)
-            .because(format!("that file was written for the project {other}"))
-            .fix("if the project has got a new name, delete both files and repeat this command");
+            .because(format!("{OWN_NAME} was written for the project {other}"))
+            .fix("if you renamed the project, delete both files and run this command again");
         Some(problem)
     }
 

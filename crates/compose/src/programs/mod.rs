@@ -44,7 +44,7 @@ impl Compose {
         env_files: &[PathBuf],
         environment: &Environment,
     ) -> Result<(Self, Variables), Error> {
-        let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
+        let mut cause = "neither `docker compose` nor `docker-compose` could be run".to_owned();
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
             let mut compose = Self::new(program, project, env_files);
             compose.line.environment.clone_from(environment);
@@ -160,7 +160,7 @@ impl Compose {
     pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Error> {
         let fail = |cause: &str| {
             program_error(
-                "Compose rejects the override file, so nothing was changed",
+                "Compose rejected sidecar's override file, so nothing was changed",
                 cause,
             )
         };
@@ -174,7 +174,7 @@ impl Compose {
         }) {
             true => Ok(validated),
             false => Err(fail(
-                "it merges the stand-ins with their services; install a newer version",
+                "this version of Compose ignores `!override`; install a newer version",
             )),
         }
     }
@@ -189,7 +189,10 @@ impl Compose {
         ]);
         let listed = run(&line, validated.document.as_bytes()).await;
         let listed = listed.map_err(|cause| {
-            program_error("cannot tell which containers `up` recreates", &cause)
+            program_error(
+                "cannot tell which containers `docker compose up` will recreate",
+                &cause,
+            )
         })?;
         let pairs = listed.lines().filter_map(|line| line.split_once(' '));
         Ok(pairs

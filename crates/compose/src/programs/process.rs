@@ -64,10 +64,7 @@ pub(crate) async fn run_to_end(line: &CommandLine) -> Result<(), String> {
 pub(super) async fn within_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {
     match output_within(&mut command, input, TIMEOUT).await {
         Ok(outcome) => judge(&command, outcome),
-        Err(_) => Err(format!(
-            "{} has not ended within {TIMEOUT:?}",
-            program(&command)
-        )),
+        Err(_) => Err(format!("{} timed out after {TIMEOUT:?}", program(&command))),
     }
 }
 

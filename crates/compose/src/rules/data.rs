@@ -7,7 +7,7 @@ use host::text::some_of;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use super::check::FailedCheck;
+use super::{advice::Advice, check::FailedCheck};
 
 const PART: &str = "data";
 
@@ -59,7 +59,7 @@ pub struct Decision {
     pub change_of_home: Option<(usize, usize)>,
 }
 
-pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying) -> Decision {
+pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying, advice: Advice) -> Decision {
     let positions = |test: fn(&HostFacts<'_>) -> bool| {
         Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
     };
@@ -67,12 +67,12 @@ pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying) -> Decisi
     let targets = positions(|host| host.is_target);
     let runs_on_data = |host: &usize| holders.contains(host) && hosts[*host].is_placed;
     let risks = Vec::from_iter(hosts.iter().flat_map(|host| host.risks.clone()));
-    let refuse = || vec![refusal(service, hosts, &holders, &targets)];
+    let refuse = || vec![refusal(service, hosts, &holders, &targets, advice)];
     let mut change_of_home = None;
     let failed_checks = match (&holders[..], &targets[..]) {
         _ if copying == Copying::Planned => Vec::new(),
         ([], &[target]) => {
-            let unreached = unreached_home(service, hosts, &hosts[target]);
+            let unreached = unreached_home(service, hosts, &hosts[target], advice);
             unreached.into_iter().chain(risks).collect()
         }
         _ if hosts.iter().all(|host| host.data == Data::None) => risks,
@@ -99,31 +99,27 @@ pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying) -> Decisi
 }
 
 /// The refusal of an image whose variable, such as `PGDATA`, does not lead to the existing data.
-pub fn redirected_by_image(service: &str, variable: &str, old: &str, new: &str) -> FailedCheck {
+pub fn redirected_by_image(
+    service: &str,
+    variable: &str,
+    old: &str,
+    new: &str,
+    advice: Advice,
+) -> FailedCheck {
     let cause = match old == new {
-        true => format!("its image sets {variable}={new}, but its data is no longer mounted there"),
+        true => format!(
+            "its image sets {variable}={new}, but its volume is no longer mounted at that path"
+        ),
         false => format!("its data is in {old}, but its new image sets {variable}={new}"),
     };
     let problem = Problem::failed(PART, format!("{service} would start without its data"))
         .because(cause)
-        .fix(format!("keep the earlier image and mount, or set {variable} to the data's path in the Compose file; to start empty and restore a backup, use --force without --move-data"));
+        .fix(format!(
+            "keep the previous image and mount, or set {variable} to the data's path in the \
+             Compose file; to start empty and restore a backup, {}",
+            advice.force()
+        ));
     FailedCheck::data_at_risk(service, problem)
-}
-
-/// How the user marks the data of a service as disposable: in `sidecar.yaml`, or by a label.
-pub fn disposable_hint(service: &str, is_up: bool) -> String {
-    match is_up {
-        true => format!("set `{service}: {{data: false}}` under `services`"),
-        false => format!("give {service} the label SidecarData=false"),
-    }
-}
-
-/// Like [`disposable_hint`], for the services that share a mount.
-pub fn separable_hint(is_up: bool) -> &'static str {
-    match is_up {
-        true => "set `data: false` for each under `services`",
-        false => "give each the label SidecarData=false",
-    }
 }
 
 /// A host that has yet to join cannot know that a member outside this run has the data.
@@ -131,14 +127,25 @@ fn unreached_home(
     name: &str,
     hosts: &[HostFacts<'_>],
     target: &HostFacts<'_>,
+    advice: Advice,
 ) -> Option<FailedCheck> {
     let home = hosts.iter().find_map(|host| host.home)?;
     if target.home.is_some() || hosts.iter().any(|host| host.member == home) {
         return None;
     }
-    let problem = Problem::failed(PART, format!("{name} has its data on {home}, and would start on {} without it", target.title))
-        .because(format!("{home} is skipped, or missing in sidecar.yaml"))
-        .fix(format!("to move the data, list `{home}: []` and run `sidecar up --move-data`; if {home} is lost, use --force without --move-data, and restore a backup"));
+    let problem = Problem::failed(
+        PART,
+        format!(
+            "{name} has its data on {home}, and would start on {} without it",
+            target.title
+        ),
+    )
+    .because(format!("{home} is skipped, or missing from sidecar.yaml"))
+    .fix(format!(
+        "{}; if {home} is lost, {}, and restore a backup",
+        advice.move_data(name, home, target.title),
+        advice.force()
+    ));
     Some(FailedCheck::data_at_risk(name, problem))
 }
 
@@ -147,6 +154,7 @@ fn refusal(
     hosts: &[HostFacts<'_>],
     holders: &[usize],
     targets: &[usize],
+    advice: Advice,
 ) -> FailedCheck {
     // Among several copies, this tells the user which one may be left over.
     let title = |host: &HostFacts<'_>| {
@@ -157,24 +165,35 @@ fn refusal(
     let from = some_of(holders.iter().map(|index| title(&hosts[*index])));
     let to = some_of(targets.iter().map(|index| hosts[*index].title));
     let (what, remedy) = match (holders, targets) {
+        // The caller knows whether the mounts can be copied, and adds how to move the data.
         ([_], [_]) => (
-            format!("{name} has its data on {from}, and would start on {to} without it"),
-            "if it has moved there, update your sidecar.yaml; to move it, add --move-data, which stops it for the copy",
+            format!("{name} has its data on {from}, but sidecar.yaml places it on {to}"),
+            format!(
+                "to leave it where it is, {} instead",
+                advice.add(name, &from)
+            ),
         ),
         (_, [_]) => (
-            format!("{name} has different data on {from}, and would use only that of {to}"),
-            "list it on the host with the right data, and confirm that by a run with --force and without --move-data; all volumes stay",
+            format!("{name} has different data on {from}, and would use only the data on {to}"),
+            format!(
+                "list {name} under the host with the current data in sidecar.yaml, and {} once, \
+                 which keeps all volumes",
+                advice.force()
+            ),
         ),
         _ => (
-            format!("{name} would have different data on {to}"),
-            "list it on one host, or mount settings with :ro",
+            format!(
+                "{name} is stateful, but sidecar.yaml places it on several hosts ({to}), each of \
+                 which would have different data"
+            ),
+            format!("list {name} under one host only, or add :ro to mounts that it only reads"),
         ),
     };
     let path = hosts.iter().find_map(|host| host.path);
-    let cause = path.map(|path| format!("it may write to {path}"));
-    let hint = disposable_hint(name, true);
+    let cause = path.map(|path| format!("{name} keeps data in {path}"));
+    let hint = advice.disposable(name);
     let problem = Problem::failed(PART, what)
         .because(cause.unwrap_or_default())
-        .fix(format!("{remedy}; if that is no data to keep, {hint}"));
+        .fix(format!("{remedy}; if this data is disposable, {hint}"));
     FailedCheck::data_at_risk(name, problem)
 }

@@ -1,11 +1,13 @@
 //! The decisions that `sidecar deploy` and `sidecar up` share. Pure, and built for laptops too.
 
+mod advice;
 mod check;
 pub mod data;
 pub mod order;
 pub mod verification;
 
 pub use self::{
+    advice::Advice,
     check::{CheckId, Code, FailedCheck},
     data::{Copying, Data, HostFacts},
     order::{Action, Calls, Graph, Pending},

@@ -92,7 +92,7 @@ pub fn pooled(all: impl IntoIterator<Item = CallCount>) -> CallCount {
 }
 
 pub fn describe_calls(CallCount { total, errors, .. }: CallCount) -> String {
-    format!("{errors} of its {total} calls have failed")
+    format!("{errors} of {total} requests to it failed")
 }
 
 /// One wait for a verdict.
@@ -154,7 +154,7 @@ impl<'a> Verification<'a> {
             if is_final {
                 let problem = Problem::failed(
                     "deploy",
-                    format!("{} has failed on {}", status.service, status.host),
+                    format!("{} failed on {}", status.service, status.host),
                 );
                 return Err(Error::new(
                     Exit::Unhealthy,
@@ -221,7 +221,7 @@ pub fn add_other_failures<'a>(
             if error.problem.subject != subject(status) {
                 let cause = &mut error.problem.cause;
                 let separator = if cause.is_empty() { "" } else { "; " };
-                *cause += &format!("{separator}{} has failed too: {text}", subject(status));
+                *cause += &format!("{separator}{} failed too: {text}", subject(status));
             }
             failed.push(FailedContainer {
                 host: &status.host,

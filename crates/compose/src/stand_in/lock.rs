@@ -30,7 +30,7 @@ pub(super) async fn wait(job: &str, dependencies: &[String]) -> io::Result<()> {
         _ = interrupt.recv() => {}
     }
     Err(io::Error::other(format!(
-        "stopped without the lock of job {job}"
+        "stopped while waiting for the lock of job {job}"
     )))
 }
 
@@ -67,8 +67,8 @@ async fn ask(request: &Request) -> Reply {
     let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     reply.unwrap_or_else(|error| {
         Reply::Failed(format!(
-            "job {} cannot get its lock: the agent of this host does not answer: {error}; start it, or after a \
-             downgrade repeat `sidecar compose`",
+            "job {} cannot get its lock: the sidecar agent on this host does not respond: \
+             {error}; start the agent, or run `sidecar compose` again if you downgraded it",
             request.job
         ))
     })

@@ -63,7 +63,8 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
         // `docker compose run` may add arguments.
         [command, job, ..] if command == JOB_COMMAND => {
             print(&format!(
-                "sidecar: {job} did not run, since a guest leaves jobs to the cluster; to run it here, name it in `sidecar compose`"
+                "sidecar: {job} did not run, because jobs are skipped under `sidecar connect`; to \
+                 run it on this machine, add it to the arguments of `sidecar compose`"
             ));
             Ok(())
         }
@@ -105,12 +106,14 @@ async fn serve(service: &str, words: &[String]) -> io::Result<()> {
     let partners = Vec::from_iter(words.iter().filter_map(|word| parse_partner(word)));
     if ports.len() + partners.len() < words.len() {
         return Err(io::Error::other(format!(
-            "this is a stand-in, which runs no commands; use a host that runs {service}"
+            "this container is a stand-in, which only forwards traffic and cannot run commands; \
+             use a host that runs {service}"
         )));
     }
     if is_one_off() {
         return Err(io::Error::other(format!(
-            "this is a stand-in; use a host that `sidecar services {service}` lists, or name the service in `sidecar compose`"
+            "this container is a stand-in, which only forwards traffic; use a host that `sidecar \
+             services {service}` lists"
         )));
     }
     let mut terminate = signal(SignalKind::terminate())?;
@@ -171,9 +174,12 @@ impl StandIn<'_> {
         loop {
             if let Err(error) = self.follow_proxy(&mut pauses).await {
                 self.log(&match self.waited < PROXY_TIMEOUT {
-                    true => format!("waiting for the proxy of this host: {error}"),
+                    true => format!("waiting for the sidecar proxy on this host: {error}"),
                     false => {
-                        format!("refusing clients without a proxy: {error}; try: sidecar doctor")
+                        format!(
+                            "refusing connections, because the sidecar proxy is down: {error}; \
+                             try: sidecar doctor"
+                        )
                     }
                 });
             }
@@ -249,7 +255,7 @@ impl StandIn<'_> {
                 }
                 Message::Refused(reason) => {
                     return Err(io::Error::other(format!(
-                        "it refuses this stand-in: {reason}"
+                        "the proxy rejected this stand-in: {reason}"
                     )));
                 }
                 Message::Hello { .. } | Message::Socket => {}

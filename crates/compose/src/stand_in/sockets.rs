@@ -74,7 +74,7 @@ impl Sockets {
             .unwrap_or(self.0.len());
         if index == PORTS_MAX {
             return Err(io::Error::other(format!(
-                "it has {PORTS_MAX} ports already"
+                "the stand-in has reached its limit of {PORTS_MAX} ports"
             )));
         }
         if index == self.0.len() {

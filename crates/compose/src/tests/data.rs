@@ -24,7 +24,7 @@ fn place(source: &str) -> MountSource {
 }
 
 /// A project whose database has these mounts, as `SOURCE:PATH`, on a host with these places.
-fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
+pub(super) fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
     let mounts = mounts.split_whitespace().map(|mount| {
         let (source, target) = mount.split_once(':').unwrap();
         json!({ "type": if source.starts_with('/') { "bind" } else { "volume" }, "source": source, "target": target })
@@ -43,7 +43,7 @@ fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
 }
 
 /// The database, with this source at `/data`.
-fn running(source: &str) -> LocalContainer {
+pub(super) fn running(source: &str) -> LocalContainer {
     let record = MountRecord {
         service: "db".into(),
         path: "/data".into(),
@@ -65,7 +65,7 @@ fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalCont
     let failed_checks = preflight::failed_checks(&plan, containers);
     for text in failed_checks.iter().map(|check| check.problem.to_string()) {
         assert!(
-            ["may write", " /data", "SidecarData=false"]
+            ["disposable", " /data", "SidecarData=false"]
                 .iter()
                 .all(|part| text.contains(part)),
             "{text}"

@@ -423,7 +423,7 @@ fn dry_run_that_is_unreadable_or_replaces_a_network_is_an_error() {
         ),
         (
             " Container shop-api-1 Stopped\n Network shop_default Removed",
-            "shop_default has new settings",
+            "new settings of the network shop_default",
         ),
     ] {
         let error = forecast::parse(report, &[&container("api-1")]).unwrap_err();

@@ -67,7 +67,8 @@ fn invalid_value_is_refused() {
     let plan = Plan::new(&project, names("bus"), None, &cluster, &[]);
     let error = check_labels(&plan).unwrap_err().to_string();
     assert!(
-        error.contains("SidecarDirect of bus") && error.contains("\"ture\", expected true"),
+        error.contains("SidecarDirect of bus")
+            && error.contains("expected true or false, got \"ture\""),
         "{error}"
     );
 }

@@ -25,7 +25,11 @@ fn shop(is_filled: bool) -> Project {
 }
 
 /// A cluster in which the database has this home, and on `there` an instance with this status, if any.
-fn with_home(host: &str, status: Option<&str>, change: impl FnOnce(&mut Home)) -> ClusterFacts {
+pub(super) fn with_home(
+    host: &str,
+    status: Option<&str>,
+    change: impl FnOnce(&mut Home),
+) -> ClusterFacts {
     let mut home = Home {
         service: "shop/db".into(),
         host: host.into(),
@@ -138,10 +142,13 @@ fn former_home_is_not_advised_to_keep_a_copy_with_an_anonymous_volume() {
     };
     let problem = &check.problem;
     assert!(
-        problem.cause.starts_with("its home is there now"),
+        problem.cause.starts_with("db has moved to there"),
         "{problem:?}"
     );
-    assert!(problem.remedy.ends_with("and then insist"), "{problem:?}");
+    assert!(
+        problem.remedy.contains("and then use --force"),
+        "{problem:?}"
+    );
 }
 
 #[test]

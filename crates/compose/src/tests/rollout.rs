@@ -273,7 +273,10 @@ async fn old_containers_return_after_a_crash() {
             assert_eq!(run.world.serving(name), world.serving(name), "{run:?}");
         }
         assert!(
-            run.world.snapshots.is_empty() && !run.output.contains("starts anew"),
+            run.world.snapshots.is_empty()
+                && !run
+                    .output
+                    .contains("recreating the container from its image"),
             "{run:?}"
         );
     }
@@ -372,7 +375,7 @@ async fn no_call_reaches_a_container_before_it_has_passed() {
     assert!(
         run.error()
             .to_string()
-            .contains("it listens at port 9404, but"),
+            .contains("it listens on port 9404, but"),
         "{run:?}"
     );
 }
@@ -381,7 +384,7 @@ async fn no_call_reaches_a_container_before_it_has_passed() {
 async fn service_with_data_returns_only_on_request() {
     for (action, serving, advice) in [
         ("pause", ERRS, "failure_action: rollback"),
-        ("rollback", "old", "the old db serves again"),
+        ("rollback", "old", "the old db is running again"),
     ] {
         let services = json!({ "db": {
             "volumes": [{ "type": "volume", "source": "rows" }],
@@ -406,7 +409,7 @@ async fn container_that_cannot_be_saved_serves_on() {
     assert!(
         run.error()
             .to_string()
-            .contains("`docker stop web-1` first"),
+            .contains("first run `docker stop web-1`"),
         "{run:?}"
     );
     assert!(run.outages.is_empty());
@@ -441,7 +444,7 @@ async fn independent_services_share_their_watch_and_fail_by_themselves() {
     assert!(start.elapsed() < 2 * WATCH);
     let images: Vec<_> = run.world.containers.iter().map(image).collect();
     assert_eq!(images, ["old", "new", "new", "new"]);
-    assert_eq!(run.output.matches("no calls seen").count(), 2);
+    assert_eq!(run.output.matches("no requests seen").count(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -480,7 +483,7 @@ async fn old_container_stays_or_returns_if_another_host_fails_during_the_watch()
             world.peer_fails_at = Some(at);
             let run = deploy(&world, &new, None).await;
             assert!(
-                run.error().to_string().contains("has failed on peer"),
+                run.error().to_string().contains("failed on peer"),
                 "{run:?}"
             );
             assert_eq!(run.world.serving(name), ["old"], "{run:?}");

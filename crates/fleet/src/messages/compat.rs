@@ -2,10 +2,7 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::{
-        Code, FailedCheck,
-        data::{disposable_hint, separable_hint},
-    },
+    rules::{Advice, Code, FailedCheck},
 };
 use host::text::values::{parse_duration, print_duration};
 use problem::Error;
@@ -122,11 +119,14 @@ fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
     if !problem.subject.is_empty() && !problem.subject.contains('/') {
         id.code = Code::DataAtRisk;
     }
-    let [label, key] = [false, true].map(|is_up| disposable_hint(&problem.subject, is_up));
+    // These are the exact words of 0.6.0.
+    let label = format!("give {} the label SidecarData=false", problem.subject);
+    let key = Advice::Up.disposable(&problem.subject);
     problem.cause = problem.cause.replace(&label, &key);
-    problem.remedy = problem
-        .remedy
-        .replace(separable_hint(false), separable_hint(true));
+    problem.remedy = problem.remedy.replace(
+        "give each the label SidecarData=false",
+        Advice::Up.separable(),
+    );
 }
 
 #[cfg(test)]

@@ -226,6 +226,11 @@ impl DataMount {
     pub fn is_volume(&self) -> bool {
         !self.source.starts_with('/')
     }
+
+    /// Docker names an anonymous volume with 64 hex digits.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.source.len() == 64 && self.source.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
 }
 
 /// A mount, secret or config of a service that a host runs before or after the deploy, and what the host has for it.

@@ -2,7 +2,7 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::{Action, Data, HostFacts},
+    rules::{Action, Advice, Data, HostFacts},
 };
 use documents::deploys::ServiceStatus;
 use problem::Problem;
@@ -27,6 +27,10 @@ pub struct UpOptions {
 impl UpOptions {
     pub fn request(&self, stage: Stage) -> StageRequest {
         StageRequest::new(self.deploy.clone(), self.commit.clone(), stage)
+    }
+
+    pub(crate) fn advice(&self) -> Advice {
+        Advice::for_up(&self.services)
     }
 
     pub fn includes(&self, service: &str) -> bool {

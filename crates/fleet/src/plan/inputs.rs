@@ -112,13 +112,15 @@ pub(crate) fn plan(
                 Some(_) if is_moving && old.access == Access::Config => {}
                 Some(Need::Warning(relation)) => failed.push(pair.warning(relation).into()),
                 Some(Need::Copy | Need::Move) if !options.deploy.move_data => {
-                    failed.push(pair.refusal().into());
+                    failed.push(pair.refusal(options).into());
                 }
                 Some(Need::Move) => moves::add(moves, hosts, name, from, to),
                 Some(Need::Copy) => {
                     failed.extend(old.is_written.then(|| {
                         pair.warning("becomes a separate copy of the one")
-                            .fix("if the service writes to it, list it on one host")
+                            .fix(format!(
+                                "if {name} writes to it, list {name} under one host only"
+                            ))
                             .into()
                     }));
                     copies.push(pair.copy());
@@ -147,7 +149,7 @@ impl Pair<'_> {
             (_, HostFiles::None) if new.is_in_use => Need::Warning("is empty, unlike the one"),
             // Beside the files of the checkout, those of the host may be mere leftovers.
             (_, HostFiles::None) if new.is_sent && !old.is_written => {
-                Need::Warning("lacks the untracked files of the one")
+                Need::Warning("lacks the untracked files that it has")
             }
             (_, HostFiles::None) if may_move => Need::Move,
             (_, HostFiles::None) => Need::Copy,
@@ -183,7 +185,7 @@ impl Pair<'_> {
         [self.from, self.to].map(|host| &*self.hosts[host].destination)
     }
 
-    fn refusal(&self) -> Problem {
+    fn refusal(&self, options: &UpOptions) -> Problem {
         let ([from, to], name) = (self.hosts(), &self.new.mount.service);
         let what = format!(
             "{name} would start on {to} without the content of {}",
@@ -194,7 +196,8 @@ impl Pair<'_> {
             false => format!("only {from} has it"),
         };
         let fix = format!(
-            "to copy it, run `sidecar up --move-data`; if {name} does not need it on {to}, use --force"
+            "to copy it, {}; if {name} does not need it on {to}, use --force",
+            options.advice().project_flag("--move-data")
         );
         Problem::failed(PART, what).because(cause).fix(fix)
     }
@@ -202,7 +205,7 @@ impl Pair<'_> {
     fn warning(&self, relation: &str) -> Problem {
         let ([from, to], name) = (self.hosts(), &self.new.mount.service);
         let what = format!(
-            "{} of {name} on {to} {relation} on {from}",
+            "{}, which {name} mounts on {to}, {relation} on {from}",
             self.new.title()
         );
         Problem::warning(PART, what).fix(format!(
@@ -257,11 +260,18 @@ pub(crate) fn preflight(
         if existing.has_data {
             errors.push(
                 error
-                    .because(format!("{} has other files", target.source))
-                    .fix("move them away, or copy the rest yourself"),
+                    .because(format!("{} already contains other files", target.source))
+                    .fix(format!(
+                        "move them to a backup directory on {}, or copy the missing files yourself",
+                        hosts[to].destination
+                    )),
             );
         } else if let Some(cause) = lack_of_room(&target.source, &existing, needed) {
-            errors.push(error.because(cause));
+            errors.push(
+                error
+                    .because(cause)
+                    .fix(format!("free up disk space on {}", hosts[to].destination)),
+            );
         }
         copies.push(copy);
     }

@@ -28,6 +28,7 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
     };
     let mut joiners = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
+        let name = &host.destination;
         let (own, fail) = (&host.description, |what| {
             Problem::failed(&host.destination, what)
         });
@@ -35,19 +36,27 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
             joiners.extend((index != position).then_some(index));
         } else if !first.description.members.contains(&own.members[0]) {
             let problem = fail(format!(
-                "it is in another cluster than {}",
+                "{name} belongs to a different sidecar cluster than {}",
                 first.destination
             ))
             .because(format!("its members include {}", own.members[1]));
-            problems.push(
-                problem
-                    .fix("to take it from there, use `sidecar invite` and `sidecar join --force`"),
-            );
+            problems.push(problem.fix(format!(
+                "to switch clusters, run `sudo sidecar invite` on {}, and paste its output into \
+                 `sudo sidecar join --force` on {name}",
+                first.destination
+            )));
         } else if !own.has_key {
-            let problem = fail("its cluster has no gossip key, which tunnels need".to_owned());
+            let problem = fail(
+                "the host's cluster has no gossip key, which sidecar needs to encrypt the traffic \
+                 between hosts"
+                    .to_owned(),
+            );
             problems.push(
                 problem
-                    .fix("start all agents with the line of this command")
+                    .fix(
+                        "run this once, and restart all agents with the SIDECAR_JOIN setting that \
+                         it prints",
+                    )
                     .run("sidecar join-token"),
             );
         }
@@ -66,9 +75,15 @@ pub fn name_conflicts(hosts: &[Host]) -> Vec<Problem> {
         let other = hosts[..index]
             .iter()
             .find(|other| other.description.name == *name)?;
-        let what = format!("its name is {name}, like that of {}", other.destination);
+        let what = format!(
+            "{} and {} have the same hostname, {name}",
+            host.destination, other.destination
+        );
         let problem = Problem::failed(&host.destination, what);
-        Some(problem.fix("list each machine once, and give each its own host name"))
+        Some(problem.fix(
+            "if they are one machine, list it only once in sidecar.yaml; otherwise rename one, \
+             and run `sudo systemctl restart sidecar` on it",
+        ))
     };
     hosts.iter().enumerate().filter_map(error).collect()
 }

@@ -4,7 +4,8 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{Data, FailedCheck, data::redirected_by_image};
+use compose::rules::{Advice, Data, FailedCheck, data::redirected_by_image};
+use host::text::some_of;
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_word};
 
@@ -74,6 +75,44 @@ pub(super) fn add(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize
     });
 }
 
+/// Says how to move a service, including what has to change before [`preflight`] accepts `--move-data`.
+pub(super) fn how_to_move(name: &str, old: &Host, new: &Host, advice: Advice) -> String {
+    let (mounts, to) = (old.data_mounts(name), &new.destination);
+    let flag = advice.project_flag("--move-data");
+    let is_project =
+        |mount: &&DataMount| Path::new(&old.description.directory).starts_with(&mount.source);
+    let has_target = |mount: &DataMount| {
+        new.data_mounts(name)
+            .iter()
+            .any(|other| other.target == mount.target)
+    };
+    let unmatched = Vec::from_iter(mounts.iter().filter(|mount| !has_target(mount)));
+    if let Some(mount) = mounts.iter().find(is_project) {
+        format!(
+            "{} is the whole project directory, which cannot be moved, so mount it with :ro",
+            mount.target
+        )
+    } else if mounts.is_empty() || !unmatched.iter().all(|mount| mount.is_anonymous()) {
+        format!(
+            "sidecar can only move bind mounts and local named volumes that keep their path, so \
+             copy the data to {to} yourself and use --force"
+        )
+    } else if !unmatched.is_empty() {
+        let paths = some_of(unmatched.iter().map(|mount| &mount.target));
+        format!(
+            "the data is in an anonymous volume, so to move it, first mount a named volume at \
+             {paths} in the Compose file, and then {flag}"
+        )
+    } else if new.data(name) == Data::HandedOver {
+        format!(
+            "to move the data, first move any old copy on {to} to a backup directory, and then \
+             {flag}"
+        )
+    } else {
+        format!("to move the data, {flag}, which stops {name} during the copy")
+    }
+}
+
 /// A new host takes the files that it finds in shared storage for a second copy. This corrects its answer.
 pub fn recognise_shared_storage(hosts: &mut [Host], storage: &mut dyn Storage) {
     let names: Vec<_> = services(hosts)
@@ -132,9 +171,10 @@ pub fn preflight(
             .iter()
             .filter(|name| old.data_mounts(name).is_empty())
         {
-            let problem = Problem::failed("data", format!("{name} cannot move"))
-                .because("its data is in no local volume or directory")
-                .fix("bring the data to the new host yourself, and use --force in place of --move-data");
+            let problem =
+                Problem::failed("data", format!("cannot move {name} to {}", new.destination))
+                    .because("its data is not in a local volume or bind mount")
+                    .fix("copy the data yourself, and use --force instead of --move-data");
             preflight.problems.push(problem);
         }
         let mut sources: Vec<_> = planned
@@ -167,7 +207,7 @@ impl Preflight<'_> {
         let old = &self.hosts[planned.from].destination;
         let new = &self.hosts[planned.to].destination;
         let refusal = |cause: String| {
-            Problem::failed("data", format!("{name} cannot move to {new}")).because(cause)
+            Problem::failed("data", format!("cannot move {name} to {new}")).because(cause)
         };
         let original = self.storage.measure(source)?;
         if original.is_of_project {
@@ -175,12 +215,16 @@ impl Preflight<'_> {
         }
         let Some(target) = counterpart(self.hosts, planned.to, source.mount) else {
             let problem = refusal(format!(
-                "it would have no named volume without a driver at {}",
+                "the Compose file has no bind mount or local named volume at {} to copy the data \
+                 into",
                 source.mount.target
             ));
-            self.problems.push(problem.fix(
-                "mount one there, and the move fills it; or set `data: false` for the service",
-            ));
+            self.problems.push(problem.fix(format!(
+                "mount a named volume at {}, and run the command again; if this data is \
+                 disposable, {}",
+                mount.target,
+                Advice::Up.disposable(name)
+            )));
             return Ok(());
         };
         let is_rival = |other: &Transfer| {
@@ -199,11 +243,12 @@ impl Preflight<'_> {
                 .has_data
             {
                 let cause = format!(
-                    "{old} has two copies of its {}: {} and {}",
+                    "{old} has two volumes for {}: {} and {}",
                     mount.target, rival.source, mount.source
                 );
                 self.problems.push(refusal(cause).fix(format!(
-                    "first deploy {name} on {old} with the current copy, and then move it"
+                    "first deploy {name} on {old} with the volume that has the current data, and \
+                     then move it"
                 )));
             }
         }
@@ -216,7 +261,13 @@ impl Preflight<'_> {
         }
         let (path, is_shared) = (&target.mount.source, self.storage.is_shared(source, target));
         if is_shared == Some(true) {
-            self.problems.push(Problem::warning("data", format!("{path} is shared storage of {old} and {new}, so {name} moves without copying it")));
+            self.problems.push(Problem::warning(
+                "data",
+                format!(
+                    "{old} and {new} share the storage at {path}, so {name} moves without copying \
+                     it"
+                ),
+            ));
             return Ok(());
         }
         let existing = self.storage.measure(target)?;
@@ -224,14 +275,15 @@ impl Preflight<'_> {
         *needed += original.used_bytes;
         if existing.has_data {
             let problem = refusal(format!(
-                "{path} has other data already ({old}, in use: {}; {new}: {})",
+                "{path} already contains data on {new} ({old}, in use: {}; {new}: {})",
                 summary(&original),
                 summary(&existing)
             ));
             self.problems
                 .push(offer_both_copies(problem, old, new, &existing, is_shared));
         } else if let Some(cause) = lack_of_room(path, &existing, *needed) {
-            self.problems.push(refusal(cause));
+            self.problems
+                .push(refusal(cause).fix(format!("free up disk space on {new}")));
         }
         planned.transfers.push(Transfer {
             source: source.mount.clone(),
@@ -245,7 +297,7 @@ impl Preflight<'_> {
 pub(super) fn lack_of_room(path: &str, target: &Extent, needed: u64) -> Option<String> {
     let [wanted, free] = [needed, target.free_bytes].map(size);
     (target.free_bytes < needed)
-        .then(|| format!("the copy needs {wanted}, and {path} has room for {free}"))
+        .then(|| format!("the copy needs {wanted}, but the disk of {path} has only {free} free"))
 }
 
 fn offer_both_copies(
@@ -263,11 +315,15 @@ fn offer_both_copies(
     let command = existing.backup_command.as_ref();
     problem
         .fix(format!(
-            "to stay with the data on {old}, list the service there; \
-             to use the data on {new}{doubt}, pass --force instead of --move-data, which keeps both copies; \
-             to copy from {old}, first move the files on {new} to a backup directory"
+            "to use the data on {new}{doubt}, pass --force instead of --move-data, which keeps \
+             both copies; to use the data from {old}, first move the files on {new} to a backup \
+             directory"
         ))
-        .run(command.map(|command| format!("ssh {} {}", shell_word(new), shell_word(command))).unwrap_or_default())
+        .run(
+            command
+                .map(|command| format!("ssh {} {}", shell_word(new), shell_word(command)))
+                .unwrap_or_default(),
+        )
 }
 
 impl Transfer {
@@ -349,7 +405,7 @@ pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
                 .iter()
                 .any(|digest| old.digests.contains(digest));
         let verb = if new.digests.is_empty() {
-            "is yet to be pulled, and may differ"
+            "has not been pulled yet, and may differ"
         } else {
             "differs"
         };
@@ -377,7 +433,8 @@ pub fn redirections(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
             let new = new?.get(variable)?;
             let is_redirected =
                 Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
-            is_redirected.then(|| redirected_by_image(&source.service, variable, old, new))
+            is_redirected
+                .then(|| redirected_by_image(&source.service, variable, old, new, Advice::Up))
         })
     };
     planned.transfers.iter().filter_map(check).collect()

@@ -49,11 +49,12 @@ pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Op
     let problem = Problem::failed(
         "file",
         format!(
-            "the hosts have such services in the project {other}, but this directory makes it {project}"
+            "these services already run as project \"{other}\", but the directory name gives \
+             \"{project}\""
         ),
     );
     Some(problem.fix(format!(
-        "add `name: {other}` to {}, or `name: {project}` for a second project",
+        "add `name: {other}` to {}, or `name: {project}` to start a second project",
         settings.title
     )))
 }
@@ -74,13 +75,18 @@ pub fn lost_directory(hosts: &[Host]) -> Option<FailedCheck> {
             .filter(|service| service.data == Data::Declared)
             .flat_map(|service| &service.data_mounts)
             .find(|mount| Path::new(&mount.source).starts_with(directory))?;
-        let what = "the project has run here, but no container shows its directory";
+        let what =
+            "cannot find the project's previous directory, because its containers were removed";
         let problem = Problem::failed(&host.destination, what)
             .because(format!(
-                "{} may have data there, which {} lacks",
+                "{} may have data in that directory, and would start with an empty {}",
                 mount.service, mount.source
             ))
-            .fix("run `docker compose up -d` in that directory, and repeat this command");
+            .fix(format!(
+                "run `docker compose up -d` in the previous directory on {}, and then run this \
+                 command again",
+                host.destination
+            ));
         Some(FailedCheck::data_at_risk(&mount.service, problem))
     })
 }
@@ -106,10 +112,12 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
         .filter(|service| !service.is_job && !settings.is_placed(&service.name))
     {
         if service.is_active || options.services.contains(&service.name) {
-            let problem =
-                Problem::failed("file", format!("no host has the service {}", service.name));
+            let problem = Problem::failed(
+                "file",
+                format!("the service {} is not assigned to any host", service.name),
+            );
             errors.push(problem.fix(format!(
-                "add it to a host in {}, or put it into a profile",
+                "list it under a host in {}, or give it a Compose profile if it should not run",
                 settings.title
             )));
         }
@@ -134,11 +142,15 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
             let problem = Problem::failed(
                 &host.destination,
                 format!(
-                    "it has no {file}, which Compose reads on {}",
-                    other.destination
+                    "{file} is missing on {}, but Compose uses it on {}",
+                    host.destination, other.destination
                 ),
             );
-            problems.push(problem.fix(format!("copy that file here, and `git add` it unless it is an env file; or put one into {} there", host.description.directory)));
+            problems.push(problem.fix(format!(
+                "copy {}/{file} from {} into your checkout, and `git add` it unless it is an env \
+                 file",
+                other.description.directory, other.destination
+            )));
         }
         for own @ HostFile { path, .. } in &host.report.own_files {
             // Compose reports a missing file unless it is optional.
@@ -160,13 +172,14 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
                 let warning = Problem::warning(
                     &other.destination,
                     format!(
-                        "{path} exists on {}, but neither on this host nor in your checkout",
-                        host.destination
+                        "{path} exists on {}, but neither on {} nor in your checkout",
+                        host.destination, other.destination
                     ),
                 );
-                problems.push(
-                    warning.fix("copy it into your checkout, or send an empty one to end its use"),
-                );
+                problems.push(warning.fix(
+                    "copy it into your checkout; to stop using it, deploy an empty file with that \
+                     name",
+                ));
             }
             let differs = |other: &&Host| {
                 other
@@ -178,7 +191,10 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
             problems.extend(hosts[..index].iter().find(differs).map(|other| {
                 Problem::warning(
                     &host.destination,
-                    format!("its {path} differs from that of {}", other.destination),
+                    format!(
+                        "{path} on {} differs from the one on {}",
+                        host.destination, other.destination
+                    ),
                 )
             }));
         }
@@ -197,12 +213,14 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
     let problem = Problem::warning(
         "hosts",
         format!(
-            "{project} also runs on {}, which gets calls but not this release",
+            "{project} also runs on {}, which still gets traffic but is not updated by this deploy",
             some_of(&names)
         ),
     );
-    (!names.is_empty())
-        .then(|| problem.fix("if it is to lose its services, list the host with [] for one run"))
+    (!names.is_empty()).then(|| {
+        problem
+            .fix("to remove the services from a host, list it with [] in sidecar.yaml for one run")
+    })
 }
 
 /// Hosts that have never joined the old server take its replacement for a first deploy. Only the flags show that the user expects data.
@@ -216,12 +234,13 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
         let target = hosts
             .iter()
             .find(|host| host.placement.contains(name) && host.data(name) == Data::Declared)?;
-        let what = format!("{name} has no data to start with on {}", target.destination);
+        let what = format!("{name} would start empty on {}", target.destination);
         let problem = Problem::failed("data", what)
-        .because("none of the hosts in this run has any")
-        .fix(
-            "if another server has its data, list that with [], and use --move-data without --skip",
-        );
+            .because("none of the hosts in this run has its data")
+            .fix(
+                "if another server has the data, list that server with [] in sidecar.yaml, and \
+                 use --move-data without --skip",
+            );
         Some(if options.deploy.move_data && !options.skip.is_empty() {
             problem
         } else {
@@ -250,11 +269,15 @@ pub fn moves(hosts: &[Host], options: &UpOptions, failed: &mut Vec<FailedCheck>)
             failed.extend(facts.into_iter().flat_map(|host| host.risks));
             continue;
         }
-        let decision = data::apply(name, &facts, copying);
-        failed.extend(decision.failed_checks);
+        let mut decision = data::apply(name, &facts, copying, options.advice());
         if let Some((from, to)) = decision.change_of_home {
+            for FailedCheck { problem, .. } in &mut decision.failed_checks {
+                let how = moves::how_to_move(name, &hosts[from], &hosts[to], options.advice());
+                problem.remedy = format!("{how}; {}", problem.remedy);
+            }
             moves::add(&mut moves, hosts, name, from, to);
         }
+        failed.extend(decision.failed_checks);
     }
     let of_hosts = hosts.iter().flat_map(|host| &host.report.failed_checks);
     failed.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());

@@ -197,11 +197,11 @@ fn data_has_one_host_and_moves_only_on_request() {
     assert_eq!(failed_checks(&[1], true), "");
     assert_eq!(
         failed_checks(&[1], false),
-        "db has its data on h0, and would start on h1 without it"
+        "db has its data on h0, but sidecar.yaml places it on h1"
     );
     assert_eq!(
         failed_checks(&[0, 1], true),
-        "db would have different data on h0, h1"
+        "db is stateful, but sidecar.yaml places it on several hosts (h0, h1), each of which would have different data"
     );
 }
 
@@ -296,7 +296,7 @@ fn only_a_host_that_is_alone_joins() {
             .iter()
             .map(|problem| [&*problem.part, &problem.what])
             .collect::<Vec<_>>(),
-        [["h2", "it is in another cluster than h1"]]
+        [["h2", "h2 belongs to a different sidecar cluster than h1"]]
     );
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
                 let what = format!("{name} is empty in this shell, and is deployed empty");
                 Some(
                     Problem::warning(PART, what)
-                        .fix("unset it to keep a value that the hosts have stored"),
+                        .fix("unset it to keep the value from the previous deploy"),
                 )
             }
             _ => None,
@@ -58,7 +58,7 @@ fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
         .filter(is_used)
         .find(|host| stored(host) != stored(holder))?;
     let relation = if stored(other).is_some() {
-        "has another value than"
+        "has a different stored value than"
     } else {
         "lacks the value stored on"
     };
@@ -66,13 +66,14 @@ fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
         "{name} is not set in this shell, and {} {relation} {}",
         other.destination, holder.destination
     );
-    Some(Problem::failed(PART, what).fix(format!("set {name} for this run")))
+    Some(Problem::failed(PART, what).fix(format!("export {name}, and run the command again")))
 }
 
 /// Stored values never leave the hosts, so this machine cannot tell which file one selects.
 fn unknown_path(name: &str, references: &References) -> Option<Problem> {
     let what = format!(
-        "{name} selects an env file or secret, but is not set in this shell, so changes to that file may not be sent"
+        "{name} selects an env file or secret, but is not set in this shell, so changes to that \
+         file may not be uploaded"
     );
     references
         .path_variables

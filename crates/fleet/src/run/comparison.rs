@@ -21,13 +21,14 @@ use crate::{
 };
 
 const PART: &str = "files";
-const OUTSIDE_FIX: &str = "files outside the directory of sidecar.yaml are never sent; move them into the project, copy them to the host, or use an absolute path for files that belong to the host";
+const OUTSIDE_FIX: &str = "files outside the directory of sidecar.yaml are never uploaded; move them into the project, \
+     or use an absolute path if they belong to the host";
 
 /// The comparison of the mounts on the hosts with the user's machine.
-pub(super) struct Comparison<'a> {
-    pub(super) checkout: &'a Checkout,
-    pub(super) manifest: &'a Manifest,
-    pub(super) options: &'a UpOptions,
+pub(crate) struct Comparison<'a> {
+    pub(crate) checkout: &'a Checkout,
+    pub(crate) manifest: &'a Manifest,
+    pub(crate) options: &'a UpOptions,
 }
 
 impl Comparison<'_> {
@@ -99,7 +100,7 @@ impl Comparison<'_> {
     }
 
     /// Names a mount for which a container would get an empty directory.
-    fn absence(
+    pub(crate) fn absence(
         &self,
         hosts: &[Host],
         input: &Input,
@@ -116,41 +117,43 @@ impl Comparison<'_> {
         {
             let problem = Problem::failed(
                 PART,
-                format!(
-                    "{service} mounts {title}, which now means {source} in place of {previous}"
-                ),
+                format!("{service} mounts {title}, which now means {source} instead of {previous}"),
             )
-            .because(
-                "`~` is the home of the login user, or that of root whenever sidecar needs sudo",
-            )
+            .because("`~` is the SSH user's home directory, or root's whenever sidecar needs sudo")
             .fix("write the absolute path in the Compose file");
             return Some(if is_empty { problem } else { problem.demoted() });
         }
         if !self.is_required(input, local) {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
-            let what = format!("{service} gets an empty directory at {title}");
+            let what = format!("{service} mounts {title}, which is missing or empty on the host");
             return (is_new_gap && input.access != Access::Data).then(|| {
-                Problem::warning(PART, what).fix("if it needs files there, create them first")
+                Problem::warning(PART, what)
+                    .fix(format!("if {service} needs files in it, create them first"))
             });
         }
-        let problem = Problem::failed(PART, format!("{service} mounts {title}, which is not sent"));
+        let problem = Problem::failed(
+            PART,
+            format!("{service} mounts {title}, which is not uploaded"),
+        );
         if input.project_path.is_some() {
             let fix = format!(
-                "use `git add`, list it under `include` in sidecar.yaml, or put it into {} on the host",
+                "`git add` it or list it under `include` in sidecar.yaml; if it belongs to the \
+                 host, create it in {}",
                 host.description.directory
             );
             let mut deletions = host.report.deletions.iter();
             let is_emptied = is_empty && deletions.any(|path| Path::new(path).starts_with(&title));
             return (input.is_missing || is_emptied).then(|| {
                 problem
-                    .because("it is missing in your checkout, not tracked by Git, or excluded")
+                    .because("it is missing from your checkout, not tracked by Git, or excluded")
                     .fix(fix)
             });
         }
         let problem = problem
             .because("it is outside the directory of sidecar.yaml")
             .fix(format!(
-                "create {source} on the host with the content that {service} needs, or move the files into the project"
+                "create {source} on the host with the content that {service} needs, or move the \
+                 files into the project"
             ));
         let may_work = !input.is_missing
             || runs_without(hosts, input)
@@ -185,10 +188,12 @@ impl Comparison<'_> {
         }
         let fix = match input.project_path {
             Some(_) if is_data => {
-                "if this is data of your own containers, list it under `exclude` in sidecar.yaml; to deploy code or build output, list it under `include`"
+                "if this is local development data, list it under `exclude` in sidecar.yaml; to \
+                 deploy code or build output, list it under `include`"
             }
             Some(_) => {
-                "to deploy your version, list it under `include` in sidecar.yaml; if it is data or belongs to the host, list it under `exclude`"
+                "to deploy your version, list it under `include` in sidecar.yaml; if it is data \
+                 or belongs to the host, list it under `exclude`"
             }
             None => OUTSIDE_FIX,
         };
@@ -214,7 +219,7 @@ fn runs_without(hosts: &[Host], Input { mount, .. }: &Input) -> bool {
 
 fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
     let what = format!(
-        "not sent, and different or missing on the host: {}",
+        "these files are not uploaded, and differ or are missing on the host: {}",
         some_of(files)
     );
     (!files.is_empty()).then(|| Problem::warning(PART, what).fix(fix))
@@ -258,14 +263,15 @@ pub(super) fn build_warnings(
     manifest: &Manifest,
     options: &UpOptions,
 ) -> Vec<Problem> {
-    const REMEDY: &str = "if a COPY needs that, list it under `include` in sidecar.yaml; otherwise add it to .dockerignore";
+    const REMEDY: &str = "if the Dockerfile needs it, list it under `include` in sidecar.yaml; otherwise add it to \
+         .dockerignore";
     let services = hosts.iter().flat_map(|host| &host.report.services);
     let built =
         services.filter(|service| service.is_local && service.is_built && !options.deploy.no_build);
     let mut warnings = Vec::new();
     for name in BTreeSet::from_iter(built.map(|service| &service.name)) {
         let unsent = some_of(checkout.unsent_for_build(name, manifest));
-        let what = format!("the build of {name} does not get {unsent}, which Git does not track");
+        let what = format!("the build context of {name} lacks {unsent}, which Git does not track");
         warnings.extend((!unsent.is_empty()).then(|| Problem::warning(PART, what).fix(REMEDY)));
     }
     warnings

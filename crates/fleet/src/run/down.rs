@@ -59,7 +59,7 @@ pub fn plan(
             "hosts",
             format!("{project} keeps its containers and data on {member}"),
         )
-        .because("that host is skipped, or missing in sidecar.yaml")
+        .because("that host is skipped, or missing from sidecar.yaml")
     }));
     hosts.conclude(UNCHANGED)?;
     Ok(steps(&hosts.facts))

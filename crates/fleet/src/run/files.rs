@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use compose::files::{Manifest, content, git};
+use compose::files::{Manifest, at, content, git};
 use host::text::at_most;
 use problem::{Error, Problem};
 
@@ -52,13 +52,14 @@ fn send(
         manifest.entry(path).ok_or_else(|| {
             Problem::failed(
                 &session.destination,
-                format!("it asks for {path:?}, which is no file of the project"),
+                format!("the host requested {path:?}, which is not a file of the project"),
             )
         })?;
         let mut file = content::open(&checkout.source(path))?;
-        stream(&mut || Ok(next_chunk(&mut file)?), &mut |frame| {
-            session.send(frame)
-        })?;
+        stream(
+            &mut || Ok(next_chunk(&mut file).map_err(at(path.as_ref()))?),
+            &mut |frame| session.send(frame),
+        )?;
     }
     session.answer().map(|()| lacking)
 }
@@ -75,10 +76,12 @@ pub(super) fn conflicts(host: &Host, checkout: &Checkout, options: &UpOptions) -
         file.sender == checkout.sender() && !checkout.root.join(&file.path).exists()
     };
     for HostFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
-        let what =
-            format!("{path} is gone here, but stays in use there, since that may be its only copy");
+        let what = format!(
+            "{path} was deleted from your checkout, but stays in use on the host, which may have \
+             the only copy"
+        );
         let problem = Problem::warning(PART, what);
-        errors.push(problem.fix("to end its use, send an empty one"));
+        errors.push(problem.fix("to stop using it, deploy an empty file with that name"));
     }
     errors
 }
@@ -112,7 +115,7 @@ pub(super) fn announce(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) 
             .filter(|file| !file.sender.is_empty() && file.sender != checkout.sender());
         let kept = Vec::from_iter(kept.map(|file| format!("{} from {}", file.path, file.sender)));
         print(
-            "files of other checkouts that stay in use",
+            "files from other checkouts that stay in use",
             &kept,
             usize::MAX,
         );

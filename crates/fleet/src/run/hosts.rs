@@ -89,7 +89,7 @@ impl Hosts {
             listed.retain(|(destination, _)| destination != skipped);
         }
         if listed.is_empty() {
-            return Err(Error::usage("--skip leaves no host"));
+            return Err(Error::usage("--skip excludes every host in sidecar.yaml"));
         }
         let sessions = connect(&destinations(&listed));
         for (session, (destination, listed)) in sessions.into_iter().zip(listed) {

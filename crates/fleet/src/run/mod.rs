@@ -5,7 +5,7 @@
 //!
 //! `verify` compares the hosts with what they should run. An `interruption` closes their input, which they take for Ctrl-C.
 
-mod comparison;
+pub(crate) mod comparison;
 pub mod down;
 mod files;
 pub mod hosts;

@@ -58,7 +58,9 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
             done(&describe_copy(transfer, to));
         }
         from.ask::<()>(&Request::MoveHome(home.clone()))?;
-        done(&format!("move the home to {home}; the old data stays here"));
+        done(&format!(
+            "make {home} its home; the old data stays on {old_host}"
+        ));
         Ok(())
     };
     // Either may be in the middle of a stream. At its end, the old host starts the service again.
@@ -127,7 +129,7 @@ fn copy(
         let what = format!("the copy of {name} differs from the original");
         let problem = Problem::failed(&to.destination, what);
         return Err(problem
-            .fix("stop all other programs that write to it, and repeat the command")
+            .fix("stop all other programs that write to it, and run the command again")
             .into());
     }
     Ok(())
@@ -147,8 +149,10 @@ pub(super) fn roll_back(
                 to_recreate.extend(without_container);
             }
             Err(reason) => sentences.push(format!(
-                "the move of {services} to {new} {reason}; to continue on {new}, fix the cause and run the command again; \
-                 to return to the earlier data on {old}, list {services} there and run `sidecar up --force`, which deletes neither copy",
+                "the move of {services} to {new} {reason}; to continue on {new}, fix the cause \
+                 and run the command again; to return to the earlier data on {old}, list \
+                 {services} under {old} in sidecar.yaml and use --force instead of --move-data, \
+                 which keeps both copies",
                 services = planned.services.join(", "),
                 old = hosts.facts[planned.from].destination,
                 new = hosts.facts[planned.to].destination,

@@ -188,7 +188,7 @@ fn check_data(
     let may_pass = |check: &FailedCheck| check.is_warning() || check.may_override(options);
     let may_force = !hosts.has_errors() && failed_checks.iter().all(may_pass);
     let hint = if may_force {
-        "; to insist, add --force"
+        "; fix the errors above, or use --force to continue anyway"
     } else {
         ""
     };

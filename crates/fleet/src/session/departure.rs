@@ -86,7 +86,8 @@ impl Departures {
         }
         if !is_confirmed {
             return Err(Error::msg(format!(
-                "{host} has the data, but has not confirmed that it is the home; repeat the command"
+                "the data was copied to {host}, but its agent did not confirm the move; run the \
+                 command again"
             ))
             .with_exit(Exit::Unconfirmed));
         }
@@ -154,7 +155,7 @@ impl Departures {
         containers::start(&machine.docker, &staying).await?;
         for LocalContainer { name, .. } in staying {
             (machine.console.line)(&format!(
-                "! {name} runs here again, since its data has not moved"
+                "! restarted {name} on its old host, because the move did not finish"
             ));
         }
         Ok(())

@@ -127,10 +127,23 @@ fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Error>
     let root = present
         .ancestors()
         .nth(Path::new(&opening.base).components().count());
-    let root = root.filter(|root| root.join(&opening.base) == present).ok_or_else(|| {
-        Problem::failed("files", format!("the project runs in {}, but its Compose file is in {} now", present.display(), opening.base))
-            .fix("put sidecar.yaml beside the Compose file, or run `sidecar deploy` in the new directory there once")
-    })?;
+    let root = root
+        .filter(|root| root.join(&opening.base) == present)
+        .ok_or_else(|| {
+            Problem::failed(
+                "files",
+                format!(
+                    "the project runs in {} on the host, but your checkout has its Compose file \
+                     in {}",
+                    present.display(),
+                    opening.base
+                ),
+            )
+            .fix(
+                "put sidecar.yaml next to the Compose file, or run `sidecar deploy` once in the \
+                 new directory on the host",
+            )
+        })?;
     Ok(root.to_owned())
 }
 

@@ -120,7 +120,8 @@ impl State {
         let (project, host, departures) =
             (&opening.project, &self.description, &mut self.departures);
         let path_of = async |mount: &DataMount| data::path_of(docker, mount).await;
-        let too_early = || Error::msg("the request came before the files or the teardown plan");
+        let too_early =
+            || Error::msg("protocol error: the request came before the files or the teardown plan");
         let deployment = self.deployment.as_mut().ok_or_else(too_early);
         let down = self.down.as_ref().ok_or_else(too_early);
         match request {
@@ -136,7 +137,7 @@ impl State {
             Request::Check(request) => return framed(deployment?.check(&request, host, inbox)),
             Request::Identify(paths) => return Ok(Frame::of(&deployment?.identify(&paths))),
             Request::Prepare => return framed(deployment?.prepare(inbox)),
-            Request::RequireRoot => privileges::require_sudo("to join the hosts")?,
+            Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
             Request::Invite => return framed(programs::invite(&mut as_root()?)),
             Request::Join(line) => programs::join(&mut as_root()?, &line, machine.console)?,
             Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,

@@ -43,10 +43,12 @@ pub async fn run(
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
     let mut source = Source::find(invocation).await?;
-    let directory = source
-        .sent
-        .clone()
-        .ok_or_else(|| Error::msg("the Compose file is outside the directory of sidecar.yaml"))?;
+    let directory = source.sent.clone().ok_or_else(|| {
+        Error::msg(
+            "the Compose file is outside the directory of sidecar.yaml; move sidecar.yaml next to \
+             it",
+        )
+    })?;
     if !options.no_build {
         preview::check_contexts(scratch, &directory, &source.project)?;
     }
@@ -71,7 +73,10 @@ pub async fn run(
     failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
     failed_checks.extend(doubts(&plan));
     let other_files = plan.previous.change_of_files(&files).map(|warning| {
-        warning.fix("unless you mean that, set `files` and `env_files` in sidecar.yaml")
+        warning.fix(
+            "if that is a mistake, list the previous files under `files` and `env_files` in \
+             sidecar.yaml",
+        )
     });
     let named = invocation.stage().map_or(&[][..], |stage| &stage.subjects);
     let is_named = |name: &str| named.is_empty() || named.iter().any(|other| other == name);

@@ -89,9 +89,15 @@ pub(super) fn check_contexts(
         let context = service.build_context();
         let context = PathBuf::from(unescaped(context.unwrap_or_default()));
         if context.starts_with(scratch) && !context.starts_with(&directory.root) {
-            let problem = Problem::failed("files", format!("the files for the build of {name} are not sent"))
-                .because("its context is outside the directory of sidecar.yaml")
-                .fix("move sidecar.yaml to a directory above both, and name the Compose file under `files`; or add --no-build");
+            let problem = Problem::failed(
+                "files",
+                format!("cannot upload the build context of {name}"),
+            )
+            .because("it is outside the directory of sidecar.yaml")
+            .fix(
+                "move sidecar.yaml to a directory that contains both the context and the Compose \
+                 file, and list that file under `files`",
+            );
             return Err(problem.into());
         }
     }

@@ -25,7 +25,7 @@ pub(super) async fn describe_with_access(
     if opening.home.is_empty() {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
         opening.home = home
-            .ok_or_else(|| Problem::failed("up", "the user has no home directory"))?
+            .ok_or_else(|| Problem::failed("up", "the SSH user has no home directory"))?
             .display()
             .to_string();
     }
@@ -51,8 +51,13 @@ pub(super) async fn describe_with_access(
 
 pub(super) fn require_sudo(purpose: &str) -> Result<(), Error> {
     try_sudo().map_err(|error| {
-        let problem =
-            Problem::failed("up", format!("the user needs root {purpose}")).because(error);
+        let problem = Problem::failed(
+            "up",
+            format!(
+                "the SSH user needs root {purpose}, but sudo is missing or asks for a password"
+            ),
+        )
+        .because(error);
         problem
             .fix("log in as root, or allow `sudo sidecar` without a password")
             .into()

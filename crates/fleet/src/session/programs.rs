@@ -52,7 +52,7 @@ pub(super) async fn logs(
     let status = inbox.wait(child)?;
     if !status.success() {
         return Err(Error::msg(format!(
-            "`docker compose logs` has ended with {status}"
+            "`docker compose logs` failed ({status})"
         )));
     }
     Ok(())

@@ -98,7 +98,10 @@ impl Removal {
     fn keep(&mut self, container: &str, source: &MountSource) {
         let remedy = match source {
             MountSource::Path(_) => "to remove it, deploy the project once with `sidecar up`",
-            _ => "if that data is disposable, deploy the service with `data: false`",
+            _ => {
+                "if this data is disposable, set `data: false` for the service in sidecar.yaml, \
+                 and run `sidecar up` before `sidecar down`"
+            }
         };
         let warning = Problem::warning("data", format!("{container} is stopped, but not removed"))
             .because(format!(
@@ -183,7 +186,7 @@ impl Removal {
         };
         self.teardown.warnings.push(Problem::warning(
             "down",
-            format!("{title} stays, because the container {user} uses it"),
+            format!("{title} is not removed, because the container {user} uses it"),
         ));
         Ok(false)
     }

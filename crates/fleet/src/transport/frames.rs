@@ -135,7 +135,7 @@ impl Opening {
 fn unexpected() -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
-        "unexpected message; install the same version of sidecar here and on all hosts",
+        "unexpected message; install the same version of sidecar on your machine and on all hosts",
     )
 }
 

@@ -59,9 +59,9 @@ impl Session {
 
     fn frame(&mut self) -> Result<Frame, Error> {
         self.connection.read().map_err(|_| {
-            let problem = Problem::failed(&self.destination, "the connection has ended");
+            let problem = Problem::failed(&self.destination, "the SSH connection was lost");
             problem
-                .fix("repeat the command, which repairs an unfinished release")
+                .fix("run the command again to finish what was interrupted")
                 .into()
         })
     }

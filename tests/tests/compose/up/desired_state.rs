@@ -49,15 +49,15 @@ fn late_crash_and_ctrl_c_roll_back_and_status_shows_what_is_left() {
     shows(&["no problems found"]);
 
     write("2");
-    let output = up_while(shop, "--watch 8s", "two  ! worker stops first", || {
+    let output = up_while(shop, "--watch 8s", "two  ! worker stops before", || {
         hosts[0].types("docker kill shop-worker-1");
     });
     assert_says(
         &output,
         &[
-            "worker has failed on one",
+            "worker failed on one",
             "shop-worker-1 | version 2",
-            "the old worker serves",
+            "the old worker is running",
             "(old)",
             "then run: sidecar up --watch 8s",
             "code 6",
@@ -127,11 +127,7 @@ fn broken_move_keeps_the_old_container_and_a_failed_migrator_is_named() {
     );
     assert_says(
         &output,
-        &[
-            "migrator on one has failed too",
-            "| duplicate column",
-            "code 6",
-        ],
+        &["migrator on one failed too", "| duplicate column", "code 6"],
     );
 
     assert_says(&deploy(after, SERVER, "true", ""), &["Deployed"]);

@@ -252,7 +252,7 @@ fn plain_project_gets_all_its_inputs_without_a_warning() {
     // A hand-over from plain Compose always warns that calls may fail meanwhile.
     let mut lines = output
         .lines()
-        .filter(|line| !line.contains("may fail in this one deploy"));
+        .filter(|line| !line.contains("may fail during this first deploy"));
     assert!(!lines.any(|line| line.starts_with(['!', '✗'])), "{output}");
 }
 

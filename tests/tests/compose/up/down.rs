@@ -88,7 +88,7 @@ fn other_projects_of_a_host_are_neither_overwritten_nor_taken_down() {
     );
     assert_says(
         &checkout.attempts("sidecar up --force").unwrap_err(),
-        &["the repository would be written into"],
+        &["refusing to upload the repository into"],
     );
     assert_eq!(srv.types("find . -type f"), "./api/compose.yaml");
     srv.types("git init -q; git add api");

@@ -130,5 +130,5 @@ fn builds_keep_one_old_image_and_may_not_redirect_the_data() {
         .lines()
         .find(|line| line.contains("cannot build"))
         .unwrap();
-    assert_says(error, &["does not get dist", "`include`"]);
+    assert_says(error, &["lacks dist", "`include`"]);
 }

@@ -27,7 +27,7 @@ fn project_is_deployed_rolled_back_and_moved_with_its_data() {
     checkout.write("compose.yaml", &file.replace("httpd,", "'false',"));
     assert_says(
         &checkout.types("sidecar up || echo exit code $?"),
-        &["the old db serves again", "exit code 6"],
+        &["the old db is running again", "exit code 6"],
     );
     assert_eq!(call("db"), "orders");
 
@@ -52,6 +52,6 @@ fn project_is_deployed_rolled_back_and_moved_with_its_data() {
     checkout.write("sidecar.yaml", "hosts: {laptop: [web]}");
     assert_says(
         &checkout.attempts("sidecar exec web true").unwrap_err(),
-        &["cannot log in", "any host that answered"],
+        &["cannot log in", "any host that responded"],
     );
 }

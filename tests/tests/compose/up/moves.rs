@@ -143,7 +143,7 @@ fn new_server_gets_nested_and_shared_mounts_but_never_starts_empty() {
     checkout.write("sidecar.yaml", "hosts: {one: [web], two: [], three: [db]}");
     assert_says(
         &checkout.types(MOVE),
-        &["nas is shared storage of two and three"],
+        &["two and three share the storage at", "/nas, so"],
     );
     assert_eq!(page_of(checkout, "db"), "orders");
     assert_eq!(

@@ -77,8 +77,8 @@ fn members_start_together_and_a_broken_file_reaches_one_host() {
     assert_says(
         &shop.types("sidecar up web --no-jobs || echo code $?"),
         &[
-            "one: shop-web-1 has failed",
-            "the old web serves again",
+            "one: shop-web-1 failed",
+            "the old web is running again",
             "code 6",
         ],
     );

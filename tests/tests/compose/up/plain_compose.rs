@@ -25,7 +25,7 @@ fn remedies_keep_the_current_data_beside_an_old_volume() {
         &two.types(
             "exec 2>&1; cd ../sidecar-projects/shop; sidecar compose --off | grep ' down ' | sh",
         ),
-        &["db was left to another host"],
+        &["db runs on another host"],
     );
     assert_eq!(two.types("docker ps --all --quiet"), "");
     two.types("docker compose up -d db");
@@ -42,7 +42,7 @@ fn remedies_keep_the_current_data_beside_an_old_volume() {
         &one.attempts("sidecar compose web db").unwrap_err(),
         &[
             "db also has data on two",
-            "if this host has the right data, insist",
+            "if one has the current data, use --force",
         ],
     );
     for (hosts, flags) in [

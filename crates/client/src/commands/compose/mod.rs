@@ -30,7 +30,7 @@ use crate::terminal::Output;
 pub struct Options {
     #[command(flatten)]
     project: ProjectOptions,
-    /// Remove the override file and the stored choice, so that Compose runs all services here.
+    /// Remove the override file and the stored service list, so that Compose runs all services on this host.
     #[arg(long, conflicts_with_all = ["services", "none", "http"])]
     off: bool,
 }
@@ -95,7 +95,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     output.lines(&report::next_steps(&plan, &facts.source, is_read))?;
     let mut services = project.services.keys();
     if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
-        return Err(Error::msg("`up` would apply the choice of another project"));
+        return Err(Error::msg(
+            "`docker compose up` would use the override file of another project; see the warning \
+             above",
+        ));
     }
     let unplanned = unmanaged::unplanned_data(&plan, seen);
     if is_read || is_passed || unplanned.is_empty() {
@@ -103,16 +106,17 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     let (path, services) = (target.path.display(), some_of(unplanned));
     let risk = format!(
-        "without {path}, Compose would start {services} here, with data that other hosts do not see"
+        "without {path}, Compose would start {services} on this host too, with separate data"
     );
     // A script that names its files here names them to Compose too, and this command cannot see that call.
     if files.selection == Selection::Flags {
         CONSOLE.warn([Problem::warning("compose", risk)
-            .fix(format!("add `-f {path}` to each command of Compose"))]);
+            .fix(format!("add `-f {path}` to every `docker compose` command"))]);
         return Ok(Exit::Ok);
     }
     Err(Error::msg(format!(
-        "set COMPOSE_FILE first, or name the files with -f, here and to Compose: {risk}"
+        "{risk}; set COMPOSE_FILE as shown above, or pass the files with -f to both `sidecar \
+         compose` and `docker compose`"
     )))
 }
 
@@ -124,8 +128,11 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
     CONSOLE.warn_if_failed(async { store?.clear().await }.await);
     let Some(placement) = &target.previous else {
         output.lines([match was_stored {
-            true => "Removed this host's choice. The project has no file of sidecar compose.",
-            false => "This project has no file of sidecar compose.",
+            true => {
+                "Removed the stored list of this host's services. The project has no override \
+                 file from `sidecar compose`."
+            }
+            false => "This project has no override file from `sidecar compose`.",
         }])?;
         return Ok(Exit::Ok);
     };
@@ -133,11 +140,12 @@ async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
     for (name, service) in &project.services {
         if service.is_stateful() && placement.stand_ins.contains_key(name) {
             let risk = format!(
-                "{name} was left to another host, and would start here with old data or none"
+                "{name} runs on another host, and `docker compose up` would start it on this host \
+                 with old data or none"
             );
-            CONSOLE.warn([
-                Problem::warning("data", risk).fix("if it is to run here, first move its data")
-            ]);
+            CONSOLE
+                .warn([Problem::warning("data", risk)
+                    .fix("to run it on this host, copy its data first")]);
         }
     }
     output.lines(&report::after_removal(source))?;

@@ -13,31 +13,31 @@ use crate::api_client::address::Connection;
 /// A project, and this host's part of it.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct ProjectOptions {
-    /// Services to run on this host; default: those of the last call.
+    /// Services to run on this host; default: the same as last time.
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Run only stand-ins, as for a reverse proxy of another project.
+    /// Run no services, only stand-ins that forward to other hosts, such as for a reverse proxy.
     #[arg(long, conflicts_with = "services")]
     none: bool,
-    /// Services that speak HTTP, for errors, latency and retries; later calls remember them.
+    /// Proxy these services as HTTP, for retries and request metrics; remembered for later runs.
     #[arg(long, value_name = "SERVICE,…", value_delimiter = ',')]
     http: Vec<String>,
-    /// Go on although data may be split or left behind, as for a restore.
+    /// Continue even if data may be split or left behind, such as to restore a backup.
     #[arg(long)]
     force: bool,
-    /// Replace outdated stand-ins, as after an upgrade; this ends their open connections.
+    /// Replace outdated stand-in containers after an upgrade; this closes their open connections.
     #[arg(long)]
     renew_stand_ins: bool,
     /// Compose file, as for docker compose.
     #[arg(short, long, value_name = "FILE")]
     file: Vec<PathBuf>,
-    /// Name of the project, as for docker compose.
+    /// Project name, as for docker compose.
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
-    /// File with variables, as for docker compose.
+    /// Environment file, as for docker compose.
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Profile that you switch on, as for docker compose.
+    /// Profile to enable, as for docker compose.
     #[arg(long, value_name = "NAME")]
     profile: Vec<String>,
     #[command(flatten)]

@@ -49,7 +49,10 @@ pub(super) fn next_steps(plan: &Plan<'_>, source: &Source, is_read: bool) -> Vec
         flagged = files.with(&target.path);
         let listed = Vec::from_iter(flagged.iter().map(|path| path.display().to_string()));
         lines.extend([
-            format!("Wrote {path}, which Compose does NOT read by itself. Without it, all services start here. Put this into .env:"),
+            format!(
+                "Wrote {path}, which Compose does NOT read by itself. Without it, all services \
+                 start on this host. Put this into .env:"
+            ),
             format!("  COMPOSE_FILE={}", listed.join(":")),
             "or name the files in each command:".to_owned(),
         ]);
@@ -78,7 +81,7 @@ pub(super) fn after_removal(source: &Source) -> Vec<String> {
     lines.extend([
         "To take the project off this host, and keep its volumes:".to_owned(),
         format!("  {command} down --remove-orphans"),
-        "Or, to run ALL services here, without the data of other hosts:".to_owned(),
+        "Or, to run ALL services on this host, without the data of other hosts:".to_owned(),
         format!("  {command} up -d --remove-orphans"),
     ]);
     lines

@@ -216,7 +216,7 @@ fn check_services(release: &Release<'_>, options: &DeployOptions) -> Result<(), 
     if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
         let local = some_of(local);
         return Err(Error::usage(format!(
-            "--recreate {name:?}: expected a service of this host: {local}"
+            "cannot recreate {name:?}: this host runs only {local}"
         )));
     }
     Ok(())
@@ -242,7 +242,7 @@ async fn lock_project(
     );
     progress.detail(
         ONLY_TASK,
-        &format!("`ss -xp | grep {name}` names its process"),
+        &format!("to find its process, run `ss -xp | grep {name}`"),
     );
     let lock = loop {
         sleep(lock::INTERVAL).await;

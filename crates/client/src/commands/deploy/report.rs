@@ -15,7 +15,7 @@ use crate::terminal::{table::Table, text::printable_message};
 
 /// The files and the built images are those of the release, whatever runs.
 pub(super) const UP_INSTALLS_IT: &str =
-    "A plain `docker compose up` would install the failed release.";
+    "Do not run a plain `docker compose up` now: it would install the failed version.";
 
 /// `command` is this one with its flags.
 pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> {
@@ -31,7 +31,7 @@ pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> 
         .collect();
     Some(
         problem
-            .fix("unless another host is about to, add it here")
+            .fix("deploy it on another host, or add it to this one")
             .run(format!("{command} {}", all.join(" "))),
     )
 }
@@ -43,13 +43,17 @@ pub(super) fn abandonment(services: &[&str]) -> Problem {
         "compose",
         format!("this would remove {names}, which no other host runs; nothing was changed"),
     )
-    .because("the arguments name all services of this host")
-    .fix("name none to release the same ones as before, or add --remove-orphans")
+    .because("the arguments must list every service that this host should keep running")
+    .fix(
+        "to deploy the same services as before, pass no service names; to confirm the removal, \
+         add --remove-orphans",
+    )
 }
 
 pub(super) fn unread_file(target: &OverrideFile) -> String {
     printable_message(&format!(
-        "Wrote {}. A plain `docker compose up` does not read it, and would start all services here.",
+        "Wrote {}. A plain `docker compose up` does not read it, and would start all services on \
+         this host.",
         target.path.display()
     ))
 }
@@ -73,7 +77,7 @@ pub(super) fn plan(
     actions.extend(steps.iter().map(|step| {
         match step {
             Step::Start(services) => format!("start {}", release.subject(services)),
-            Step::Check(services) => format!("wait for the health of {}", services.join(", ")),
+            Step::Check(services) => format!("wait for {} to become healthy", services.join(", ")),
             Step::Retire(service) => format!("stop {service}"),
             Step::Job(job) => format!("run {job}"),
             Step::Replace(replacements) => replacements
@@ -83,7 +87,7 @@ pub(super) fn plan(
                 .join("\n    and "),
             Step::Remove { service, kept: 0 } => format!("remove {service}"),
             Step::Remove { service, kept } => {
-                format!("reduce {service} to {}", counted(kept, "container"))
+                format!("scale {service} down to {}", counted(kept, "container"))
             }
         }
     }));
@@ -105,11 +109,16 @@ pub(super) fn plan(
 fn replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
     let services = services.join(", ");
     match strategy {
-        Strategy::StartFirst => format!("replace {services}: start it beside the old one"),
+        Strategy::StartFirst => {
+            format!("replace {services}: start the new container before stopping the old one")
+        }
         Strategy::ViaTemporary => format!(
-            "replace {services}: start it beside the old one, then again at the old address"
+            "replace {services}: start the new container before stopping the old one, then \
+             recreate it at the old IP address"
         ),
-        Strategy::StopFirst(reason) => format!("replace {services}: stop it first, since {reason}"),
+        Strategy::StopFirst(reason) => {
+            format!("replace {services}: stop the old container first, because {reason}")
+        }
     }
 }
 
@@ -139,17 +148,14 @@ pub(super) fn direct_callers(
         return None;
     }
     let what = format!(
-        "{} may still call the old address of {}",
+        "{} may still connect to the old IP address of {}",
         services_of(&left),
         services_of(&new)
     );
-    let problem =
-        Problem::warning("compose", what).because("Compose has started them without stand-ins");
-    Some(
-        problem.fix(
-            "restart those that resolve names only once, as nginx does, with `docker restart`",
-        ),
-    )
+    let problem = Problem::warning("compose", what).because(
+        "containers that plain `docker compose` started connect directly, not through sidecar",
+    );
+    Some(problem.fix("run `docker restart` on those that cache DNS results, as nginx does"))
 }
 
 /// Shows the release of each local service after a failure.

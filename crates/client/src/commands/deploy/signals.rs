@@ -45,11 +45,11 @@ pub(super) async fn interruptible(
         }
         if interruption.is_requested.get() {
             break Err(Error::msg(
-                "interrupted in the middle of a step; repeat the command to repair that",
+                "interrupted in the middle of a step; run the command again to finish the deploy",
             ));
         }
         if !interruption.is_remote {
-            progress.warn("undoing the present step; a second signal ends the command at once");
+            progress.warn("rolling back the current step; press Ctrl-C again to exit immediately");
         }
         interruption.is_requested.set(true);
     };

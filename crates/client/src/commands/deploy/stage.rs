@@ -48,8 +48,11 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
     let answer = match interruptible(Box::pin(task), &progress, &interruption).await {
         Ok(Exit::Ok) => Frame::of(&()),
         Ok(exit) => Frame::of_error(
-            &Error::msg("not every host has confirmed that it routes to the new containers")
-                .with_exit(exit),
+            &Error::msg(
+                "not every host confirmed that it routes to the new containers; run `sidecar \
+                 status` on that host to see which",
+            )
+            .with_exit(exit),
         ),
         Err(error) => Frame::of_error(&error),
     };

@@ -19,12 +19,12 @@ use problem::{Error, Exit, Problem};
 use super::{options::Target, report};
 use crate::terminal::{Output, text::printable_log};
 
-const INCOMPLETE: &str = "the output may be incomplete";
+const INCOMPLETE: &str = "some hosts failed, so the output may be incomplete";
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct PsOptions {
-    /// Only these; default: all.
+    /// Services to show; default: all.
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
@@ -36,16 +36,16 @@ pub struct PsOptions {
 pub struct LogsOptions {
     #[command(flatten)]
     selection: PsOptions,
-    /// Go on with new lines.
+    /// Follow the log output.
     #[arg(short, long)]
     follow: bool,
-    /// Number of earlier lines of each container; default: all.
+    /// Number of lines to show from the end of each log; default: all.
     #[arg(short = 'n', long, value_name = "NUMBER")]
     tail: Option<String>,
-    /// Only lines since this time, or of this last duration, such as 10m.
+    /// Show logs since a timestamp, or a relative time such as 10m.
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Show the time of each line.
+    /// Show timestamps.
     #[arg(short, long)]
     timestamps: bool,
 }
@@ -61,22 +61,22 @@ pub struct ExecOptions {
     /// Run the command as this user.
     #[arg(short, long)]
     user: Option<String>,
-    /// Set a variable; without a value, to that of this shell.
+    /// Set an environment variable; without a value, take it from this shell.
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// Run the command in this directory.
     #[arg(short, long, value_name = "DIRECTORY")]
     workdir: Option<String>,
-    /// Keep the input open, which is the default.
+    /// Keep stdin open, which is the default.
     #[arg(short, long)]
     interactive: bool,
-    /// Use a terminal whenever the input is one.
+    /// Allocate a TTY if stdin is a terminal.
     #[arg(short, long, overrides_with = "no_tty")]
     tty: bool,
-    /// Use no terminal; the default unless input and output are one.
+    /// Do not allocate a TTY; the default unless stdin and stdout are terminals.
     #[arg(short = 'T', long)]
     no_tty: bool,
-    /// A service, and the command for its container.
+    /// The service, and the command to run in its container.
     #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
     args: Vec<String>,
 }
@@ -174,13 +174,13 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     });
     let searched = match (only, completeness) {
         (None, Ok(())) => "any host".to_owned(),
-        (None, Err(_)) => "any host that answered".to_owned(),
+        (None, Err(_)) => "any host that responded".to_owned(),
         (Some(host), Ok(())) => host.to_owned(),
-        (Some(host), Err(_)) => format!("{host}, or that host did not answer"),
+        (Some(host), Err(_)) => format!("{host}, or that host did not respond"),
     };
     let (host, container) = all.find(is_meant).ok_or_else(|| {
         Error::msg(format!(
-            "{} does not serve on {searched}; see `sidecar ps`",
+            "{} is not running on {searched}; see `sidecar ps`",
             service[0],
         ))
     })?;

@@ -22,7 +22,7 @@ use crate::terminal::{Output, table::Table};
 pub struct Options {
     #[command(flatten)]
     target: Target,
-    /// Also delete the project's volumes, and forget its homes; bind mounts stay.
+    /// Also delete the project's volumes, and forget which hosts had its data; bind mounts are kept.
     #[arg(long)]
     volumes: bool,
     /// Delete the volumes without asking.

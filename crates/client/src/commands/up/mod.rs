@@ -22,7 +22,8 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     if let Some(template) = args.target.template() {
         output.write(&template)?;
         return Err(Error::msg(
-            "there is no sidecar.yaml; save these lines as that file, with your hosts",
+            "there is no sidecar.yaml; save the lines above as sidecar.yaml, and fill in your \
+             hosts",
         ));
     }
     let checkout = args.target.checkout()?;
@@ -71,7 +72,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         if interruption.is_requested() {
             signals::exit(&failure::interrupted(&hosts.facts));
         }
-        return Err(failure::with_next_step(error, &hosts.facts));
+        return Err(failure::with_next_step(error, &hosts.facts, &checkout.root));
     }
     let _ = output.table(&report::containers(&hosts.facts, project, &[]));
     output.lines([&report::summary(

@@ -21,10 +21,10 @@ const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
 /// The hosts of a project.
 #[derive(Debug, Args)]
 pub(super) struct Target {
-    /// File with the hosts; default: sidecar.yaml, here or above.
+    /// File with the hosts; default: sidecar.yaml in this directory or a parent.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Leave out these hosts, such as a dead one.
+    /// Skip these hosts, such as one that is down.
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     pub(super) skip: Vec<String>,
 }
@@ -32,21 +32,21 @@ pub(super) struct Target {
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Release only these, and remove nothing; default: all.
+    /// Deploy only these services, and remove nothing; default: all.
     #[arg(value_name = "SERVICE", conflicts_with_all = ["move_data", "remove_orphans"])]
     pub(super) services: Vec<String>,
     #[command(flatten)]
     pub(super) target: Target,
-    /// Copy the data of a service that gets another host; it stops meanwhile.
+    /// Copy the data of a service that moves to another host; the service stops during the copy.
     #[arg(long)]
     move_data: bool,
-    /// Replace env files and secrets that another checkout has sent.
+    /// Replace env files and secrets that were uploaded from another checkout.
     #[arg(long)]
     pub(super) replace_secrets: bool,
-    /// Go on although data may be split or left behind, as for a restore; with --move-data, refusals about data stay.
+    /// Continue even if data may be split or left behind; with --move-data, the data checks still apply.
     #[arg(long)]
     force: bool,
-    /// Replace outdated stand-ins, as after an upgrade; this ends their open connections.
+    /// Replace outdated stand-in containers after an upgrade; this closes their open connections.
     #[arg(long)]
     renew_stand_ins: bool,
     #[command(flatten)]
@@ -74,7 +74,12 @@ impl Target {
     }
 
     pub(super) fn checkout(&self) -> Result<Checkout, Error> {
-        let file = self.file().ok_or_else(|| Error::msg("there is no sidecar.yaml; run `sidecar up` beside the Compose file, which prints one"))?;
+        let file = self.file().ok_or_else(|| {
+            Error::msg(
+                "there is no sidecar.yaml; pass its path with --config, or run `sidecar up` next \
+                 to the Compose file to print a template",
+            )
+        })?;
         Ok(Checkout::open(&file)?)
     }
 
@@ -101,7 +106,7 @@ impl Target {
             References::find(&directory, &Settings::default(), &|_| false).ok()?;
         let services = crate::terminal::text::printable_message(&services.join(", "));
         Some(format!(
-            "name: {name}\nhosts:  # destinations of ssh, such as deploy@203.0.113.7\n  web-01: [{services}]\n"
+            "name: {name}\nhosts:  # SSH destinations, such as deploy@203.0.113.7\n  web-01: [{services}]\n"
         ))
     }
 }

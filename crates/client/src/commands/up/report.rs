@@ -109,7 +109,7 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
         }
         RunStep::Move(moved) => {
             let what = if moved.transfers.is_empty() {
-                "only the home".to_owned()
+                "it (without copying data)".to_owned()
             } else {
                 let bytes = moved.transfers.iter().map(|transfer| transfer.bytes).sum();
                 format!("the data ({})", size(bytes))
@@ -138,7 +138,7 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
         };
         let verb = match (stage.kind, host.action(first)) {
             (StageKind::Remove, _) => "remove",
-            (StageKind::Check, _) | (_, Some(Action::Check)) => "wait for the health of",
+            (StageKind::Check, _) | (_, Some(Action::Check)) => "check the health of",
             (_, Some(Action::Start)) => "start",
             (_, Some(Action::Replace)) => "replace",
             (_, Some(Action::Run) | None) => "run",
@@ -248,7 +248,10 @@ pub(super) fn summary(
 /// Completes the last line of a command.
 pub(super) fn with_skipped(mut text: String, skipped: &[String]) -> String {
     if !skipped.is_empty() {
-        text += &format!(" Repeat the command when {} is back.", skipped.join(" or "));
+        text += &format!(
+            " Run the command again when {} is back.",
+            skipped.join(" or ")
+        );
     }
     printable_message(&text)
 }

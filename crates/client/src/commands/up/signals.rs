@@ -15,7 +15,7 @@ pub(super) fn forward(interruption: Interruption) {
     let listen = async move {
         ctrl_c().await.ok()?;
         tell(&format!(
-            "interrupted: {}; press Ctrl-C again to leave that to the hosts",
+            "interrupted: {}; press Ctrl-C again to exit and let the hosts finish",
             interruption.effect()
         ));
         // It waits for a write that a slow host may block.
@@ -25,7 +25,10 @@ pub(super) fn forward(interruption: Interruption) {
     thread::spawn(move || {
         let runtime = runtime::Builder::new_current_thread().enable_io().build();
         if runtime.is_ok_and(|runtime| runtime.block_on(listen).is_some()) {
-            exit("the hosts finish the rollback by themselves; `sidecar ps` shows what runs");
+            exit(
+                "the hosts will finish the rollback on their own; run `sidecar ps` to see the \
+                 result",
+            );
         }
     });
 }

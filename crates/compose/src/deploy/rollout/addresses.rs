@@ -31,7 +31,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     ) -> Result<(), Error> {
         let mut placeholders = Vec::new();
         for (network, known) in self.known_addresses(services) {
-            self.begin(&self.release.subject(services), "keep its address");
+            self.begin(&self.release.subject(services), "reserve its IP address");
             self.tolerate(self.occupy_below(&network, &known, &mut placeholders).await);
         }
         let outcome = task.await;
@@ -149,15 +149,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .filter(|network| network.was_down || !network.addresses.iter().all(is_kept));
         let misled: BTreeSet<_> = misled.flat_map(|network| &network.neighbours).collect();
         let change = if changes.networks_of(name).any(|network| network.was_down) {
-            "has been down, and may have a new address"
+            "was down, and may have a new IP address"
         } else if self.release.has_port(name, &changes) {
-            "has a new address"
+            "has a new IP address"
         } else {
             return;
         };
         if !misled.is_empty() {
             self.warn(&format!(
-                "{name} {change}; restart {} if that resolves names only once, as nginx does",
+                "{name} {change}; restart {} if it caches DNS results, as nginx does",
                 some_of(misled)
             ));
         }

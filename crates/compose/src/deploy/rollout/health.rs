@@ -188,7 +188,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             };
         }
         if container.status == ContainerState::Paused {
-            return Some(Symptom::Pending("it is paused".to_owned()));
+            return Some(Symptom::Pending("the container is paused".to_owned()));
         }
         match container.health {
             HealthState::Unhealthy => {
@@ -198,11 +198,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 } else {
                     output
                 };
-                return Some(Symptom::Final(format!("its healthcheck fails: {output}")));
+                return Some(Symptom::Final(format!("its health check failed: {output}")));
             }
             HealthState::Starting => {
                 return Some(Symptom::Pending(
-                    "its healthcheck has not passed yet".to_owned(),
+                    "its health check has not passed yet".to_owned(),
                 ));
             }
             _ => {}
@@ -222,15 +222,19 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         match self.agent.check(&container.id).await {
             Ok(Check::Passes) => None,
-            Ok(Check::NoResult) => Some("the agent has not checked it yet".to_owned()),
+            Ok(Check::NoResult) => {
+                Some("the sidecar agent has not checked its health yet".to_owned())
+            }
             Ok(Check::Fails(_))
                 if !self.must_pass_check(container) || self.is_standby(container).await =>
             {
                 None
             }
-            Ok(Check::Fails(evidence)) => Some(format!("its check: {evidence}")),
+            Ok(Check::Fails(evidence)) => {
+                Some(format!("sidecar's health check failed: {evidence}"))
+            }
             Err(error) if error.is_not_found() => Some(format!(
-                "the agent has not announced it; see `sidecar explain {}`",
+                "the sidecar agent has not discovered it; run `sidecar explain {}` on its host",
                 container.name
             )),
             Err(error) => Some(error.to_string()),
@@ -297,15 +301,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 return Err(self
                     .fail_with_logs(
                         &container,
-                        &format!("its healthcheck has not passed within {limit}"),
+                        &format!("its health check did not pass within {limit}"),
                     )
                     .await);
             }
             let service = self.release.qualified(&container.service);
-            let problem = Problem::failed("deploy", format!("{subject} has waited for {limit}"))
-                .because(absence_of(&service))
-                .fix("deploy its host first, or ask")
-                .run(format!("sidecar explain {service}"));
+            let problem = Problem::failed(
+                "deploy",
+                format!("{subject} timed out after {limit} waiting for a dependency"),
+            )
+            .because(absence_of(&service))
+            .fix(format!(
+                "deploy {service} first; if it is already deployed, run this on {}",
+                self.release.plan.cluster.hostname
+            ))
+            .run(format!("sidecar explain {service}"));
             return Err(Error::new(Exit::Unhealthy, problem));
         }
         Ok(())
@@ -334,9 +344,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn give_up(&self, container: &LocalContainer, symptom: Symptom) -> Error {
         let limit = print_duration(self.changes().options.timeout.unwrap_or(TIMEOUT));
         let late = |reason| match container.restarts {
-            0 => format!("it is not healthy after {limit}: {reason}"),
+            0 => format!("not healthy after {limit}: {reason}"),
             count => format!(
-                "it is not healthy after {limit}: {reason} (it has exited {})",
+                "not healthy after {limit}: {reason} (it exited {})",
                 counted(count, "time")
             ),
         };
@@ -345,7 +355,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Symptom::Pending(reason) => (late(reason), ""),
             Symptom::Port(reason) => (
                 late(reason),
-                "to change a port, name only the new one in `expose` or `ports`, or add a healthcheck",
+                "if you changed the port on purpose, list only the new one under `expose` or \
+                 `ports`, or add a `healthcheck`",
             ),
         };
         let mut error = self.fail_with_logs(container, &reason).await;
@@ -358,7 +369,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.end(Ending::Failed);
         self.show_log(&container.id, &container.name).await;
         let problem =
-            Problem::failed("deploy", format!("{} has failed", container.name)).because(reason);
+            Problem::failed("deploy", format!("{} failed", container.name)).because(reason);
         Error::new(Exit::Unhealthy, problem.about(&container.id))
     }
 
@@ -380,14 +391,17 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 }
 
 fn absence_of(service: &str) -> String {
-    format!("no host that this one reaches has a healthy {service}")
+    format!("no reachable host has a healthy {service}")
 }
 
 /// Says how a container has ended since an earlier poll; `None` if it has not.
 fn end_of(earlier: &LocalContainer, container: &LocalContainer) -> Option<String> {
     if !container.is_up() {
-        return Some(format!("it has ended with code {}", container.exit_code));
+        return Some(format!(
+            "the container exited with code {}",
+            container.exit_code
+        ));
     }
     (container.restarts > earlier.restarts)
-        .then(|| "it has ended, and the engine has restarted it".to_owned())
+        .then(|| "the container exited, and Docker restarted it".to_owned())
 }

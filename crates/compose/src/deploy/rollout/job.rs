@@ -22,7 +22,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let earlier = self.containers(&[job]).await?;
         if earlier.iter().any(LocalContainer::is_up) {
             // Compose would kill it in the middle of its work.
-            self.begin(job, "wait for the end of its earlier run");
+            self.begin(job, "wait for the previous run to finish");
             self.await_end(job).await?;
         }
         self.start_job(job).await?;
@@ -36,11 +36,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut error = self
             .fail_with_logs(
                 failed,
-                &format!("it has ended with code {}", failed.exit_code),
+                &format!("the container exited with code {}", failed.exit_code),
             )
             .await;
         error.problem.remedy =
-            "to go back to a release whose job rejects the newer data, add --no-jobs".to_owned();
+            "the deploy cannot continue until this job succeeds; see its log above".to_owned();
         Err(error)
     }
 
@@ -49,7 +49,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.begin(job, "start");
             return self.up(&[job], Existing::ReplaceOutdated).await;
         };
-        self.begin(job, "wait for this host's turn");
+        self.begin(job, "acquire the job lock");
         let services = [&*lock, job];
         let started = tokio::select! {
             started = self.up(&services, Existing::ReplaceOutdated) => started,

@@ -169,7 +169,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             if let Some(local) = local.filter(|_| open.is_empty()) {
                 // It is no worker, so the agent goes on checking it.
                 self.warn(&format!(
-                    "{name} listens only at {local}, which no other container reaches"
+                    "{name} listens only on {local}, which other containers cannot reach; make it \
+                     listen on 0.0.0.0"
                 ));
             } else {
                 self.warn_of_closed_ports(container, &open);
@@ -184,7 +185,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let lost = &(&earlier.called & &earlier.open) - open;
         if !lost.is_empty() {
             self.warn(&format!(
-                "{name} no longer listens at {}, which had calls",
+                "{name} no longer listens on {}, which clients were using",
                 ports::list(&lost)
             ));
         }
@@ -202,9 +203,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             && !self.release.has_own_check(container)
         {
             self.warn(&format!(
-                "{name} exposes {}, but listens at {} so far",
+                "{name} exposes {}, but so far {}",
                 ports::list(meant),
-                ports::list(open)
+                ports::listening(open)
             ));
         }
     }

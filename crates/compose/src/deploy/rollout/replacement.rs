@@ -117,7 +117,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         existing: Existing,
         before: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Error> {
-        self.begin(&self.release.subject(services), "start the new release");
+        self.begin(&self.release.subject(services), "start the new container");
         let proof = async {
             let started = self.up(services, existing).await;
             let mut new = self.containers(services).await?;
@@ -166,7 +166,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.discard(&self.added_containers(name, &serving).await?)
             .await?;
         error.problem.remedy = format!(
-            "{name} runs the new version; run the command again to give it its old address"
+            "{name} runs the new version; run the command again to give it its old IP address"
         );
         Err(error)
     }
@@ -178,7 +178,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         serving: &[LocalContainer],
         count: usize,
     ) -> Result<(), Error> {
-        self.begin(name, "start again at the old address");
+        self.begin(name, "start again at the old IP address");
         let start = async {
             self.engine
                 .up(&[name], Existing::ScaleTo(serving.len() + count))
@@ -228,12 +228,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     fn announce_stop(&self, name: &str, reason: &str) {
-        let mut text = format!("{name} stops first: {reason}");
+        let mut text = format!("{name} stops before its new container starts, because {reason}");
         if self.release.service(name).has_fixed_port() && self.release.plan.can_have_ingress(name) {
-            let setting = match self.changes().stage {
-                Some(_) => "`ingress: true` in sidecar.yaml",
-                None => "the label SidecarIngress=true",
-            };
+            let setting = self.release.plan.advice().ingress_setting();
             text = format!("{text}; {setting} would keep its published ports open");
         }
         self.warn(&text);

@@ -53,8 +53,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Drains and stops containers, and then saves the predecessors among them: only a program that has stopped leaves files with
-    /// which it starts again. Fails if one of their `successors` ends meanwhile.
+    /// Drains and stops containers, and then saves the predecessors among them: a stale PID file in the snapshot
+    /// would block the restart. Fails if one of their `successors` ends meanwhile.
     pub(super) async fn retire(
         &self,
         containers: &[LocalContainer],
@@ -68,7 +68,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             if !self.engine.has_image_of(container).await
                 && let Err(mut error) = self.save(container).await
             {
-                error.problem.what += ", whose image a build or a prune has removed";
+                error.problem.what += ", whose image was removed by a build or prune";
                 return Err(error);
             }
         }
@@ -111,10 +111,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
-        self.begin(&container.service, &format!("save {name}"));
+        self.begin(&container.service, &format!("snapshot {name}"));
         let snapshot = self.engine.save(container).await.map_err(|mut error| {
-            error.problem.remedy =
-                format!("to release it without a way back, run `docker stop {name}` first");
+            error.problem.remedy = format!(
+                "to deploy without the option to roll back, first run `docker stop {name}` on {}",
+                self.release.plan.cluster.hostname
+            );
             error
         })?;
         let snapshots = &mut self.changes_mut().snapshots;
@@ -176,13 +178,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .any(|container| !self.is_outdated(container) && container.last_run.is_some());
         if !starts_first && !self.release.can_roll_back(services) && (has_run || old.is_empty()) {
             return Ok(format!(
-                "{name} keeps the new release, since it may have changed its data; to go back, deploy the earlier files; \
-                 if that is always safe, set `deploy.update_config.failure_action: rollback`"
+                "{name} was not rolled back, because the new version may have changed its data \
+                 (`deploy.update_config.failure_action: rollback` allows that); to roll back, \
+                 deploy the previous version"
             ));
         }
         if !old.iter().any(|old| old.container.service == name) {
             return Ok(format!(
-                "{name} has no earlier container that worked; to go back, deploy the earlier files"
+                "{name} has no working container to roll back to; deploy a version that works"
             ));
         }
         let has_old_address = |new: &LocalContainer| {
@@ -202,7 +205,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.record().pending_addresses.remove(name);
         let was_away = !old.iter().any(Predecessor::runs);
         Ok(format!(
-            "the old {name} serves{}",
+            "rolled back: the old {name} is running{}",
             if was_away { " again" } else { "" }
         ))
     }
@@ -237,7 +240,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.restore(&old).await?;
         }
         self.record().unfinished.remove(name);
-        Ok(returns.then(|| format!("{name} runs again")))
+        Ok(returns.then(|| format!("rolled back: {name} is running again")))
     }
 
     /// The predecessors that can return, in the order of their services: the reverse of that in which they stop.
@@ -282,7 +285,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         {
             Ok(_) => {}
             Err(error) if error.exit == Exit::Unhealthy => {
-                self.warn(&format!("{error}; it starts anew from its image"));
+                self.warn(&format!("{error}; recreating the container from its image"));
                 started = self.restart_from_image(stopped, &started).await?;
                 self.await_health(&started, Patience::Restarts, self.deadline())
                     .await?;
@@ -304,10 +307,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             snapshot,
         } in stopped
         {
-            self.begin(
-                &container.service,
-                &format!("bring back {}", container.name),
-            );
+            self.begin(&container.service, &format!("restore {}", container.name));
             let id = match snapshot {
                 Some(snapshot) => self.engine.create(snapshot, &mut returned).await?,
                 None => container.id.clone(),
@@ -344,7 +344,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         *remedy = match undone {
             Ok(outcome) if remedy.is_empty() => outcome,
             Ok(outcome) => format!("{outcome}; {remedy}"),
-            Err(second) => format!("the way back has failed too, so repeat the command: {second}"),
+            Err(second) => format!("the rollback failed too ({second}); run the command again"),
         };
         error
     }

@@ -97,7 +97,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
         if !unconfirmed.is_empty() {
             self.warn(&format!(
-                "{} may still send calls to {name}: the drain is not confirmed",
+                "{} did not confirm the drain, and may still send requests to {name}",
                 some_of(&unconfirmed)
             ));
         }
@@ -174,7 +174,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         match self.retry(&hold).await {
             Err(error) if error.is_not_found() => self.warn(
-                "new containers get calls at once, since the agent is older than this command",
+                "new containers get traffic before they are verified, because the agent is older \
+                 than this command; restart the agent to upgrade it",
             ),
             taken => taken?,
         }
@@ -236,11 +237,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let problem = Problem::failed(
                 "deploy",
                 format!(
-                    "{} has not confirmed that it routes to {name}",
+                    "{} did not confirm that it routes to {name}",
                     some_of(&waited.unconfirmed)
                 ),
             )
-            .fix("run `sidecar doctor` there, or stop that agent");
+            .fix(format!(
+                "run `sidecar doctor` on {}",
+                some_of(&waited.unconfirmed)
+            ));
             return Err(Error::new(Exit::Unrouted, problem));
         }
         // Members that cannot confirm, such as Go Sidecars, are no reason to stop.
@@ -258,7 +262,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .fail_with_logs(
                 container,
                 &format!(
-                    "it is not routed: {}",
+                    "sidecar does not route traffic to it: {}",
                     reason.unwrap_or_else(|| waited.outcome.to_string())
                 ),
             )
@@ -287,7 +291,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return task.await;
         }
         let name = self.release.qualified(service);
-        self.begin(service, "wait for this host's turn");
+        self.begin(service, "acquire the deploy lock");
         self.await_lock(&name).await?;
         let outcome = renewing(
             async || self.agent.acquire_lock(&name).await.map(drop),
@@ -389,14 +393,18 @@ fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
 fn reason_without_route(own: &Instance, all: &[Instance]) -> Option<&'static str> {
     let has_other_mode = |other: &Instance| !other.is_gone() && other.mode != own.mode;
     if own.is_draining() {
-        Some("gets no calls: it or its host is drained")
+        Some("gets no traffic: the container or its host is drained; `sidecar undrain` ends that")
     } else if own.closes && !own.is_alive() {
-        Some("gets no calls: another instance is the primary")
+        Some("gets no traffic: another instance is the primary")
     } else if own.lacks_tunnel() {
-        Some("gets no calls from other hosts: this host has no gossip key")
+        Some(
+            "gets no traffic from other hosts: the agent on its host has no gossip key to encrypt \
+             it",
+        )
     } else if own.claims().next().is_some() && all.iter().any(has_other_mode) {
         Some(
-            "has a new mode, and gets its service ports when all instances with the old one have stopped",
+            "has a new ProxyMode, and gets traffic on its service ports once all instances with \
+             the old mode have stopped",
         )
     } else {
         None

@@ -65,12 +65,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.end(match (tally.total, &tally.doubt) {
             (_, Some(doubt)) => Ending::Inconclusive(doubt),
             (0, _) if is_direct => {
-                Ending::Inconclusive("no calls seen; direct ones bypass sidecar")
+                Ending::Inconclusive("no requests seen; direct ones bypass sidecar")
             }
             (0, _) if is_published => {
-                Ending::Inconclusive("no calls seen; those at a published port bypass sidecar")
+                Ending::Inconclusive("no requests seen; those to a published port bypass sidecar")
             }
-            (0, _) => Ending::Inconclusive("no calls seen"),
+            (0, _) => Ending::Inconclusive("no requests seen"),
             _ => Ending::Done,
         });
         Ok(())

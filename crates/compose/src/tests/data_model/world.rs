@@ -225,7 +225,7 @@ impl World {
         } else {
             Copying::No
         };
-        let decision = apply(self.name, &facts, copying);
+        let decision = apply(self.name, &facts, copying, Advice::Up);
         for check in &decision.failed_checks {
             assert!(check.is_about_data() && !check.problem.to_string().contains("SidecarData"));
         }

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The first host has 3 MB in each mount, and the others have `target`.
-struct Disks {
+pub(super) struct Disks {
     target: Extent,
     is_shared: Option<bool>,
 }
@@ -25,7 +25,7 @@ fn extent(used_bytes: u64) -> Extent {
     }
 }
 
-fn separate_disks(used_bytes: u64) -> Disks {
+pub(super) fn separate_disks(used_bytes: u64) -> Disks {
     Disks {
         target: extent(used_bytes),
         is_shared: Some(false),
@@ -47,7 +47,7 @@ impl Storage for Disks {
 }
 
 /// Services with their mounts, which run on the first host and are listed on the second.
-fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
+pub(super) fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
     let mut hosts = hosts();
     for &(name, sources) in services {
         let data_mounts = sources.iter().map(|&source| DataMount {
@@ -93,7 +93,7 @@ fn all_moves_to_a_host_need_room_together() {
     assert_eq!(problems(&[("db", &["a", "b"])]), "");
     assert_eq!(
         problems(&[("db", &["a", "b"]), ("queue", &["c", "d"])]),
-        "queue cannot move to h1: the copy needs 12.0 MB, and d has room for 10.0 MB"
+        "cannot move queue to h1: the copy needs 12.0 MB, but the disk of d has only 10.0 MB free; free up disk space on h1"
     );
 }
 
@@ -138,7 +138,7 @@ fn shared_storage_is_neither_copied_nor_a_second_copy() {
     assert_eq!(planned[0].transfers, []);
     assert_eq!(
         text,
-        "/nas is shared storage of h0 and h1, so web moves without copying it"
+        "h0 and h1 share the storage at /nas, so web moves without copying it"
     );
 }
 
@@ -308,7 +308,7 @@ fn move_does_not_guess_between_two_volumes_at_one_path() {
     });
     let (_, text) = plan(&hosts, separate_disks(0));
     assert!(
-        text.contains("two copies of its rows: earlier and rows"),
+        text.contains("two volumes for rows: earlier and rows"),
         "{text}"
     );
 }

@@ -1,0 +1,119 @@
+//! Wording of the fixes that depend on the command that the user typed.
+//!
+//! A host runs the same checks for every command. But `sidecar compose` and `deploy` take services as arguments and settings as
+//! labels, while `sidecar up` reads both from `sidecar.yaml`, and has other flags.
+
+use crate::options::Stage;
+
+/// The command that a fix has to work for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Advice {
+    /// `sidecar compose` or `sidecar deploy`, typed on the host.
+    Deploy,
+    Up,
+    /// `sidecar up SERVICE`, which rejects `--move-data` and `--remove-orphans`.
+    PartialUp,
+}
+
+impl Advice {
+    pub fn for_stage(stage: Option<&Stage>) -> Self {
+        stage.map_or(Self::Deploy, |stage| Self::for_up(&stage.subjects))
+    }
+
+    pub fn for_up(services: &[String]) -> Self {
+        if services.is_empty() {
+            Self::Up
+        } else {
+            Self::PartialUp
+        }
+    }
+
+    /// How to run a service on a host.
+    pub fn add(self, service: &str, host: &str) -> String {
+        self.choose(
+            format!("add {service} to the arguments of this command on {host}"),
+            format!("list {service} under {host} in sidecar.yaml"),
+        )
+    }
+
+    /// How to stop running a service on the host that reports the problem.
+    pub fn remove(self, service: &str, host: &str) -> String {
+        self.choose(
+            format!("leave {service} out of the services that you pass to this command"),
+            format!("remove {service} from {host} in sidecar.yaml"),
+        )
+    }
+
+    /// How to override a check about data.
+    pub fn force(self) -> &'static str {
+        self.choose("use --force", "use --force without --move-data")
+    }
+
+    /// How to pass a flag that applies to the whole project.
+    pub fn project_flag(self, flag: &str) -> String {
+        match self {
+            Self::Deploy | Self::Up => format!("add {flag}"),
+            Self::PartialUp => format!("add {flag} and pass no service names"),
+        }
+    }
+
+    /// How to fetch data from a host that is not part of this run.
+    pub fn move_data(self, service: &str, from: &str, to: &str) -> String {
+        self.choose(
+            format!(
+                "to move the data, stop {service} on {from} and copy all its volumes, even empty \
+                 ones, to {to}"
+            ),
+            format!(
+                "to move the data, list {from} in sidecar.yaml (with [] if it keeps no service) \
+                 and {}",
+                self.project_flag("--move-data")
+            ),
+        )
+    }
+
+    /// How to mark the data of a service as disposable.
+    pub fn disposable(self, service: &str) -> String {
+        self.choose(
+            format!("give {service} the label SidecarData=false"),
+            format!("set `{service}: {{data: false}}` under `services` in sidecar.yaml"),
+        )
+    }
+
+    /// Like [`Advice::disposable`], for all services that share a mount.
+    pub fn separable(self) -> &'static str {
+        self.choose(
+            "give each service the label SidecarData=false",
+            "set `data: false` for each under `services` in sidecar.yaml",
+        )
+    }
+
+    /// How to resolve a conflict with another project of the same name.
+    pub fn name_conflict(self) -> String {
+        let rename = self.choose("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
+        format!(
+            "rename your project with {rename}; if both are the same project, use the same \
+             Compose file on all hosts"
+        )
+    }
+
+    /// The setting that keeps published ports open during a deploy.
+    pub fn ingress_setting(self) -> &'static str {
+        self.choose(
+            "the label SidecarIngress=true",
+            "`ingress: true` in sidecar.yaml",
+        )
+    }
+
+    /// The setting that proxies a service as HTTP.
+    pub fn http_setting(self, service: &str) -> String {
+        self.choose(
+            format!("`--http {service}`"),
+            "`http: true` in sidecar.yaml".to_owned(),
+        )
+    }
+
+    fn choose<T>(self, deploy: T, up: T) -> T {
+        if self == Self::Deploy { deploy } else { up }
+    }
+}
