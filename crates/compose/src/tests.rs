@@ -8,6 +8,7 @@ mod engine_kind;
 mod homes;
 mod ingress;
 mod recreation;
+mod refusals;
 mod rollout;
 mod unmanaged;
 

@@ -1,5 +1,6 @@
 mod inputs;
 mod moves;
+mod refusals;
 
 use compose::{
     options::StageKind,
