@@ -3,7 +3,7 @@
 #
 #   curl http://localhost:8080/cgi-bin/order
 #
-# For staging, copy the directory and put COMPOSE_PROJECT_NAME=staging and PORT=8081 into its file .env.
+# For a staging copy, see docs/guides/releases.md. The variable PORT sets the published port.
 name: shop
 
 x-database-client: &database-client

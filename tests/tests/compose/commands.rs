@@ -101,7 +101,7 @@ services:
         1,
         "status",
         &[
-            "the releases of shop/api differ: front has image",
+            "hosts run different versions of shop/api: front has image",
             "deployed",
         ],
     );

@@ -111,7 +111,7 @@ fn outdated_database_gets_no_caller_after_a_restore() {
     );
 
     let refusal = old.attempts("sidecar drain --host").unwrap_err();
-    assert_says(&refusal, &["move the services with data"]);
+    assert_says(&refusal, &["move the stateful services"]);
 
     let refusal = new.attempts("sidecar compose web db").unwrap_err();
     assert_says(&refusal, &["shop/db already runs on old"]);
@@ -219,12 +219,15 @@ fn partition_ends_with_one_home_and_a_report(
         agents[OLD].expect_members(&["old", "new"])
     });
     let refusal = front.attempts("sidecar home shop/db front").unwrap_err();
-    assert_says(&refusal, &["front is not known to have had shop/db"]);
+    assert_says(
+        &refusal,
+        &["front has no known copy of the data of shop/db"],
+    );
     front.types("sidecar home --force shop/db front");
     old.types("sidecar home shop/db new");
     lab.partition(&[]);
     for project in projects {
-        wait_fails_with(project, "shop/db got different homes");
+        wait_fails_with(project, "shop/db stored data on different hosts");
         wait_home(project, "new");
     }
     new.types("sidecar home shop/db new");

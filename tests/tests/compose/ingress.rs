@@ -77,7 +77,7 @@ fn published_port_stays_open_through_a_good_and_a_broken_release() {
     wait("the stopped stand-in is reported", || {
         contains(
             one.types("sidecar doctor || true"),
-            "that for shop/web is not connected",
+            "connections to shop/web is not connected",
         )
     });
 }

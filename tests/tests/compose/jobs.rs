@@ -98,7 +98,7 @@ fn job_runs_on_one_host_at_a_time_through_restarts_of_agents() {
         stop_for_restart(&mut agents[1]);
         stop_for_restart(&mut agents[0]);
         start_again(&mut agents[0]);
-        wait_for_line(&home, lock_log, "keeps it without its agent");
+        wait_for_line(&home, lock_log, "so the lock is not released");
         throughout("the job waits", LEASE, || equals(migrates(&home), false));
         start_again(&mut agents[1]);
         throughout("the job waits", LEASE, || equals(migrates(&home), false));
@@ -148,7 +148,7 @@ fn lock_ends_with_a_host_that_is_cut_off_and_that_host_runs_no_job() {
     wait_for_line(
         &other,
         "sidecar doctor",
-        "runs here while home has its lock",
+        "is running on this host while home holds its lock",
     );
 }
 

@@ -125,10 +125,10 @@ fn failing_healthcheck_keeps_calls_away_only_while_another_instance_is_healthy()
     );
     listen(&project, "80");
     await_answer(&project, 80);
-    await_doctor(&project, "shop/db gets calls although");
+    await_doctor(&project, "shop/db gets traffic although");
     assert_says(
         &project.types("sidecar explain shop/db"),
-        &["gets calls by name"],
+        &["still gets connections"],
     );
     assert_says(
         &project
@@ -139,7 +139,7 @@ fn failing_healthcheck_keeps_calls_away_only_while_another_instance_is_healthy()
 
     project.types("docker exec shop-db-1 /bin/busybox touch /well && sidecar wait shop/db");
     project.types("docker exec shop-db-1 /bin/busybox rm /well");
-    await_doctor(&project, "shop/db gets calls although");
+    await_doctor(&project, "shop/db gets traffic although");
     await_answer(&project, 80);
 
     let id = engine.cli("ps -q --filter name=shop-db-1");
@@ -279,7 +279,7 @@ fn shared_alias_does_not_wait_for_a_stopped_service_and_a_missing_stand_in_is_re
         ),
     );
     project.types("sidecar compose web db spare && docker compose up -d --no-deps web db spare");
-    await_doctor(&project, "a stand-in has no proxy or does not run");
+    await_doctor(&project, "a stand-in container is stopped or disconnected");
     project.types("docker compose up -d");
     await_answer(&project, 80);
     let (_, address) = stand_in(&engine);
@@ -328,7 +328,7 @@ fn stand_in_without_a_proxy_is_reported_and_refuses_its_clients() {
     agent.set("SIDECAR_STATE_DIR", moved.to_str().unwrap());
     start_again(&mut agent);
     let client = waiting_client(&lab, address);
-    await_doctor(&project, "a stand-in has no proxy");
+    await_doctor(&project, "a stand-in container is stopped");
     await_doctor(&project, "deploy the project again");
     assert_ends(client);
     assert_eq!(

@@ -78,16 +78,22 @@ fn lost_override_file_is_a_failure_that_a_bare_call_repairs() {
     ));
 
     back.types("rm compose.override.yaml; docker compose up -d");
-    doctor_fails_soon(&back, "shop/db runs here, but the cluster does not know it");
+    doctor_fails_soon(
+        &back,
+        "shop/db is running, but is not registered in the cluster",
+    );
     back.types(repair);
-    doctor_forgets(&back, "does not know it");
+    doctor_forgets(&back, "is not registered");
 
     front.write(
         "compose.yaml",
         &shop("  queue: { <<: *box, volumes: ['more:/data'] }"),
     );
     front.types("docker compose up -d");
-    doctor_fails_soon(&front, "shop/queue runs outside of this host's choice");
+    doctor_fails_soon(
+        &front,
+        "shop/queue is running on a host that it is not placed on",
+    );
     let refusal = front.attempts(repair).unwrap_err();
     assert_says(&refusal, &["queue has data on front, but"]);
     front.types("sidecar compose --off; docker compose down --remove-orphans");
@@ -155,7 +161,7 @@ fn services_of_an_active_profile_run_only_where_they_are_named() {
     wait("the tool is reported", || {
         contains(
             project.types("sidecar doctor || true"),
-            "shop/mail runs outside",
+            "shop/mail is running on a host that it is not placed on",
         )
     });
     project.types(&format!(

@@ -14,9 +14,7 @@ use fleet::{
 use problem::Error;
 
 use super::report::print_problems;
-use crate::commands::release_options::ReleaseOptions;
-
-const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
+use crate::commands::{release_options::ReleaseOptions, workstation::project_file};
 
 /// The hosts of a project.
 #[derive(Debug, Args)]
@@ -54,23 +52,10 @@ pub struct Options {
 }
 
 impl Target {
-    /// The search ends at a Compose file, which may be that of another project.
     fn file(&self) -> Option<PathBuf> {
-        if self.config.is_some() {
-            return self.config.clone();
-        }
-        for directory in env::current_dir().ok()?.ancestors() {
-            let first = |names: &[&str]| {
-                names
-                    .iter()
-                    .map(|name| directory.join(name))
-                    .find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
-            };
-            if first(&FILE_NAMES).is_some() || first(&compose::files::names::MAIN_NAMES).is_some() {
-                return first(&FILE_NAMES);
-            }
-        }
-        None
+        self.config
+            .clone()
+            .or_else(|| project_file(&env::current_dir().ok()?))
     }
 
     pub(super) fn checkout(&self) -> Result<Checkout, Error> {
