@@ -4,8 +4,11 @@ use std::{
     error::Error,
     io,
     net::SocketAddr,
+    num::NonZeroUsize,
     os::{fd::AsFd as _, unix::net::UnixStream as StdUnixStream},
+    panic::resume_unwind,
     sync::Arc,
+    thread,
     time::Duration,
 };
 
@@ -16,6 +19,7 @@ use tokio::{
         UnixListener, UnixStream,
         unix::{OwnedReadHalf, OwnedWriteHalf},
     },
+    runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
     sync::{mpsc, oneshot, watch},
     task::{JoinHandle, JoinSet},
@@ -76,12 +80,7 @@ pub fn run(
     };
     let logs = Logs::default();
     start_logging(settings.level(), settings.log_format, logs.clone());
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    if let Some(threads) = settings.threads {
-        runtime.worker_threads(threads.get());
-    }
-    let runtime = runtime.enable_all().build()?;
-    let outcome = runtime.block_on(async {
+    let serve = async || {
         let worker = Worker::start(settings, state, inherited, logs);
         let informer = previous.map(|previous| host::task::spawn(worker.inform(previous)));
         let control = socket::adopt(control)?;
@@ -97,9 +96,24 @@ pub fn run(
             stop.run_until_cancelled(informer).await;
         }
         Ok(())
-    });
+    };
+    let runtime = build_runtime(settings.threads)?;
+    // Tasks briefly enter the network namespaces of containers. On the main thread, `/proc/PID` would show the whole process in them.
+    let outcome = thread::scope(|scope| scope.spawn(|| runtime.block_on(serve())).join());
     runtime.shutdown_background();
-    outcome
+    outcome.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// A single thread needs no work-stealing scheduler, which costs about a tenth of the instructions of a small request.
+fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
+    let threads = threads.or_else(|| thread::available_parallelism().ok());
+    match threads.map_or(1, NonZeroUsize::get) {
+        1 => Builder::new_current_thread().enable_all().build(),
+        count => Builder::new_multi_thread()
+            .worker_threads(count)
+            .enable_all()
+            .build(),
+    }
 }
 
 struct Worker {
