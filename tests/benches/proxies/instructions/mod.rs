@@ -93,6 +93,8 @@ fn measure(title: &str, sender: &Host, pair: &Pair, route: Route, load: Load) ->
     };
     let (clients, requests) = match load {
         Load::Requests(clients) => (clients, 640),
+        // A TLS handshake takes over half a second under callgrind, and dwarfs the noise.
+        Load::Connections if pair.handshakes_for_each_client(route) => (0, 3),
         Load::Connections => (0, 100),
     };
     let streams = Vec::from_iter((0..clients).map(|_| connect()));

@@ -44,9 +44,14 @@ pub(super) struct Pair {
     pub(super) listen_ip: Ipv4Addr,
     pub(super) routes: &'static [Route],
     proxies: [Callgrind; 2],
+    is_haproxy_with_tls: bool,
 }
 
 impl Pair {
+    pub(super) fn handshakes_for_each_client(&self, route: Route) -> bool {
+        self.is_haproxy_with_tls && route == TUNNEL_TCP
+    }
+
     /// The proxies that a request passes.
     pub(super) fn proxies_of(&self, route: Route) -> &[Callgrind] {
         &self.proxies[..=route.backend_host]
@@ -78,6 +83,7 @@ pub(super) fn sidecars(lab: &Lab, program: &Path) -> Pair {
         listen_ip: PROXY_IP,
         routes: ROUTES,
         proxies,
+        is_haproxy_with_tls: false,
     }
 }
 
@@ -119,6 +125,7 @@ pub(super) fn haproxies(lab: &Lab, has_tls: bool) -> Pair {
         listen_ip,
         routes,
         proxies,
+        is_haproxy_with_tls: has_tls,
     }
 }
 
