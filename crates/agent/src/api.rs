@@ -230,7 +230,7 @@ impl Agent {
                 Err(error) => debug!(%entrance, %error, "no second listener of the API"),
             }
             let beacon = api_beacon::publish(address);
-            info!("page and API are at {page_url}");
+            info!("the web UI and the API are at {page_url}");
             api_logged.cancel();
             let ends = shutdown.clone();
             let serve = http::serve(listeners, api, shutdown);

@@ -35,7 +35,10 @@ pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> 
             if !is_visible {
                 problem.cause.clear();
             }
-            Err(problem.fix("`sidecar status` shows its state; a second agent needs another port"))
+            Err(problem.fix(
+                "use the running agent (see `sidecar status`), or give the second agent another \
+             port",
+            ))
         }
         socket => Ok(socket.ok()),
     }

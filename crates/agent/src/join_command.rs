@@ -109,7 +109,10 @@ impl JoinCommands {
             // The client may have been interrupted.
             let _ = reply_tx.send(reply);
             if let Some(new_line) = new_line {
-                info!("this host has a new join line in {LINE_FILE}; starting anew with it");
+                info!(
+                    "this host has a new join line in {LINE_FILE}; restarting the agent to use \
+                 it"
+                );
                 self.requests_rx.close();
                 return new_line;
             }
@@ -221,7 +224,10 @@ impl JoinCommands {
                     "it is in a cluster with {others} in plain text, and a \
                      new key would disconnect it from them"
                 ))
-                .fix("convert that cluster with the join line from `sidecar join-token`"));
+                .fix(
+                    "encrypt the existing cluster first: run `sidecar join-token`, and follow \
+                 its instructions",
+                ));
         }
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
         let key = blocking(move || state_files::first_key(&directory, &name)).await;
@@ -408,7 +414,7 @@ impl LineHosts {
                 first.ip()
             );
             return Err(Problem::failed(PART, what)
-                .fix("add the network of that cluster, and restart the agent"));
+                .fix("add that cluster's network to SIDECAR_GOSSIP_ALLOW, and restart the agent"));
         }
         let mut in_order = Vec::new();
         for seed in &self.seeds.list {
@@ -446,11 +452,11 @@ fn key_in_settings(config: &Config) -> Problem {
     };
     Problem::failed(
         PART,
-        format!("the agent's settings have {variable}, which takes precedence"),
+        format!("the agent's settings have {variable}, which takes precedence over `sidecar join`"),
     )
     .fix(
-        "replace it with this line in SIDECAR_JOIN, or remove it and run the \
-         command again; restart the agent after either change",
+        "remove that variable, restart the agent and run the command again; or replace it \
+         with SIDECAR_JOIN set to the new join line, and restart the agent",
     )
 }
 

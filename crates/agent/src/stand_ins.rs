@@ -101,14 +101,15 @@ impl Fault {
                      containers cannot connect to it"
                 ),
                 "with the label SidecarDirect, they cannot use instances on other hosts".to_owned(),
-                "start it; or remove it from this host's services, and",
+                "start the service; or take it off this host (in sidecar.yaml, or in the \
+                 deploy command's arguments), and",
             ),
             Self::DirectSecondCopy => (
-                format!("the containers of this host call a second copy of {services}"),
+                format!("containers on this host connect to a second copy of {services}"),
                 "with the label SidecarDirect, they cannot reach the host that has its data"
                     .to_owned(),
-                "stop that copy and export the data written to it; then \
-                 remove it from this host's services, and",
+                "stop that copy and export the data written to it; then take the service off \
+                 this host (in sidecar.yaml, or in the deploy command's arguments), and",
             ),
         };
         Problem::failed("compose", what)

@@ -33,7 +33,8 @@ pub(super) async fn run(
         notify_watchdog(commands_tx)
     );
     if let Err(error) = ended {
-        let remedy = "mount NOTIFY_SOCKET, or set Type=exec";
+        let remedy =
+            "mount the socket that NOTIFY_SOCKET names, or set Type=exec in the systemd unit";
         warn!(%error, remedy, "cannot notify the service manager, which may stop the agent");
     }
 }

@@ -113,7 +113,8 @@ fn unrouted(service: &Service, free: u16) -> Option<String> {
         ),
     };
     Some(format!(
-        "static service {name:?}: it has no ServicePort for TCP, so no route leads to it; {remedy}"
+        "static service {name:?}: it has no ServicePort for TCP, so no traffic is routed to \
+         it; {remedy}"
     ))
 }
 

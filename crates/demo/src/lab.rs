@@ -316,7 +316,8 @@ fn unusable(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyhow
         );
     }
     anyhow::anyhow!(
-        "the demo needs {kind} port {port} on {ip}: {error}; is another demo running here?"
+        "the demo needs {kind} port {port} on {ip}: {error}; is another demo running on this \
+         machine?"
     )
 }
 

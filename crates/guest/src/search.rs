@@ -199,12 +199,19 @@ fn no_member(errors: &BTreeMap<String, ConnectError>) -> Problem {
         }
         error => format!("{address}: {error}"),
     });
+    let was_reached = errors
+        .values()
+        .any(|error| matches!(error, ConnectError::Failed(error) if is_closed(error)));
+    let remedy = if was_reached {
+        "on the host that closed the connection, start or upgrade the agent, or add this \
+         machine's address to SIDECAR_GOSSIP_ALLOW"
+    } else {
+        "check this machine's network or VPN; if this machine reaches the cluster at \
+         a different address, set SIDECAR_SEEDS to that address"
+    };
     Problem::failed("guest", "no cluster member responds; retrying")
         .because(Vec::from_iter(causes).join("; "))
-        .fix(
-            "check this machine's network or VPN; if this machine reaches the cluster at \
-             a different address, set SIDECAR_SEEDS to that address",
-        )
+        .fix(remedy)
 }
 
 fn is_closed(error: &io::Error) -> bool {

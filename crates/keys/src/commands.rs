@@ -64,7 +64,8 @@ pub enum CommandError {
     TooManyExpulsions,
     /// No host has the name or the fingerprint.
     #[error(
-        "{name:?} is neither the name nor the fingerprint of a known host or guest; the nearest name is {nearest}"
+        "{name:?} is neither the name nor the fingerprint of a known host or guest; did you \
+         mean {nearest}?"
     )]
     UnknownHost {
         /// The name as given.

@@ -157,7 +157,7 @@ fn old_key(document: &KeyDocument) -> Option<Problem> {
             .because(
                 "a key rotation was not finished, so the previous join line still admits hosts",
             )
-            .fix("finish it on one host")
+            .fix("finish the rotation on any one host")
             .run(FINISH)
     })
 }
@@ -169,7 +169,7 @@ fn interruption(document: &KeyDocument) -> Option<Problem> {
             .because(
                 "a key rotation was interrupted, so the old key still encrypts and admits hosts",
             )
-            .fix("continue it on one host")
+            .fix("continue the rotation on any one host")
             .run("sudo sidecar join-token --rotate");
         return Some(problem);
     }

@@ -157,7 +157,7 @@ impl fmt::Display for KeyProblem {
             Self::Foreign(Kind::Go) => {
                 f.write_str("is a Go Sidecar, which cannot read encrypted gossip")
             }
-            Self::Foreign(_) => f.write_str("is not an agent, so its keys cannot be changed here"),
+            Self::Foreign(_) => f.write_str("is not an agent, so sidecar cannot change its keys"),
         }
     }
 }
@@ -197,7 +197,7 @@ pub struct ChangeReport {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// A host that may lose contact is neither a member nor away.
-    #[error("--without {name:?} is not a known host; the nearest name is {nearest}")]
+    #[error("--without {name:?} is not a known host; did you mean {nearest}?")]
     UnknownHost {
         /// The name as given.
         name: String,

@@ -41,7 +41,10 @@ pub(super) async fn serve(
             "{}: {error}",
             directory.join(SOCKET_NAME).display()
         ))
-        .fix("make the state directory writable, or set another in SIDECAR_STATE_DIR");
+        .fix(
+            "make the state directory writable for the agent's user, or set SIDECAR_STATE_DIR to \
+         another directory and restart the agent",
+        );
         reporter.set([problem]);
         sleep(CHECK_INTERVAL).await;
     }

@@ -95,11 +95,15 @@ impl LocalApi {
             Ok(listener) => Ok(listener),
             Err(_) => TcpListener::bind((Serving::BIND, 0)).await,
         };
-        let (listener, address) =
-            match bound.and_then(|listener| Ok((listener.local_addr()?, listener))) {
-                Ok((address, listener)) => (listener, address),
-                Err(error) => return warn!(%error, "other commands cannot ask this guest"),
-            };
+        let (listener, address) = match bound
+            .and_then(|listener| Ok((listener.local_addr()?, listener)))
+        {
+            Ok((address, listener)) => (listener, address),
+            Err(error) => {
+                return warn!(%error, "cannot open the local API, so other sidecar commands cannot query this \
+                 `sidecar connect`");
+            }
+        };
         if address != wanted {
             tracing::info!(
                 "{wanted} is taken: other commands reach this guest with --addr {address}"

@@ -55,16 +55,17 @@ impl GuestSettings {
     /// Reads the variables. A guest that runs a program logs only warnings.
     pub(super) fn read(has_program: bool) -> Result<Self, Error> {
         let all = environment();
-        let expected = "expected the line that `sidecar invite --guest` prints on a member";
+        let remedy = "run `sudo sidecar invite --guest` on a cluster member, and set SIDECAR_JOIN on this \
+         machine to the line that it prints";
         let text = all.get(VARIABLE).filter(|text| !text.is_empty());
         let text = text.ok_or_else(|| {
             Error::usage(format!(
-                "{VARIABLE} is not set, and no agent runs on this host: {expected}"
+                "{VARIABLE} is not set, and no agent runs on this host; {remedy}"
             ))
         })?;
         let line = keys::token::find(text).and_then(|line| GuestLine::parse(&line));
         let line = line.map_err(|error| {
-            Error::usage(format!("{VARIABLE} is not usable: {error}; {expected}"))
+            Error::usage(format!("{VARIABLE} is not usable: {error}; {remedy}"))
         })?;
 
         let mut variables = all.clone();

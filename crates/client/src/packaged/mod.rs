@@ -148,7 +148,7 @@ impl Packaged {
             .settings
             .as_ref()
             .map_or(true, ServiceSettings::has_lines);
-        let text = format!("{SETTINGS_FILE} applies only to the service sidecar, not to {whose}");
+        let text = format!("{SETTINGS_FILE} applies only to sidecar.service, not to {whose}");
         has_lines.then(|| Finding::ok(PART, text))
     }
 }
@@ -195,7 +195,7 @@ fn restart(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
     };
     let problem = Problem::warning(
         PART,
-        "the service was not restarted after its settings changed",
+        "sidecar.service was not restarted after its settings changed",
     );
     Some(problem.because(cause).run(RESTART))
 }

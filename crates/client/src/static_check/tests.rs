@@ -93,7 +93,7 @@ async fn missing_service_port_gets_valid_suggestion() {
     let (printed, document) = checked(file).await;
     let remarks = document["remarks"].as_array().unwrap().iter();
     let remarks: Vec<_> = remarks
-        .filter_map(|remark| remark.as_str()?.split_once("no route leads to it; "))
+        .filter_map(|remark| remark.as_str()?.split_once("no traffic is routed to it; "))
         .collect();
     assert_eq!(remarks.len(), 2, "{printed}");
     assert!(remarks[0].0.contains("\"shop\""), "{printed}");

@@ -81,7 +81,7 @@ impl HostDrain {
         };
         Problem::warning("drain", "this host is drained")
             .because(format!("its instances get no traffic until {end}"))
-            .fix("after the maintenance")
+            .fix("after the maintenance, run")
             .run("sidecar undrain --host")
             .coded(Code::HostDrained)
     }

@@ -144,7 +144,7 @@ impl Seeds {
         let (variable, correct) = match self.line {
             Some(_) => (
                 "its join line",
-                "use the join line from `sidecar invite` from a running host",
+                "get a new join line by running `sidecar invite` on a live member",
             ),
             None => ("SIDECAR_SEEDS", "correct SIDECAR_SEEDS"),
         };
@@ -157,7 +157,7 @@ impl Seeds {
                 ))
                 .run(self.without_api_ports()),
             Unresolved => problem
-                .fix(format!("{correct}, or add the name to DNS; to test"))
+                .fix(format!("{correct}, or add the name to DNS; to test the lookup"))
                 .run(format!("getent hosts {}", shell_word(host))),
             Gossip(Unreachable | Timeout) => problem.fix(format!(
                 "start an agent on {host}, {correct}, or open the firewall \
@@ -213,8 +213,9 @@ impl Seeds {
             return problem
                 .because("the other cluster members left, died or are unreachable")
                 .fix(
-                    "start their agents or restore the network, and they rejoin automatically; if \
-                     they are gone for good, add another host; to list them",
+                    "start their agents or restore the network, and they rejoin \
+                     automatically; if they are gone for good, add another host; to list the \
+                     members",
                 )
                 .run("sidecar members");
         }
@@ -226,8 +227,8 @@ impl Seeds {
         problem
             .because("its join line was made on this host, and no other host is a member")
             .fix(format!(
-                "start the next host with the same line; or, if other hosts have a line of their own, run this \
-                 on one of them, and {}",
+                "start the next host with the same line; or, if the other hosts already form \
+                 a cluster, run this on one of them, and {}",
                 line.how_to_replace()
             ))
             .run("sudo sidecar invite")

@@ -92,10 +92,7 @@ impl Granting {
             self.actions.push_back(Action::Store);
         }
         for (job, holder) in ended {
-            warn!(
-                job,
-                holder, "a lock has ended: its host no longer renews it"
-            );
+            warn!(job, holder, "a lock expired: its host no longer renews it");
         }
         self.tick_at = (self.table.len() > 0).then(|| now + SECOND);
         for (host, address) in self.table.silent_holders() {

@@ -122,8 +122,9 @@ fn instance(instance: &UnreachableInstance) -> Problem {
         .about(id)
         .because(format!("{}: {}", instance.peer, instance.reason))
         .fix(format!(
-            "make the service listen on all addresses, and allow TCP port {port} in the firewall; \
-             this problem then clears within two minutes; to test, on another host"
+            "make the service listen on all addresses, and allow TCP port {port} in the \
+             firewall; this problem then clears within two minutes; to test the port, run \
+             this on another host"
         ))
         .run(format!("nc -vz {ip} {port}"))
 }

@@ -134,9 +134,10 @@ fn problem(host: &str) -> Problem {
     let what = format!(
         "{host} has reached the per-host limit: {HOST_INSTANCES_MAX} instances, or {HOST_PORTS_MAX} ports in all"
     );
-    Problem::failed("services", what)
-        .about(host)
-        .fix("remove instances or ports from its static file, containers or pods")
+    Problem::failed("services", what).about(host).fix(
+        "move some containers, pods or static services to another host; the limit cannot be \
+         raised",
+    )
 }
 
 fn service_of(update: &mut LocalUpdate) -> Option<&mut Service> {

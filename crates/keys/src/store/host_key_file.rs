@@ -90,7 +90,10 @@ pub(crate) fn load_or_make(
         let is_copy = is_copied(&file.host, name, ip);
         if is_copy {
             let original = &file.host.0;
-            info!("the state directory is a copy of that of {original:?}: this host gets a key pair of its own");
+            info!(
+                "the state directory was copied from the host {original:?}; generating a new key \
+             pair for this host"
+            );
         }
         !is_copy
     });

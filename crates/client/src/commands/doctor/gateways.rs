@@ -48,11 +48,12 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
     networks.truncate(LISTED_MAX);
     if !networks.is_empty() {
         let what = format!(
-            "containers that are only in {} have no route to services",
-            networks.join(", ")
+            "containers whose only Docker network is {} have no route to cluster services",
+            networks.join(" or ")
         );
         let hint = Problem::warning("gateway", what).fix(format!(
-            "if one needs them, connect it to a network with an {} gateway, too",
+            "no action is needed unless such a container uses cluster services; then also \
+             connect it to a network with an {} gateway",
             family(bind_ip)
         ));
         findings.push(Finding::from(hint).passed());
@@ -81,14 +82,15 @@ fn warning(client: &ClientContainer, config: &Config) -> Problem {
     };
     let ipv6 = if bind_ip.is_ipv6() { "--ipv6 " } else { "" };
     let place = if client.is_of_scheduler {
-        ", and add it to the Compose or stack file too"
+        ", and add that network to the Compose or stack file too"
     } else {
         ""
     };
     Problem::warning("gateway", what)
         .because(cause)
         .fix(format!(
-            "if it uses services, add a network with a gateway{place}; this one {effect}"
+            "if {name} uses cluster services, connect it to a network with a gateway{place}; \
+             the network in this command {effect}"
         ))
         .run(format!(
             "{} && docker network connect {NETWORK} {}",

@@ -39,11 +39,11 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
             if error.kind() == io::ErrorKind::AddrNotAvailable
                 && address.ip() == config.bind_ip =>
         {
-            "becomes available with the bind address"
+            "becomes available once the agent adds the bind address"
         }
         #[cfg(target_os = "linux")]
         Err(_) if port == AgentPort::Gossip && control::worker::holds(address) => {
-            "is kept by the proxy for the next agent"
+            "is held open by sidecar's proxy until the agent starts again"
         }
         Err(error) => return port.problem(address, &error).into(),
     };

@@ -39,7 +39,7 @@ pub(super) fn prefer_existing(
             (true, false) => None,
             (true, true) if is_set(VARIABLE) => Some(
                 advice
-                    .fix("once all hosts have the join line")
+                    .fix("once all hosts have the join line, run")
                     .run("sudo sidecar join-token --finish"),
             ),
             (true, true) => Some(
@@ -86,7 +86,7 @@ fn existing_key(
     if let Some(packaged) = packaged {
         let Ok(settings) = &packaged.settings else {
             let remedy =
-                format!("{SETTINGS_FILE} may have a join line that is not in use; to check");
+                format!("{SETTINGS_FILE} may have a join line that is not in use; to check, run");
             return Some(advice.fix(remedy).run("sudo sidecar doctor"));
         };
         if let Some(place) = settings.written_key() {
@@ -106,5 +106,5 @@ fn existing_key(
         config.gossip_security.keys != GossipKeys::None || config.has_misnamed_key
     };
     own.is_some_and(has_key)
-        .then(|| advice.fix("start the agent with the key that this shell has"))
+        .then(|| advice.fix("start the agent with the gossip key that is set in this shell"))
 }

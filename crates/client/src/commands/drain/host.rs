@@ -40,7 +40,7 @@ pub(super) async fn run(
                 .map(|wait| format!(" --wait={}", print_duration(wait))),
         );
         command.extend(is_forced.then_some(" --force"));
-        let what = format!("this is the agent of {hostname}, not of {meant}");
+        let what = format!("the command reached the agent on {hostname}, but must go to {meant}");
         return Err(elsewhere(&agent, meant, &what, &command).await);
     }
     let wait = options.wait.unwrap_or(WAIT);

@@ -106,7 +106,12 @@ fn read_input() -> Result<Zeroizing<String>, Error> {
             .read_to_string(&mut text)
             .map(drop)
     };
-    read.map_err(|error| Error::msg(format!("cannot read the line from standard input: {error}")))?;
+    read.map_err(|error| {
+        Error::msg(format!(
+            "cannot read the join line from standard input: {error}; run `sudo sidecar join`, and \
+     paste the line that `sidecar invite` printed"
+        ))
+    })?;
     Ok(text)
 }
 
@@ -148,8 +153,8 @@ pub(super) async fn give_line(
         && (running.settings.0.misnamed_key || service_with_key(flags, true).await?.is_some())
     {
         return Err(Error::msg(
-            "the agent's settings have a key that it does not use, and that would take \
-             precedence; `sudo sidecar doctor` shows how to fix it",
+            "the agent's settings have an unused gossip key, which would take precedence \
+             over this join line; `sudo sidecar doctor` shows how to fix it",
         ));
     }
     // A restart of the agent would break the requests of a second command. Without the lock, the proof fails and says why.

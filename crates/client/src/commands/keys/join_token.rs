@@ -61,8 +61,8 @@ pub(crate) async fn run(
 ) -> Result<Exit, Error> {
     let running = KeyAgent::find(&options.connection, &options.command()).await?;
     if let Some(change) = options.change() {
-        let text = "no agent runs on this host: start it first, because the agent \
-                    distributes the keys to the other hosts";
+        let text = "no agent runs on this host: start it first (`sudo systemctl start sidecar`), \
+         because the agent distributes the keys to the other hosts";
         let running = running
             .as_ref()
             .ok_or_else(|| Error::msg(text).with_exit(Exit::Unreachable))?;
@@ -145,7 +145,7 @@ pub(super) async fn service_with_key(
     };
     if matches!(packaged.role, Role::Beside | Role::Other) {
         tell(&format!(
-            "this line is not made from the key in {place}, which only the service sidecar uses"
+            "this line is not made from the key in {place}, which only sidecar.service uses"
         ));
         return Ok(None);
     }

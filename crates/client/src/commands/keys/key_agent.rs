@@ -74,8 +74,10 @@ impl KeyAgent {
         let agent = Agent::of(connection)?;
         if !agent.place.is_this_host() {
             let name = command.split(' ').next().unwrap_or_default();
-            let text =
-                format!("{name} uses the state directory of this host: run it on the host itself");
+            let text = format!(
+                "`sidecar {name}` needs the agent's state directory, so it cannot use a \
+                 remote agent: run it on the host itself"
+            );
             return Err(Error::usage(text));
         }
         let port = agent.place.address.port;
