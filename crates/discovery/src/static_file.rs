@@ -245,7 +245,10 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
     };
     let mut instance = Instance::new(service, check);
     instance.listener = listener;
-    instance.guidance.remedy = format!("correct Check of its entry in {}", config.path.display());
+    instance.guidance.remedy = format!(
+        "correct the service's Check field in {}",
+        config.path.display()
+    );
     instance
 }
 

@@ -41,7 +41,7 @@ impl EngineError {
                 "the Docker daemon is hanging or restarting; check its log"
             }
             (Self::Status { message, .. }, _) if message.contains("HTTPS server") => {
-                "it requires TLS: set DOCKER_TLS_VERIFY and DOCKER_CERT_PATH"
+                "the Docker daemon requires TLS: set DOCKER_TLS_VERIFY and DOCKER_CERT_PATH"
             }
             (Self::Status { .. } | Self::NotFound { .. } | Self::Import(_), _) => {
                 "check the log of the Docker daemon, or of the socket proxy"

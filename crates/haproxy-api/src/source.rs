@@ -136,7 +136,7 @@ impl StateClient {
                 Err(error) => {
                     let problem =
                         Problem::failed("source", "cannot get the state, keeping the previous one");
-                    let remedy = "check --follow and the state URL, and that the agent is ready";
+                    let remedy = "check that the agent is running and ready, and that --follow and the state URL point to it";
                     reporter.set([problem.because(&error).fix(remedy)]);
                     if matches!(error, FetchError::NotReady(_) | FetchError::Settling { .. }) {
                         retries.reset();
@@ -188,16 +188,19 @@ pub(super) async fn watch(
                     let _ = refetch_tx.try_send(());
                     match timeout(idle_max, response.next()).await {
                         Ok(Ok(Some(_))) => {}
-                        Ok(Ok(None)) => break "the agent closed it".to_owned(),
+                        Ok(Ok(None)) => break "the agent closed the connection".to_owned(),
                         Ok(Err(error)) => break error.to_string(),
-                        Err(_) => break format!("silent for {idle_max:?}"),
+                        Err(_) => break format!("no data received for {idle_max:?}"),
                     }
                 }
             }
             Err(error) => error.to_string(),
         };
-        let what = format!("the watch of {public_url} has ended, retrying");
-        reporter.set([Problem::warning("source", what).because(trouble)]);
+        let what = format!("cannot watch {public_url} for changes, retrying");
+        let remedy = "check that --follow is the API address of a running sidecar agent";
+        reporter.set([Problem::warning("source", what)
+            .because(trouble)
+            .fix(remedy)]);
         tokio::time::sleep_until(retries.delay()).await;
     }
 }

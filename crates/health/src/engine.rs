@@ -434,7 +434,7 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
 
 fn shortage_problem(reason: &ProbeFailure) -> Problem {
     let summary = "no file descriptor is free for health checks: instances keep their status";
-    let remedy = "raise the limit of open files (LimitNOFILE=, docker run --ulimit nofile=)";
+    let remedy = "raise the agent's limit of open files (LimitNOFILE=, docker run --ulimit nofile=), and restart the agent";
     Problem::warning("check", summary)
         .because(reason)
         .fix(remedy)

@@ -52,7 +52,7 @@ pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec
                     at_most(hosts, HOSTS_MAX)
                 ))
                 .fix(format!(
-                    "if the volumes may differ, give it the label SidecarData=false; otherwise run `{}` for the \
+                    "if each host should keep its own data, set the label SidecarData=false; otherwise run `{}` for the \
                      host with the newer data, and remove the service from the other hosts",
                     choice(name, "HOST")
                 ))
@@ -83,7 +83,7 @@ fn copy_without_home(service: &str, copy: &str, home: &str) -> Problem {
         .about(service)
         .because(format!("the copy was started with --force, so connections will be balanced \
                           across both copies when it runs on {home} again"))
-        .fix("if the volumes may differ, give it the label SidecarData=false; if the copy has the newer data")
+        .fix("if each host should keep its own data, set the label SidecarData=false; if the copy has the newer data")
         .run(choice(service, copy))
 }
 

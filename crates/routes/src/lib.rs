@@ -285,7 +285,7 @@ impl fmt::Display for ExclusionReason {
                 let mode = mode.as_str();
                 write!(
                     f,
-                    "its ProxyMode is {mode}, but its service already has another"
+                    "its ProxyMode is {mode}, but other instances of the service use a different one"
                 )
             }
             Self::NoAddress(ip) => write!(f, "the IP of its port, {ip:?}, is not an address"),

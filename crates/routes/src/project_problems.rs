@@ -94,7 +94,7 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
         "Compose started {} without the override file from `sidecar compose`",
         container.container
     );
-    let outside = format!("{name} is running on a host that it is not placed on");
+    let outside = format!("{name} is running on a host that sidecar did not deploy it to");
     let (what, cause, remedy) = match container.coverage {
         Coverage::Tool => return Some(running_tool(name, outside)),
         Coverage::Chosen => (
@@ -115,7 +115,8 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
         Coverage::LeftOut | Coverage::Unknown if container.has_data => (
             outside,
             format!("{started}, so each host may end up with different data"),
-            "its data is not moved, so add it to this host's services or export the data first; then ",
+            "its data is not moved, so list the service for this host (in sidecar.yaml or the deploy command) \
+             or export the data first; then ",
         ),
         Coverage::LeftOut | Coverage::Unknown => (
             outside,
@@ -143,6 +144,7 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
 fn running_tool(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)
-        .because("its Compose profile was not enabled when `sidecar compose` ran")
-        .fix("add it to this host's services, or deploy the project again with the same profiles")
+        .because("its Compose profile was not enabled in the last deploy")
+        .fix("ignore this for a one-off task; otherwise deploy again with its profile enabled, \
+              and list the service for the host that should run it (in sidecar.yaml or the deploy command)")
 }

@@ -44,7 +44,7 @@ pub(super) fn report<'a>(
             let problem = Problem::warning("release", format!("{} did not finish", title(status)))
                 .about(project)
                 .because(revisions(&statuses))
-                .fix("deploy again, with a fix or with the old revision");
+                .fix("deploy again, either with a fix or from the last working revision");
             document.problems.push(problem.into());
             in_transition.push(project);
         }

@@ -117,7 +117,7 @@ pub(super) fn standby(route: &Route, instance: &Instance) -> Option<Finding> {
         Finding::ok(
             "route",
             format!(
-                "it is a backup; {} leads to {} for now",
+                "it is a backup; {} routes to {} for now",
                 route.service_port,
                 names(&route.endpoints)
             ),
@@ -154,7 +154,7 @@ fn older_hosts(world: &World) -> Option<Finding> {
             ),
         )
         .because("agents before 0.4.0 send their clients to any healthy instance")
-        .fix("upgrade them")
+        .fix("upgrade sidecar on those hosts")
         .into()
     })
 }

@@ -49,7 +49,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         steps.extend(instance.claims().map(|claim| {
             Problem::failed(
                 "route",
-                format!("{} leads only to healthy instances", claim.service_port),
+                format!("{} routes only to healthy instances", claim.service_port),
             )
             .into()
         }));
@@ -80,7 +80,7 @@ fn sources(instance: &Instance, world: &World) -> Vec<Finding> {
     if let Some(container) = containers.find(|container| container.id == instance.id) {
         return vec![unknown::container(container, &instance.name)];
     }
-    let what = "no discovery source of this host lists it any more";
+    let what = "the agent no longer finds this instance";
     let unlisted = Problem::failed("source", what)
         .because("its container stopped, or its entry was removed from the static file")
         .run(kubectl_get("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()));
@@ -330,7 +330,7 @@ fn claim(claim: &Port) -> Finding {
     let (kind, service_port) = (&claim.kind, claim.service_port);
     let (ip, port) = (&claim.ip, claim.port);
     let private = claim.private.as_ref().map_or("", |_| ", a private port");
-    let what = format!("service port {service_port} leads to {ip}:{port}{private}");
+    let what = format!("service port {service_port} routes to {ip}:{port}{private}");
     match kind {
         Transport::Tcp => Finding::ok("ports", what),
         Transport::Other(word) if word.is_empty() => Finding::ok("ports", what),
@@ -344,7 +344,7 @@ fn claim(claim: &Port) -> Finding {
     }
 }
 
-/// Reports the ports that would not lead to the instance even after the other faults are corrected.
+/// Reports the ports that would not route to the instance even after the other faults are corrected.
 fn exclusions(instance: &Instance, world: &World) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let own =
@@ -352,7 +352,7 @@ fn exclusions(instance: &Instance, world: &World) -> Vec<Finding> {
     let own = own.filter(|exclusion| exclusion.service_port != 0);
     let steps = own.flat_map(|exclusion| {
         let port = exclusion.service_port;
-        let plain = Problem::warning("route", format!("{port} would not lead to it"))
+        let plain = Problem::warning("route", format!("{port} would not route to it"))
             .because(&exclusion.explanation)
             .run(format!("sidecar explain {port}"));
         world.fault("route", &instance.id, plain)
@@ -373,7 +373,7 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
         if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
             let (way, total, mode) = (way(endpoint), route.endpoints.len(), &route.mode);
             let endpoints = counted(total, "endpoint");
-            let what = format!("{port} leads to {way}, 1 of {endpoints}, mode {mode}");
+            let what = format!("{port} routes to {way}, 1 of {endpoints}, mode {mode}");
             let mut steps = vec![Finding::ok("route", what)];
             steps.extend(plane::serving(route, world));
             steps.extend(plane::avoided(route, endpoint, world));
@@ -385,13 +385,13 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
             return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
-            let what = format!("{port} leads to nearer instances; this one is in reserve");
+            let what = format!("{port} routes to nearer instances; this one is in reserve");
             let mut steps = vec![Finding::ok("route", what)];
             steps.extend(refusals::refused(route, world));
             return steps;
         }
     }
-    let unrouted = Problem::failed("route", format!("{port} does not lead to it"))
+    let unrouted = Problem::failed("route", format!("{port} does not route to it"))
         .run(format!("sidecar explain {port}"));
     if let Some(exclusion) = world.routes.excluded.iter().find(|exclusion| {
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)

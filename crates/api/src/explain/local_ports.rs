@@ -4,7 +4,7 @@ use problem::{Finding, Mark};
 
 use crate::schema::{GuestPort, GuestStatus, PortState};
 
-/// Reports the local ports that lead to a port of a service.
+/// Reports the local ports that route to a port of a service.
 pub(super) fn serving(
     guest: &GuestStatus,
     service: &str,
@@ -35,7 +35,7 @@ pub(super) fn serving(
                 let local = local.unwrap_or_default();
                 Finding::ok(
                     "guest",
-                    format!("{}:{local} leads to {port}", guest::Serving::BIND),
+                    format!("{}:{local} routes to {port}", guest::Serving::BIND),
                 )
             }
         });

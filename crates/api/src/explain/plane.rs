@@ -46,8 +46,9 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
         (Some(listener), _) => {
             let cause = listener.trouble.as_deref();
             let what = format!("the built-in proxy does not listen on {at}");
-            let plain =
-                Problem::failed("proxy", what).because(cause.unwrap_or("it is opening the port"));
+            let plain = Problem::failed("proxy", what).because(
+                cause.unwrap_or("the port is not open yet, so try again in a few seconds"),
+            );
             world.fault("services", &port.to_string(), plain.run(DOCTOR))
         }
         (None, Some(None)) => vec![Finding::ok("proxy", format!("{plane} serves {at}"))],
@@ -106,11 +107,14 @@ fn kernel_fault(world: &World) -> Vec<Finding> {
     let Some(trouble) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
         return world.problems(("kernel", ""), "kernel", Mark::Warning);
     };
-    let plain = Problem::warning("kernel", "the built-in proxy serves in place of the kernel");
+    let plain = Problem::warning(
+        "kernel",
+        "kernel (BPF) load balancing is unavailable; using the built-in proxy",
+    );
     world.fault("kernel", "", plain.because(trouble).run(DOCTOR))
 }
 
-/// Reports the connections that the kernel leads to each endpoint, and a HAProxy that fails beside the built-in proxy,
+/// Reports the connections that the kernel routes to each endpoint, and a HAProxy that fails beside the built-in proxy,
 /// possibly because its template opens the same port.
 pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
     let port = route.service_port;
@@ -133,9 +137,9 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
     }
     let relayed = listener(route, world).filter(|_| !needs_builtin(route));
     if let (Some(Some(trouble)), Some(_)) = (other_trouble(&PlaneKind::Haproxy, world), relayed) {
-        let what = format!("HAProxy fails, and must leave {port} to the containers of this host");
+        let what = format!("HAProxy failed, possibly because the built-in proxy uses port {port}");
         let conflict = Problem::warning("haproxy", what).because(trouble);
-        let remedy = format!("if your template has {port}, remove it there");
+        let remedy = format!("if your HAProxy template binds port {port}, remove that bind line");
         steps.push(conflict.fix(remedy).into());
     }
     steps

@@ -116,7 +116,7 @@ fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
         format!("{} ({id} at {hostname})", way(endpoint))
     };
     let list = some_of(endpoints.iter().map(name));
-    let what = format!("{port} leads to {service} in mode {mode}: {list}");
+    let what = format!("{port} routes to {service} in mode {mode}: {list}");
     let mut steps = vec![Finding::ok("route", what)];
     let all = || endpoints.iter().chain(reserve);
     let has_endpoint = |peer: &str| all().any(|endpoint| endpoint.hostname == peer);
@@ -125,7 +125,7 @@ fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
         let (used, all) = (endpoints.len(), endpoints.len() + reserve.len());
         let what = format!("clients of this host use the nearest {used} of {all} instances");
         let locality = Problem::warning("locality", what)
-            .because("the others are in reserve until none of these answers");
+            .because("the others are used only if none of these responds");
         steps.push(Finding::from(locality).passed());
     }
     steps

@@ -76,7 +76,7 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
     steps
 }
 
-/// Whether a named port leads to an instance whose check does not pass.
+/// Whether a named port routes to an instance whose check does not pass.
 pub(super) fn serves_as_fallback(instance: &Instance, world: &World) -> bool {
     let routes = world.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
@@ -120,11 +120,10 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
         None => {
             let absent = Problem::warning(
                 "stand-in",
-                "no stand-in (the container that forwards connections to the \
-                 service) on this host is connected to the proxy",
+                "this host has no active stand-in (forwarding container) for the service",
             )
             .fix(format!(
-                "if containers on this host use the service, {REDEPLOY}"
+                "no action is needed unless containers on this host use the service; if they do, {REDEPLOY}"
             ));
             Finding::from(absent).passed()
         }
@@ -145,7 +144,7 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
         if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
             let endpoints = counted(route.endpoints.len(), "endpoint");
             let what = format!(
-                "{address} leads to {}, 1 of {endpoints}, mode {}",
+                "{address} routes to {}, 1 of {endpoints}, mode {}",
                 way(endpoint),
                 route.mode
             );
@@ -155,11 +154,11 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
             return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
-            let what = format!("{address} leads to nearer instances; this one is in reserve");
+            let what = format!("{address} routes to nearer instances; this one is in reserve");
             return vec![Finding::ok("route", what)];
         }
     }
-    let unrouted = Problem::failed("route", format!("{address} does not lead to it"));
+    let unrouted = Problem::failed("route", format!("{address} does not route to it"));
     let unrouted = unrouted.because(world.starting().unwrap_or_default());
     world.fault("route", &instance.id, unrouted.run(DOCTOR))
 }

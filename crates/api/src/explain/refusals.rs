@@ -26,7 +26,7 @@ pub fn refused_clients(route: &Route, proxy: &Proxy) -> Option<Problem> {
     );
     let refusal = Problem::warning("clients", what)
         .because("a private service accepts only this host and its containers")
-        .fix("to admit them, add their addresses, network or interface to this setting, and restart the agent")
+        .fix("to allow them, add their addresses, network or interface to this setting, and restart the agent")
         .run(format!("{SETTING}={}", clients.join(",")));
     Some(refusal)
 }

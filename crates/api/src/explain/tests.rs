@@ -140,9 +140,9 @@ fn private_port_without_a_key_names_the_command() {
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300, a private port
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300, a private port
           ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → start all agents with the join line that this command prints, or publish the port with -p: sidecar join-token
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
+          ✓ route    10080 routes to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✓ proxy    the built-in proxy listens on 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111"#]]
 .assert_eq(&explained("aaaa1111", &world));
@@ -191,7 +191,7 @@ fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
     route.endpoints[0].via = Some("10.0.0.2:7946".into());
     expect![[r#"
         service port 10080 of web: routed on web-01
-          ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 through a tunnel to 10.0.0.2:7946 (aaaa1111 at web-01)
+          ✓ route    10080 routes to web in mode http: 10.0.0.1:8300 through a tunnel to 10.0.0.2:7946 (aaaa1111 at web-01)
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
           ✓ proxy    the built-in proxy listens on 192.168.168.168:10080"#]]
 .assert_eq(&explained("10080", &world));
@@ -214,8 +214,8 @@ fn explains_routed_and_failing_instances_of_a_service() {
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300
+          ✓ route    10080 routes to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✓ proxy    the built-in proxy listens on 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
@@ -223,7 +223,7 @@ fn explains_routed_and_failing_instances_of_a_service() {
           ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("web", &world()));
 }
 
@@ -235,12 +235,12 @@ fn port_owned_by_another_service_is_explained() {
               ✓ check    AlwaysSuccessful passed 7 times in a row, 2 min ago in 3 ms: always
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✓ ports    service port 10080 leads to 10.0.0.1:8300
-              ✗ route    10080 does not lead to it: the ServicePort belongs to web, which announced it first → sidecar explain 10080"#]]
+              ✓ ports    service port 10080 routes to 10.0.0.1:8300
+              ✗ route    10080 does not route to it: the ServicePort belongs to web, which announced it first → sidecar explain 10080"#]]
 .assert_eq(&explained("shop", &world()));
     expect![[r#"
         service port 10080 of web: routed on web-01
-          ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
+          ✓ route    10080 routes to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
           ✓ proxy    the built-in proxy listens on 192.168.168.168:10080"#]]
@@ -254,14 +254,14 @@ fn instances_on_other_hosts_are_explained() {
           ✓ check    its health check runs on db-01 → sidecar explain dddd1111 --addr 10.0.0.2:7777
           ✗ record   its status is Unhealthy, updated 60 s ago: its check at db-01 fails → sidecar explain dddd1111 --addr 10.0.0.2:7777
           ✓ host     db-01 at 10.0.0.2 is alive
-          ✓ ports    service port 10432 leads to 10.0.0.1:8300"#]]
+          ✓ ports    service port 10432 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("orders-db", &world()));
     expect![[r#"
         queue ffff2222 at db-01: not routed on web-01
           ✓ check    its health check runs on db-01 → sidecar explain ffff2222 --addr 10.0.0.2:7777
           ✗ record   its status is Draining, updated 60 s ago: it was drained by a command → on db-01: sidecar undrain ffff2222
           ✓ host     db-01 at 10.0.0.2 is alive
-          ✓ ports    service port 10030 leads to 10.0.0.1:8300"#]]
+          ✓ ports    service port 10030 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("queue", &world()));
     expect![[r#"
         mail ffff1111 at dead-01: not routed on web-01
@@ -347,7 +347,7 @@ fn unannounced_containers_are_explained() {
     expect![[r#"
             "cron-jobs": not routed on web-01
               ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
-              ! source   container jobs-2 (2222) runs as cron-jobs: the agent ignores it, or has not discovered it yet → sidecar doctor
+              ! source   container jobs-2 (2222) is running with the service name cron-jobs: the agent ignores it, or has not discovered it yet → sidecar doctor
               ✗ record   no host in the cluster announces it: no service has exactly this name"#]]
 .assert_eq(&explained("cron-jobs", &world));
     expect![[r#"
@@ -373,7 +373,7 @@ fn problems_of_the_data_plane_are_explained() {
     busy.proxy.ports[0].trouble = Some("Address in use (os error 98)".to_owned());
     expect![[r#"
             service port 10080 of web: not routed on web-01
-              ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
+              ✓ route    10080 routes to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
               ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
               ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
               ✗ proxy    the built-in proxy does not listen on 192.168.168.168:10080: Address in use (os error 98) → sidecar doctor"#]]
@@ -405,11 +405,11 @@ fn haproxy_conflict_with_a_container_port_is_explained() {
     world.local.haproxy = read(json!({ "state": "failed", "trouble": trouble }));
     expect![[r#"
         service port 10080 of web: routed on web-01
-          ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
+          ✓ route    10080 routes to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
           ✓ proxy    the built-in proxy listens on 192.168.168.168:10080
-          ! haproxy  HAProxy fails, and must leave 10080 to the containers of this host: cannot bind socket for [192.168.168.168:10080] → if your template has 10080, remove it there"#]]
+          ! haproxy  HAProxy failed, possibly because the built-in proxy uses port 10080: cannot bind socket for [192.168.168.168:10080] → if your HAProxy template binds port 10080, remove that bind line"#]]
 .assert_eq(&explained("10080", &world));
 }
 
@@ -434,10 +434,10 @@ fn problems_of_the_register_replace_plain_causes() {
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  web-01 cannot connect to db-01 at 10.0.0.2:7946: timed out → sidecar doctor
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300
           ! ports    db-01 cannot connect to 10.0.0.1:8300: refused → sidecar doctor
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
-          ✗ proxy    the built-in proxy does not listen on 192.168.168.168:10080: it is opening the port → sidecar doctor
+          ✓ route    10080 routes to 10.0.0.1:8300, 1 of 1 endpoint, mode http
+          ✗ proxy    the built-in proxy does not listen on 192.168.168.168:10080: the port is not open yet, so try again in a few seconds → sidecar doctor
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
           ! source   the agent is watching the Docker daemon: denied → sidecar doctor
@@ -445,7 +445,7 @@ fn problems_of_the_register_replace_plain_causes() {
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  web-01 cannot connect to db-01 at 10.0.0.2:7946: timed out → sidecar doctor
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("web", &world));
     world.local.problems = vec![
         problem("docker", "", "the engine is closed"),
@@ -470,9 +470,9 @@ fn problems_of_the_register_replace_plain_causes() {
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  db-01 is cut off: status 503 → repair it: true
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300
           ! ports    peers cannot connect: status 503 → repair it: true
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
+          ✓ route    10080 routes to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✗ proxy    the port is in use: status 503 → repair it: true
           ! excluded the port has an owner: status 503 → repair it: true
         web bbbb1111 at web-01: not routed on web-01
@@ -481,7 +481,7 @@ fn problems_of_the_register_replace_plain_causes() {
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  db-01 is cut off: status 503 → repair it: true
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("web", &world));
     let excluded = explain("shop", &world).parts.remove(0).steps.pop().unwrap();
     assert_eq!(excluded, world.local.problems[7].clone().into());
@@ -570,7 +570,7 @@ fn pods_are_explained_in_kubernetes_terms() {
               ✗ check    Kubernetes failed 7 times in a row, 2 min ago after 3 ms: Kubernetes reports that the pod is not ready
               ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+              ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("shop", &world));
     expect![[r#"
             mail 83b312a9-0dc7-4255-acdc-000000000002 at web-01: not routed on web-01
@@ -581,7 +581,7 @@ fn pods_are_explained_in_kubernetes_terms() {
 .assert_eq(&explained("mail", &world));
     expect![[r#"
             old 83b312a9-0dc7-4255-acdc-000000000003 at web-01: not routed on web-01
-              ✗ source   no discovery source of this host lists it any more: its container stopped, or its entry was removed from the static file → kubectl get pods --all-namespaces --selector ServiceName=old
+              ✗ source   the agent no longer finds this instance: its container stopped, or its entry was removed from the static file → kubectl get pods --all-namespaces --selector ServiceName=old
               ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h → kubectl get pods --all-namespaces --selector ServiceName=old
               ✓ host     web-01 at 10.0.0.1 is alive"#]]
 .assert_eq(&explained("old", &world));
@@ -589,8 +589,8 @@ fn pods_are_explained_in_kubernetes_terms() {
             far 83b312a9-0dc7-4255-acdc-000000000004 at node-x: not routed on web-01
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     node-x is not a member of the cluster; another host announces its pods
-              ✓ ports    service port 10081 leads to 10.0.0.1:8300
-              ✗ route    10081 does not lead to it: the instance has just changed, and the agent has not routed it yet → sidecar explain 10081"#]]
+              ✓ ports    service port 10081 routes to 10.0.0.1:8300
+              ✗ route    10081 does not route to it: the instance has just changed, and the agent has not routed it yet → sidecar explain 10081"#]]
 .assert_eq(&explained("far", &world));
     expect![[r#"
             "cart": not routed on web-01

@@ -126,7 +126,7 @@ fn candidates(subject: &str, world: &World) -> Option<Problem> {
         names = Vec::from_iter(BTreeSet::from_iter(
             of_project.map(|instance| &*instance.name),
         ));
-        fault = "it is a project, with these services";
+        fault = "this is a project name; its services";
     }
     let command = format!("sidecar explain {}", shell_word(names.first()?));
     let problem = Problem::failed("name", fault).because(at_most(&names, LISTED_MAX));
@@ -139,7 +139,7 @@ pub(super) fn container(container: &ContainerDiagnosis, expected: &str) -> Findi
     if let Some(absence) = &container.absence {
         return as_step("source", Mark::Failed, absence);
     }
-    let what = format!("container {name} ({id}) runs as {service}");
+    let what = format!("container {name} ({id}) is running with the service name {service}");
     let running = Problem::warning("source", what);
     Finding::from(match service == expected {
         true => running

@@ -88,13 +88,13 @@ fn replacements(directory: &Path) -> HashMap<&'static str, Bytes> {
         let path = directory.join(file.name);
         match read(&path) {
             Ok(bytes) => {
-                info!(path = %path.display(), "this file replaces the built-in file of the page");
+                info!(path = %path.display(), "this file overrides a built-in web UI file");
                 replacements.insert(file.name, bytes);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
                 let path = path.display();
-                warn!(%path, %error, "cannot read a replacement for a file of the page, serving \
+                warn!(%path, %error, "cannot read a custom web UI file, serving \
                     the built-in one");
             }
         }

@@ -95,7 +95,7 @@ impl Sender {
                 let what = format!("cannot send metrics to statsd at {receiver}");
                 let problem = Problem::warning("metrics", what).because(error);
                 self.reporter
-                    .set([problem.fix("start it, or correct SIDECAR_STATS_ADDR")]);
+                    .set([problem.fix("start statsd, or correct SIDECAR_STATS_ADDR")]);
             }
         }
     }

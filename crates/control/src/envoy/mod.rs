@@ -121,7 +121,7 @@ impl EnvoyPlane {
         (is_absent && self.expected <= Instant::now()).then(|| {
             Problem::failed("envoy", format!("no Envoy has connected to {address}"))
                 .because("SIDECAR_PROXY is envoy, so services are not reachable from this host")
-                .fix("start one")
+                .fix("start Envoy")
                 .run("sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json")
         })
     }
@@ -156,7 +156,7 @@ fn lookup_problem(name: &str, reason: &str) -> Problem {
     Problem::warning("envoy", format!("cannot resolve the hostname {name}"))
         .about(name)
         .because(reason)
-        .fix("add it to DNS or /etc/hosts; until then Envoy uses its last address, or those of its ports")
+        .fix("add it to DNS or /etc/hosts; until then, Envoy uses the last resolved address, or the instance's IP")
 }
 
 impl Plane for EnvoyPlane {

@@ -163,7 +163,7 @@ impl SettingsFile {
             )
             .about(&file)
             .because(error)
-            .fix("correct the file; the previous settings stay until then")
+            .fix("correct the file; the previous settings stay in use until then")
         }));
         settings.ok()
     }

@@ -96,7 +96,7 @@ impl HaproxyError {
                 .fix("install a newer HAProxy, or use classic mode")
                 .run("SIDECAR_HAPROXY_MODE=classic"),
             Self::Address(ip, _) => problem
-                .fix("add the address")
+                .fix("add the address to a network interface")
                 .run(bind_address::missing(*ip).command),
             Self::Locked(_) | Self::Foreign(..) | Self::Files(..) | Self::Unsaved(_) => problem
                 .fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
@@ -104,8 +104,7 @@ impl HaproxyError {
             Self::Pools(_) => problem.fix("raise SIDECAR_HAPROXY_POOLS"),
             Self::Pausing => problem.fix("read haproxy.log in SIDECAR_HAPROXY_DIR"),
             Self::Step(..) | Self::Command(_) | Self::Reload(_) => problem.fix(
-                "correct the template, command or limit named in the error; a \
-                 running HAProxy keeps its limit of open files",
+                "correct the template, command or limit named in the error; a new limit of open files applies only after HAProxy restarts",
             ),
             _ => problem
                 .fix("wait: the agent retries automatically, and replaces a HAProxy that hangs"),
@@ -131,7 +130,7 @@ impl HaproxyError {
 pub fn missing_program(problem: Problem, name: &str) -> Problem {
     match name {
         "haproxy" => problem
-            .fix("install it, or set SIDECAR_HAPROXY_BINARY")
+            .fix("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")
             .run("sudo apt-get install haproxy"),
         _ => problem
             .fix("correct the path, or use the system's HAProxy")

@@ -116,7 +116,7 @@ pub(crate) fn finish(pid: Pid) {
             tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one");
         }
         Err(error) => {
-            tracing::warn!(%pid, %error, "cannot end HAProxy; run kill -USR1 {pid} as root");
+            tracing::warn!(%pid, %error, "cannot stop HAProxy; run kill -USR1 {pid} as root");
         }
     }
 }

@@ -43,13 +43,10 @@ pub(super) enum IneligibleReason {
 /// Returns the reason why the kernel can serve nothing at this bind address; `None` if it can.
 pub(super) fn unusable(bind: IpAddr) -> Option<&'static str> {
     if bind.is_unspecified() {
-        return Some(
-            "services are reachable at all addresses, and would hide other ports of this host",
-        );
+        return Some("a wildcard address would capture connections meant for other programs");
     }
-    bind.is_loopback().then_some(
-        "services are reachable at a loopback address, from which no packet leaves the host",
-    )
+    bind.is_loopback()
+        .then_some("traffic to a loopback address cannot be forwarded to other hosts")
 }
 
 /// Returns the endpoints of a route with their weights. Instances that share an address become one

@@ -47,7 +47,7 @@ impl Replies {
 /// Adds the remedy for a worker that does not answer.
 pub(super) fn unresponsive(problem: Problem) -> Problem {
     problem
-        .fix("it is stopped or overloaded; kill it, which closes its connections, and the agent starts a new one")
+        .fix("kill the proxy process so that the agent starts a new one (open connections are closed)")
         .run("sudo pkill -KILL -f '^sidecar proxy-worker'")
 }
 

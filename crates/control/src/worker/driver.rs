@@ -78,7 +78,9 @@ impl DriverError {
             Self::Socket(_) => {
                 problem.fix("run one agent for each gossip port, always as the same user")
             }
-            _ => problem.fix("raise the limit named in the error; the agent tries again"),
+            _ => problem.fix(
+                "if the error names a resource limit, raise it; the agent retries automatically",
+            ),
         }
     }
 }

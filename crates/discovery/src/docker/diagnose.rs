@@ -72,7 +72,7 @@ pub(super) fn absence(container: &Container) -> Option<Problem> {
         problem.fix("to start the service, place it on a host, and deploy the project again")
     } else if labels::is_hidden(container) {
         let problem = problem.because("its label SidecarDiscover=false hides it");
-        problem.fix("start it without the label")
+        problem.fix("recreate the container without the label")
     } else if container.is_paused() {
         problem
             .because("it is paused")

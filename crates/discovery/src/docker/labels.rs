@@ -334,7 +334,7 @@ fn name_remark(container: &Container, naming: &Naming, name: &str) -> Option<Rem
         let text = format!("label {label} is empty, so the service has no name");
         Some(Remark::new(text).set(label, container.display_name()))
     } else if name != value {
-        let reason = "has blanks around the name, which are left out";
+        let reason = "has spaces around the name, which are ignored";
         Some(ignored(label, value, reason).set(label, name))
     } else {
         None

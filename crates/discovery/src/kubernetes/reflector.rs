@@ -184,9 +184,9 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             return problem.fix("check K8S_KUBE_API_IP, K8S_CREDS_PATH and SIDECAR_KUBECONFIG");
         };
         match code {
-            400 => problem.fix("if it has TLS, use an https:// URL in SIDECAR_KUBECONFIG"),
+            400 => problem.fix("if the API server uses TLS, use an https:// URL in SIDECAR_KUBECONFIG"),
             401 => problem.fix(
-                "renew the token or certificate; without TLS, only a server on this host gets them",
+                "renew the token or certificate; without TLS, credentials are sent only to a server on this host",
             ),
             403 => {
                 let namespace = self.list_watch.selection.namespace.as_deref();

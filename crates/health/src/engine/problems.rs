@@ -110,7 +110,10 @@ impl MonitoredInstance {
             return Some(match fault.is_certain {
                 true => problem.fix(&fault.remedy),
                 false => problem
-                    .fix(format!("{}; its log may have the address", fault.remedy))
+                    .fix(format!(
+                        "{}; its log may show the address that it listens on",
+                        fault.remedy
+                    ))
                     .run(&self.guidance.inspection),
             });
         }

@@ -20,19 +20,19 @@ use rustix::{
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
     /// The bind address is not reserved for services.
-    #[error("the kernel cannot serve this bind address: {0}")]
+    #[error("unsupported bind address: {0}")]
     Bind(&'static str),
     /// Its programs would also translate the connections of other hosts on this machine.
     #[error("the agent has a network namespace of its own")]
     Namespace,
     /// No hierarchy of version 2 is mounted.
-    #[error("no control groups of version 2 are mounted")]
+    #[error("cgroup v2 is not mounted")]
     NoControlGroups,
     /// The configured directory is something else.
-    #[error("{} is not a control group of version 2", .0.display())]
+    #[error("{} is not a cgroup v2 directory", .0.display())]
     NotControlGroup(PathBuf),
     /// The groups of the host are not visible.
-    #[error("the container of the agent sees only its own control group")]
+    #[error("the agent's container sees only its own control group")]
     OwnControlGroup,
     /// Programs that outlive the agent need this file system.
     #[error("no BPF file system is mounted at /sys/fs/bpf: {0}")]
@@ -55,7 +55,7 @@ pub enum KernelError {
     #[error("this process may not load BPF programs: {0}")]
     NotPermitted(String),
     /// Any other error, such as a missing feature of the kernel.
-    #[error("the kernel does not load the BPF programs: {0}")]
+    #[error("the kernel rejected the BPF programs: {0}")]
     Rejected(String),
     /// Usually a map is full. The built-in proxy serves the services concerned.
     #[error("the kernel does not accept all services: {0}")]
@@ -65,7 +65,10 @@ pub enum KernelError {
 impl KernelError {
     /// Returns the problem, with its remedy.
     pub fn problem(&self) -> Problem {
-        let problem = Problem::failed("kernel", "the built-in proxy serves in place of the kernel");
+        let problem = Problem::failed(
+            "kernel",
+            "kernel (BPF) load balancing is unavailable; using the built-in proxy",
+        );
         problem.because(self).fix(self.remedy()).run(match self {
             Self::NoControlGroups => "sudo mount -t cgroup2 none /sys/fs/cgroup/unified",
             Self::NoBpfFileSystem(_) => "sudo mount -t bpf bpf /sys/fs/bpf",
@@ -77,7 +80,7 @@ impl KernelError {
         match self {
             // The bind address is a loopback address if the agent lacks the privilege to add the configured one.
             Self::Bind(_) => {
-                "set SIDECAR_BIND_IP to an address that only services use, and let the agent add it: run it as root or \
+                "set SIDECAR_BIND_IP to a dedicated address such as 192.168.168.168, and restart the agent as root or \
                  with the capability NET_ADMIN"
             }
             Self::Namespace => {
@@ -86,10 +89,10 @@ impl KernelError {
             }
             Self::NoControlGroups => "mount them",
             Self::NotControlGroup(_) => {
-                "set SIDECAR_CGROUP to a directory of the cgroup2 file system, or to nothing"
+                "set SIDECAR_CGROUP to a directory of the cgroup2 file system, or unset it"
             }
             Self::OwnControlGroup => {
-                "mount those of the host: docker run -v /sys/fs/cgroup:/cgroup:ro -e SIDECAR_CGROUP=/cgroup"
+                "mount the host's cgroups: docker run -v /sys/fs/cgroup:/cgroup:ro -e SIDECAR_CGROUP=/cgroup"
             }
             Self::NoBpfFileSystem(_) => {
                 "for a container, docker run -v /sys/fs/bpf:/sys/fs/bpf; on a host, mount it"

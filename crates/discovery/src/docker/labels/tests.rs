@@ -339,7 +339,7 @@ fn ineffective_labels_warn_with_suggestions() {
         ! unknown label HealtCheck=HttpGet; did you mean HealthCheck?
         ! unknown label ServicePort80=1; did you mean ServicePort_80?
         ! unknown label servicename=web; did you mean ServiceName?
-        ! label ServiceName=" web" has blanks around the name, which are left out
+        ! label ServiceName=" web" has spaces around the name, which are ignored
         ! label SidecarDiscover="never" has no effect; the value false hides a container
         ! label SidecarListener="10110" has no effect: no ServicePort label of this container has this value for a TCP port
     "#]].assert_eq(&describe(&container(labels, &[])));

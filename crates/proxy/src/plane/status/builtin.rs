@@ -141,17 +141,17 @@ impl PlaneStatus {
         let failures = failures.map(|(address, reason)| {
             Problem::warning(
                 "tunnel",
-                format!("the host at {address} rejects the tunnels of this one"),
+                format!("the host at {address} rejects tunnels from this host"),
             )
             .about(address)
             .because(reason)
-            .fix("run this on a member, and start both agents with its line")
+            .fix("restart both agents with the join line that this command prints on a cluster member")
             .run("sidecar join-token")
         });
         let stand_ins = self.stand_ins.failure.iter().map(|reason| {
             Problem::warning("compose", "the proxy cannot open its socket for stand-ins")
                 .because(reason)
-                .fix("SIDECAR_STATE_DIR must belong to the agent's user, have room, and be at most 80 bytes long")
+                .fix("check that SIDECAR_STATE_DIR is owned by the agent's user, has free space, and has a path of at most 80 bytes")
         });
         ports
             .filter_map(|((number, port), in_use)| Some(port.problem(in_use)?.about(number)))
