@@ -87,7 +87,7 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
             Some(NewTarget::OutsideOfMount) => false,
         };
         if has_files(old).await {
-            let mut check = redirected_by_image(name, &variable, old, &new, plan.advice());
+            let mut check = redirected_by_image(name, &variable, old, &new);
             if is_migrated {
                 let what = format!(
                     "{name} now uses the files in {new} instead of {old}, because its new image \

@@ -54,7 +54,7 @@ fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let directory = present_records(plan, name).iter().find_map(directory_of)?;
     let what = format!("{name} leaves its logs behind in {directory}");
     let problem = Problem::warning(DATA_PART, what);
-    Some(problem.fix("to keep them together, mount the same directory in every deploy"))
+    Some(problem.fix("to keep all logs together, mount the same directory in every deploy"))
 }
 
 /// Replicas may share uploads, but not the files of a database. Nothing shows which it is.
@@ -104,7 +104,7 @@ fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let what = format!("{name} starts without data in {}", mount.title());
     let problem = Problem::warning(DATA_PART, what);
     Some(problem.because(cause).fix(format!(
-        "if {name} has existing data, copy it to {} first",
+        "if {name} has existing data, stop {name} and copy the data to {}",
         plan.cluster.hostname
     )))
 }
@@ -185,7 +185,7 @@ fn changed_mount(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         (is_running && is_left_empty && source.is_anonymous() && !service.saves_on_exit(name)).then(
             || {
                 Problem::warning(DATA_PART, what).fix(format!(
-                    "if {name} keeps data in memory, stop it and copy the files first"
+                    "if {name} needs those files, stop it and copy them into the new volume"
                 ))
             },
         )

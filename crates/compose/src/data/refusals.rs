@@ -15,7 +15,7 @@ use super::{
 use crate::{
     plan::Plan,
     project::{Mount, MountRecord, MountSource},
-    rules::{Code, FailedCheck},
+    rules::{Advice, Code, FailedCheck},
 };
 
 const PART: &str = "compose";
@@ -44,17 +44,13 @@ pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Fail
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
     };
     check.problem.subject = name.to_owned();
-    let hint = format!(
-        "if this data is disposable, {}",
-        plan.advice().disposable(name)
-    );
-    // A remedy with a command has to end with that command.
-    if check.problem.command.is_empty() {
-        check.problem.remedy += &format!("; {hint}");
-    } else {
-        check.problem.cause += &format!(" ({hint})");
-    }
     check
+}
+
+/// The extra fix for checks that a cache is likely to fail. It turns off all data checks, so other refusals do not offer it.
+fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
+    let setting = plan.advice().disposable(name);
+    format!("; if {name} only keeps a cache, {setting}")
 }
 
 /// Data can only be copied into a bind mount or a local named volume.
@@ -63,8 +59,8 @@ fn how_to_move(plan: &Plan<'_>, name: &str, from: &RemoteData, mount: Option<&Mo
     let steps = plan.advice().move_data(name, &from, to);
     match mount.filter(|mount| !mount.is_anonymous()) {
         Some(mount) if plan.project.has_driver(mount) => format!(
-            "to move the data, stop {name} on {from}, copy the volume to {to} yourself, and {}",
-            plan.advice().force()
+            "to move the data, stop {name} on {from}, copy the volume to {to} yourself, and use \
+             --force"
         ),
         Some(_) => steps,
         None => format!(
@@ -108,10 +104,11 @@ fn former_home(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
         ),
     )
     .because(format!(
-        "the old copy on {own}, in {source}, gets no traffic"
+        "{name} would get no traffic on {own}, where {source} holds an old copy"
     ))
     .fix(format!(
-        "{}, which keeps the volume; only if {own} has the newer data, run this on {own}",
+        "{}, which keeps the volume; only if {own} has the newer data, switch clients to it by \
+         running this on {own}",
         plan.advice().remove(name, own)
     ))
     .run(home_command(plan, name));
@@ -149,22 +146,24 @@ fn second_copy(
     let problem = Problem::failed(PART, what).because(format!(
         "{name} keeps data in {source}, so a second instance on {own} would have different data"
     ));
-    let remove = advice.remove(name, own);
+    let (remove, hint) = (advice.remove(name, own), cache_hint(plan, name));
     let problem = if !instances.is_empty() && !has_working_copy(plan, name) {
         problem.fix(format!(
-            "get {name} working again on {}; if its data is lost, {} to switch to {own}, and \
-             restore a backup",
-            some_of(&from.hosts),
-            advice.force()
+            "get {name} working again on {}; if its data is lost, use --force to switch to \
+             {own}, and restore a backup",
+            some_of(&from.hosts)
         ))
     } else if !instances.is_empty() && !present_records(plan, name).is_empty() {
         problem
             .fix(format!(
-                "{remove}; only if {own} has the current data, run this on {own}"
+                "{remove}{hint}; only if {own} has the current data, switch clients to it by \
+                 running this on {own}"
             ))
             .run(home_command(plan, name))
+    } else if advice == Advice::Deploy {
+        problem.fix(format!("{remove}; {how_to_move}{hint}"))
     } else {
-        problem.fix(format!("{how_to_move}; to leave it where it is, {remove}"))
+        problem.fix(format!("{how_to_move}{hint}"))
     };
     FailedCheck::new(
         Code::SecondCopy,
@@ -182,18 +181,18 @@ fn missing_copy(
     how_to_move: &str,
 ) -> FailedCheck {
     let (host, own) = (some_of(&from.hosts), &plan.cluster.hostname);
-    let force = plan.advice().force();
+    let hint = cache_hint(plan, name);
     let (code, remedy) = match gap {
         Gap::Empty => (
             Code::EmptyCopy,
-            format!("{how_to_move}; to start empty and restore a backup, {force}"),
+            format!("{how_to_move}; to start empty and restore a backup, use --force{hint}"),
         ),
         _ => (
             Code::OutdatedCopy,
             format!(
-                "if {own} has the current data, {force}, which keeps all volumes; otherwise back \
-                 up the files on {own}, replace them with a new copy from {host}, and then use \
-                 --force"
+                "if {own} has the current data, use --force, which keeps all volumes; otherwise \
+                 back up the files on {own}, replace them with a new copy from {host}, and then \
+                 use --force"
             ),
         ),
     };
@@ -229,7 +228,7 @@ fn relocation(
         source,
         ..
     } = from;
-    let (own, force) = (&plan.cluster.hostname, plan.advice().force());
+    let own = &plan.cluster.hostname;
     let what = format!(
         "{name} would leave its data behind in {source} on {own}{}",
         earlier_name(name, service)
@@ -239,9 +238,14 @@ fn relocation(
         let (copy, otherwise) = match gap {
             Gap::Empty => (format!("copy the data into {to}"), "to start empty"),
             _ => (
-                format!("copy the data into {to} after backing that up"),
-                "if it already has the current data",
+                format!("replace the files in {to} with a new copy (back them up first)"),
+                "if those files are already current",
             ),
+        };
+        // A cache in a directory per version fails this check in every deploy.
+        let hint = match source {
+            MountSource::Path(_) => cache_hint(plan, name),
+            _ => String::new(),
         };
         let end = if was_used(plan, to) || gap == Gap::Older {
             ", then use --force"
@@ -254,13 +258,14 @@ fn relocation(
                 explained(gap)
             ))
             .fix(format!(
-                "change the mount back, or stop {service} and {copy}{end}; {otherwise}, {force}"
+                "change the mount back, or stop {service} and {copy}{end}; {otherwise}, \
+                 use --force{hint}"
             ))
     } else {
         problem
             .because(format!("the Compose file no longer mounts it at {path}"))
             .fix(format!(
-                "mount {source} at {path} again; if {name} no longer uses that path, {force}"
+                "mount {source} at {path} again; if {name} no longer uses that path, use --force"
             ))
     };
     let new = to.map(|to| to.to_string()).unwrap_or_default();
@@ -277,15 +282,15 @@ fn redirection(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCh
             "the data is in {path}, but {title} now points to a different path"
         ))
         .fix(format!(
-            "change {title} back; or stop {name}, move the files to the new path, and {}",
-            plan.advice().force()
+            "change {title} back; or stop {name}, move the files to the new path, and use \
+             --force"
         ));
     FailedCheck::new(Code::Relocation, [name, path, title], problem)
 }
 
 fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let own = &plan.cluster.hostname;
-    let (add, force) = (plan.advice().add(name, own), plan.advice().force());
+    let (add, hint) = (plan.advice().add(name, own), cache_hint(plan, name));
     let problem = Problem::failed(
         PART,
         format!("{name} has data on {own}, but would no longer run on that host"),
@@ -293,7 +298,8 @@ fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let cause = format!("clients would lose access to the data in {source}");
     let problem = match plan.home_elsewhere(name) {
         None => problem.because(cause).fix(format!(
-            "{add}; if another host has the current data, {force}, which keeps all volumes"
+            "{add}; if another host has the current data, use --force, which keeps all \
+             volumes{hint}"
         )),
         Some(home) if has_handed_over(plan, name, plan.container(name)) => problem
             .because(format!(
@@ -301,7 +307,7 @@ fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
                 home.host
             ))
             .fix(format!(
-                "save what you still need from that volume, and then {force}"
+                "save what you still need from that volume, and then use --force"
             )),
         Some(home) => problem
             .because(format!(
@@ -310,7 +316,8 @@ fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
                 home.reason.explanation()
             ))
             .fix(format!(
-                "if {} has the current data, {force}; otherwise {add}, after running this on {own}",
+                "if {} has the current data, use --force; otherwise {add}, but first switch \
+                 clients back by running this on {own}",
                 home.host
             ))
             .run(home_command(plan, name)),
@@ -352,8 +359,7 @@ fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> FailedCheck {
             explained(Gap::Empty)
         ))
         .fix(format!(
-            "copy the data back to {own}; to start empty and restore a backup, {}",
-            plan.advice().force()
+            "copy the data back to {own}; to start empty and restore a backup, use --force"
         ));
     FailedCheck::new(Code::EmptyCopy, [name, own], problem)
 }

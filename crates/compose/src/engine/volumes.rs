@@ -222,7 +222,7 @@ async fn scan_volumes(
         warnings.extend(has_data.err().map(|cause| {
             Problem::warning("compose", format!("cannot check whether {source} is empty"))
                 .because(cause)
-                .fix("sidecar assumes that it contains data; check that yourself")
+                .fix("check that it has the expected data; sidecar assumes that it does")
         }));
         scan.contents.push((
             source,

@@ -46,12 +46,14 @@ impl Parent<'_> {
                 format!("refusing to upload the repository into {root}"),
             )
             .because(format!(
-                "the project runs in {root}/{}, and {root} may contain unrelated files",
+                "the project runs in {root}/{}, but sidecar.yaml is above the Compose file in \
+                 your checkout, so the upload would go to {root}, which may contain unrelated \
+                 files",
                 self.base
             ))
             .fix(format!(
                 "put sidecar.yaml next to the Compose file; or, if {root} holds only this \
-                 project, run this on the host"
+                 project, allow the upload by creating this marker on the host"
             ))
             .run(format!(
                 "mkdir -m 700 {}",

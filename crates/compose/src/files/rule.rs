@@ -219,8 +219,10 @@ impl Case<'_> {
                 );
             let problem = match self.writable.filter(|_| self.is_included) {
                 Some(Writable { service, path, .. }) => problem.fix(format!(
-                    "{service} may have written it; if {path} holds no data, mount it with :ro, \
-                     or set `{service}: {{data: false}}` under `services` in sidecar.yaml"
+                    "{service} may have written it; to keep the host's version, copy it into \
+                     your checkout; if {path} holds no data and may be overwritten, mount it \
+                     with :ro or set `{service}: {{data: false}}` under `services` in \
+                     sidecar.yaml"
                 )),
                 None => problem,
             };

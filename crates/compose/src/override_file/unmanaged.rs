@@ -83,9 +83,9 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
         "its clients will be switched back to the data on {host}"
     ));
     problem.fix(match anonymous.or(mount) {
-        Some(source) => format!("what they wrote in the meantime stays in {source}"),
+        Some(source) => format!("what clients wrote in the meantime stays in {source}"),
         None => {
-            "export what they wrote in the meantime before its container is replaced".to_owned()
+            "export what clients wrote in the meantime before its container is replaced".to_owned()
         }
     })
 }

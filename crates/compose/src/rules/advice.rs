@@ -39,14 +39,9 @@ impl Advice {
     /// How to stop running a service on the host that reports the problem.
     pub fn remove(self, service: &str, host: &str) -> String {
         self.choose(
-            format!("leave {service} out of the services that you pass to this command"),
+            format!("leave {service} out of the arguments of this command"),
             format!("remove {service} from {host} in sidecar.yaml"),
         )
-    }
-
-    /// How to override a check about data.
-    pub fn force(self) -> &'static str {
-        self.choose("use --force", "use --force without --move-data")
     }
 
     /// How to pass a flag that applies to the whole project.
@@ -65,8 +60,8 @@ impl Advice {
                  ones, to {to}"
             ),
             format!(
-                "to move the data, list {from} in sidecar.yaml (with [] if it keeps no service) \
-                 and {}",
+                "to move the data, list {from} in sidecar.yaml (as `{from}: []` if it should run \
+                 nothing) and {}",
                 self.project_flag("--move-data")
             ),
         )

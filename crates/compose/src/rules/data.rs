@@ -99,13 +99,7 @@ pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying, advice: A
 }
 
 /// The refusal of an image whose variable, such as `PGDATA`, does not lead to the existing data.
-pub fn redirected_by_image(
-    service: &str,
-    variable: &str,
-    old: &str,
-    new: &str,
-    advice: Advice,
-) -> FailedCheck {
+pub fn redirected_by_image(service: &str, variable: &str, old: &str, new: &str) -> FailedCheck {
     let cause = match old == new {
         true => format!(
             "its image sets {variable}={new}, but its volume is no longer mounted at that path"
@@ -116,8 +110,7 @@ pub fn redirected_by_image(
         .because(cause)
         .fix(format!(
             "keep the previous image and mount, or set {variable} to the data's path in the \
-             Compose file; to start empty and restore a backup, {}",
-            advice.force()
+             Compose file; to start empty and restore a backup, use --force"
         ));
     FailedCheck::data_at_risk(service, problem)
 }
@@ -142,9 +135,8 @@ fn unreached_home(
     )
     .because(format!("{home} is skipped, or missing from sidecar.yaml"))
     .fix(format!(
-        "{}; if {home} is lost, {}, and restore a backup",
-        advice.move_data(name, home, target.title),
-        advice.force()
+        "{}; if {home} is lost, use --force, and restore a backup",
+        advice.move_data(name, home, target.title)
     ));
     Some(FailedCheck::data_at_risk(name, problem))
 }
@@ -164,21 +156,18 @@ fn refusal(
     };
     let from = some_of(holders.iter().map(|index| title(&hosts[*index])));
     let to = some_of(targets.iter().map(|index| hosts[*index].title));
+    let setting = advice.disposable(name);
     let (what, remedy) = match (holders, targets) {
         // The caller knows whether the mounts can be copied, and adds how to move the data.
         ([_], [_]) => (
             format!("{name} has its data on {from}, but sidecar.yaml places it on {to}"),
-            format!(
-                "to leave it where it is, {} instead",
-                advice.add(name, &from)
-            ),
+            format!("if {name} only keeps a cache, {setting}"),
         ),
         (_, [_]) => (
             format!("{name} has different data on {from}, and would use only the data on {to}"),
             format!(
-                "list {name} under the host with the current data in sidecar.yaml, and {} once, \
-                 which keeps all volumes",
-                advice.force()
+                "list {name} under the host with the current data in sidecar.yaml, and use \
+                 --force once, which keeps all volumes"
             ),
         ),
         _ => (
@@ -186,14 +175,16 @@ fn refusal(
                 "{name} is stateful, but sidecar.yaml places it on several hosts ({to}), each of \
                  which would have different data"
             ),
-            format!("list {name} under one host only, or add :ro to mounts that it only reads"),
+            format!(
+                "list {name} under one host only; if it only reads the files, mount them with \
+                 :ro; if they are a cache or on shared storage such as NFS, {setting}"
+            ),
         ),
     };
     let path = hosts.iter().find_map(|host| host.path);
     let cause = path.map(|path| format!("{name} keeps data in {path}"));
-    let hint = advice.disposable(name);
     let problem = Problem::failed(PART, what)
         .because(cause.unwrap_or_default())
-        .fix(format!("{remedy}; if this data is disposable, {hint}"));
+        .fix(remedy);
     FailedCheck::data_at_risk(name, problem)
 }

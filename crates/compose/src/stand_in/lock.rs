@@ -68,7 +68,7 @@ async fn ask(request: &Request) -> Reply {
     reply.unwrap_or_else(|error| {
         Reply::Failed(format!(
             "job {} cannot get its lock: the sidecar agent on this host does not respond: \
-             {error}; start the agent, or run `sidecar compose` again if you downgraded it",
+             {error}; start the agent, and deploy again",
             request.job
         ))
     })

@@ -11,6 +11,7 @@ use crate::{
         doubts::doubts,
         local::{record_mounts, relocates},
     },
+    options::DeployOptions,
     project::MountRecord,
 };
 
@@ -63,13 +64,20 @@ pub(super) fn running(source: &str) -> LocalContainer {
 fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalContainer]) -> bool {
     let plan = Plan::new(project, names("db"), None, cluster, containers);
     let failed_checks = preflight::failed_checks(&plan, containers);
-    for text in failed_checks.iter().map(|check| check.problem.to_string()) {
+    for check in &failed_checks {
+        let text = check.problem.to_string();
         assert!(
-            ["disposable", " /data", "SidecarData=false"]
-                .iter()
-                .all(|part| text.contains(part)),
+            text.contains(" /data") && text.contains("use --force"),
             "{text}"
         );
+        for move_data in [false, true] {
+            let options = DeployOptions {
+                move_data,
+                ..DeployOptions::default()
+            };
+            let remedy = check.clone().into_problem(&options).remedy;
+            assert_eq!(remedy.contains("instead of --move-data"), move_data);
+        }
     }
     !failed_checks.is_empty()
 }

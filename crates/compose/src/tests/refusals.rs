@@ -214,12 +214,10 @@ fn changed_mounts() -> String {
         ..running("orders")
     };
     orphan.records[0].service = "postgres".into();
-    let new_image = |command, advice| {
-        page::section(
-            &format!("DataAtRisk: the new image has another PGDATA ({command})"),
-            [redirected_by_image("db", "PGDATA", "/data", "/data/18", advice).problem],
-        )
-    };
+    let new_image = page::section(
+        "DataAtRisk: the new image has another PGDATA (deploy and up)",
+        [redirected_by_image("db", "PGDATA", "/data", "/data/18").problem],
+    );
     [
         remounted("pgdata:/data", Files::None).show(Code::Relocation, "the volume was renamed"),
         remounted("pgdata:/data", Files::Data)
@@ -230,8 +228,7 @@ fn changed_mounts() -> String {
         alone(filled())
             .with(orphan)
             .show(Code::SecondWriter, "the service was renamed"),
-        new_image("deploy", Advice::Deploy),
-        new_image("up", Advice::Up),
+        new_image,
     ]
     .concat()
 }

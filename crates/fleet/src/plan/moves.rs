@@ -220,10 +220,8 @@ impl Preflight<'_> {
                 source.mount.target
             ));
             self.problems.push(problem.fix(format!(
-                "mount a named volume at {}, and run the command again; if this data is \
-                 disposable, {}",
-                mount.target,
-                Advice::Up.disposable(name)
+                "mount a named volume at {}, and run the command again",
+                mount.target
             )));
             return Ok(());
         };
@@ -433,8 +431,7 @@ pub fn redirections(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
             let new = new?.get(variable)?;
             let is_redirected =
                 Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
-            is_redirected
-                .then(|| redirected_by_image(&source.service, variable, old, new, Advice::Up))
+            is_redirected.then(|| redirected_by_image(&source.service, variable, old, new))
         })
     };
     planned.transfers.iter().filter_map(check).collect()

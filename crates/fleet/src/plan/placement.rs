@@ -218,8 +218,10 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
         ),
     );
     (!names.is_empty()).then(|| {
-        problem
-            .fix("to remove the services from a host, list it with [] in sidecar.yaml for one run")
+        problem.fix(
+            "to remove the services from a host, list it as `HOST: []` in sidecar.yaml for one \
+             run",
+        )
     })
 }
 
@@ -238,8 +240,8 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
         let problem = Problem::failed("data", what)
             .because("none of the hosts in this run has its data")
             .fix(
-                "if another server has the data, list that server with [] in sidecar.yaml, and \
-                 use --move-data without --skip",
+                "if another server has the data, list it as `HOST: []` in sidecar.yaml, and use \
+                 --move-data without --skip",
             );
         Some(if options.deploy.move_data && !options.skip.is_empty() {
             problem
@@ -273,7 +275,11 @@ pub fn moves(hosts: &[Host], options: &UpOptions, failed: &mut Vec<FailedCheck>)
         if let Some((from, to)) = decision.change_of_home {
             for FailedCheck { problem, .. } in &mut decision.failed_checks {
                 let how = moves::how_to_move(name, &hosts[from], &hosts[to], options.advice());
-                problem.remedy = format!("{how}; {}", problem.remedy);
+                problem.remedy = match hosts[to].data(name) {
+                    // Data that was moved before is not a cache.
+                    Data::HandedOver => how,
+                    _ => format!("{how}; {}", problem.remedy),
+                };
             }
             moves::add(&mut moves, hosts, name, from, to);
         }

@@ -18,8 +18,10 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
                 disagreement(name, holder, hosts).or_else(|| unknown_path(name, references))
             }
             (None, None) if !references.defined_variables.contains(name) => {
-                let what =
-                    format!("{name} is not set in this shell, and no host has stored a value");
+                let what = format!(
+                    "{name} is not set in this shell, and no host has a value from an earlier \
+                     deploy"
+                );
                 Some(
                     Problem::warning(PART, what)
                         .fix("set it, or remove it from `environment` in sidecar.yaml"),

@@ -127,8 +127,10 @@ impl Comparison<'_> {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
             let what = format!("{service} mounts {title}, which is missing or empty on the host");
             return (is_new_gap && input.access != Access::Data).then(|| {
-                Problem::warning(PART, what)
-                    .fix(format!("if {service} needs files in it, create them first"))
+                Problem::warning(PART, what).fix(format!(
+                    "if {service} needs files in it, create them on the host, and then restart \
+                     {service}"
+                ))
             });
         }
         let problem = Problem::failed(

@@ -61,7 +61,9 @@ pub fn prepare(
     for planned in transfers.moves.iter().filter(|_| options.deploy.move_data) {
         hosts.problems.extend(image_warnings(planned, &hosts.facts));
         let refusals = redirections(planned, &hosts.facts).into_iter();
-        hosts.problems.extend(refusals.map(|check| check.problem));
+        hosts
+            .problems
+            .extend(refusals.map(|check| check.into_problem(&options.deploy)));
     }
     hosts.conclude("no container was changed")?;
     let steps = transfers.schedule(&hosts.facts, options);

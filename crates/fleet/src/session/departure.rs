@@ -86,8 +86,9 @@ impl Departures {
         }
         if !is_confirmed {
             return Err(Error::msg(format!(
-                "the data was copied to {host}, but its agent did not confirm the move; run the \
-                 command again"
+                "the data was copied to {host}, but the sidecar agent on {host} did not confirm \
+                 the move, so the moved services are still stopped; run the command again to \
+                 start them"
             ))
             .with_exit(Exit::Unconfirmed));
         }

@@ -50,7 +50,8 @@ impl Down {
             && !(teardown.services.is_empty() && teardown.volumes.is_empty())
         {
             let what = format!(
-                "cannot read the Compose file in {}, so only Docker's labels decide what is removed",
+                "cannot read the Compose file in {}, so sidecar finds what to remove by the \
+                 project's Docker labels",
                 host.directory
             );
             teardown

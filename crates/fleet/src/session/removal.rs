@@ -105,7 +105,8 @@ impl Removal {
         };
         let warning = Problem::warning("data", format!("{container} is stopped, but not removed"))
             .because(format!(
-                "without it, a later `sidecar up` would not find the data in {source}"
+                "without that container, a later `sidecar up` would not find the data in \
+                 {source}"
             ));
         self.teardown.warnings.push(warning.fix(remedy));
         self.kept.insert(container.to_owned());

@@ -50,7 +50,7 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         Ok(exit) => Frame::of_error(
             &Error::msg(
                 "not every host confirmed that it routes to the new containers; run `sidecar \
-                 status` on that host to see which",
+                 status` on a server to find the hosts that do not respond",
             )
             .with_exit(exit),
         ),

@@ -23,19 +23,21 @@ pub(super) fn with_next_step(mut error: Error, hosts: &[Host], checkout: &Path) 
 
 /// Skipping a new migration would run the new code on the old schema, so only a rollback is told about `--no-jobs`.
 fn next_step(old_commit: Option<&str>, has_older_jobs: bool) -> String {
-    let old = old_commit.unwrap_or("a working version");
+    let Some(old) = old_commit else {
+        return "fix the cause or check out a working version, and then run".to_owned();
+    };
     if has_older_jobs {
         return format!(
             "this checkout is older than the deployed {old}, so add --no-jobs if a migration \
              rejects the newer schema; otherwise fix the cause, and then run"
         );
     }
-    format!("fix the cause or check out {old}, and then run")
+    format!("fix the cause, or check out the previously deployed commit {old}, and then run")
 }
 
 pub(super) fn interrupted(hosts: &[Host]) -> String {
     let rollback =
-        old_commit(hosts).map(|commit| format!("; to keep {commit} instead, check it out first"));
+        old_commit(hosts).map(|commit| format!("; to roll back to {commit}, check it out first"));
     format!(
         "the deploy was interrupted; to finish it, run `{}`{}",
         typed_command(),

@@ -63,7 +63,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.engine.stop(&container, None).await?;
             if container.status == ContainerState::Exited && container.exit_code != 0 {
                 let reason = self.engine.last_lines(&container.id).await.pop();
-                return Err(Error::msg(reason.unwrap_or_else(|| error.to_string())));
+                let reason = reason.unwrap_or_else(|| error.to_string());
+                return Err(Error::msg(reason.trim_start_matches("sidecar: ")));
             }
         }
         Err(error)

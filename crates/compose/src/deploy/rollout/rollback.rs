@@ -178,9 +178,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .any(|container| !self.is_outdated(container) && container.last_run.is_some());
         if !starts_first && !self.release.can_roll_back(services) && (has_run || old.is_empty()) {
             return Ok(format!(
-                "{name} was not rolled back, because the new version may have changed its data \
-                 (`deploy.update_config.failure_action: rollback` allows that); to roll back, \
-                 deploy the previous version"
+                "{name} was not rolled back, because the new version may have changed its data; \
+                 to roll back, deploy the previous version \
+                 (`deploy.update_config.failure_action: rollback` makes this automatic)"
             ));
         }
         if !old.iter().any(|old| old.container.service == name) {

@@ -393,7 +393,10 @@ fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
 fn reason_without_route(own: &Instance, all: &[Instance]) -> Option<&'static str> {
     let has_other_mode = |other: &Instance| !other.is_gone() && other.mode != own.mode;
     if own.is_draining() {
-        Some("gets no traffic: the container or its host is drained; `sidecar undrain` ends that")
+        Some(
+            "gets no traffic: the container or its host is drained; run `sidecar undrain` to restore \
+         it",
+        )
     } else if own.closes && !own.is_alive() {
         Some("gets no traffic: another instance is the primary")
     } else if own.lacks_tunnel() {

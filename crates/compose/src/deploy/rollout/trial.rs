@@ -65,7 +65,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.end(match (tally.total, &tally.doubt) {
             (_, Some(doubt)) => Ending::Inconclusive(doubt),
             (0, _) if is_direct => {
-                Ending::Inconclusive("no requests seen; direct ones bypass sidecar")
+                Ending::Inconclusive("no requests seen; SidecarDirect bypasses sidecar")
             }
             (0, _) if is_published => {
                 Ending::Inconclusive("no requests seen; those to a published port bypass sidecar")
