@@ -245,9 +245,9 @@ mod tests {
             (
                 ipv4,
                 "127.0.0.1:80",
-                "reaches: make the program listen on 0.0.0.0:80",
+                "container: make the program listen on 0.0.0.0:80",
             ),
-            (ipv4, "[::1]:80", "listens on [::1]:80, which only"),
+            (ipv4, "[::1]:80", "listens on [::1]:80, which is"),
             (ipv4, "[::ffff:127.0.0.1]:80", "only inside the container"),
             (
                 ipv6,

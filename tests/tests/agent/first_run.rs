@@ -56,7 +56,7 @@ fn startup_log_is_short_and_its_join_command_works() {
         &format!("{} … starts … host=first … cluster=lab", version.trim()),
         "non-default settings:  … SIDECAR_CLUSTER_NAME=lab … sidecar config",
         "gossip is encrypted … 10.88.0.1 … port 7946",
-        "page and API … http://10.88.0.1:7777/",
+        "the web UI and the API … http://10.88.0.1:7777/",
         "reachable through the built-in proxy at 192.168.168.168",
         &containers,
         "static file … services=2",

@@ -120,7 +120,7 @@ fn missing_privileges_are_logged_with_their_remedy() {
     let lines = [
         "Docker is unreachable … Permission denied … run the agent as its owner, or as root",
         "cannot be added … bind address 192.168.168.168 … ip address add 192.168.168.168/32 dev lo",
-        "the built-in proxy serves in place of the kernel … as root or with the capability NET_ADMIN",
+        "kernel (BPF) load balancing is unavailable; using the built-in proxy … as root or with the capability NET_ADMIN",
         "127.0.0.1:80 … not permitted … need root or the capability NET_BIND_SERVICE",
     ];
     await_lines(&agent, &lines);

@@ -87,13 +87,13 @@ fn explain_shows_routes_and_problems_of_agent() {
     let host = lab.host(0);
     let routed = [
         "at beta: routed on alpha",
-        "✓ route    10432 leads to 10.88.0.2:8300",
+        "✓ route    10432 routes to 10.88.0.2:8300",
         "✓ proxy    the built-in proxy listens on 192.168.168.168:10432",
     ];
     run_until(host, "explain db", 0, &routed);
     // Age and name decide which of the two services owns the port. Here it only matters that one does.
     let port = run(host, "explain 10080").prints(0, &["! excluded instance is not routed: "]);
-    let (owner, other) = match port.stdout.contains("10080 leads to web") {
+    let (owner, other) = match port.stdout.contains("10080 routes to web") {
         true => ("web", "shop"),
         false => ("shop", "web"),
     };

@@ -106,7 +106,7 @@ fn stand_in_keeps_its_clients_while_agent_and_proxy_are_away() {
     assert!(!stand_in.to_string().contains("hunter2"));
     assert_says(
         &front.types("sidecar explain shop/db"),
-        &["db:80 leads to", "through a tunnel"],
+        &["db:80 routes to", "through a tunnel"],
     );
     wait("the caller is named", || {
         contains(

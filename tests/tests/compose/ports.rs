@@ -66,7 +66,7 @@ fn undeclared_port_is_announced_unless_it_is_on_loopback() {
     listen(&project, "3000");
     await_answer(&project, 3000);
     let explanation = project.types("sidecar explain shop/db");
-    assert_says(&explanation, &["db:3000 leads to"]);
+    assert_says(&explanation, &["db:3000 routes to"]);
     assert!(!explanation.contains("db:3001"), "{explanation}");
     let service = document(&agent, "/api/v2/services/shop%2Fdb").unwrap();
     let ports = service["instances"][0]["ports"].as_array().unwrap().iter();
@@ -98,7 +98,7 @@ fn agent_in_a_container_needs_the_proc_of_its_host() {
     wait("the port is routed", || {
         contains(
             project.attempts("sidecar explain shop/db")?,
-            "db:3000 leads to",
+            "db:3000 routes to",
         )
     });
 }

@@ -92,7 +92,7 @@ fn lost_override_file_is_a_failure_that_a_bare_call_repairs() {
     front.types("docker compose up -d");
     doctor_fails_soon(
         &front,
-        "shop/queue is running on a host that it is not placed on",
+        "shop/queue is running on a host that sidecar did not deploy it to",
     );
     let refusal = front.attempts(repair).unwrap_err();
     assert_says(&refusal, &["queue has data on front, but"]);
@@ -161,7 +161,7 @@ fn services_of_an_active_profile_run_only_where_they_are_named() {
     wait("the tool is reported", || {
         contains(
             project.types("sidecar doctor || true"),
-            "shop/mail is running on a host that it is not placed on",
+            "shop/mail is running on a host that sidecar did not deploy it to",
         )
     });
     project.types(&format!(

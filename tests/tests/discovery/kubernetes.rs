@@ -395,7 +395,7 @@ fn explains_unreachable_pods() {
     for part in [
         "default/web-0: Service default/shop with the label ServiceName=web does not select the pod",
         "default/web-0: port 2905 of Service default/sig",
-        "service port 9102 leads to 192.0.2.11:30521",
+        "service port 9102 routes to 192.0.2.11:30521",
         "kubectl describe pod -n default web-1",
     ] {
         assert_parts(&explanation, part);

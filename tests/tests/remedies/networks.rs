@@ -60,7 +60,8 @@ fn clients_in_networks_without_a_gateway() {
         // A container that calls nothing is right there.
         let report = shell.types("sidecar doctor");
         assert!(
-            report.contains(&format!("only in {network} ")) && !report.contains(&client),
+            report.contains(&format!("only Docker network is {network} "))
+                && !report.contains(&client),
             "{report}"
         );
 

@@ -49,10 +49,7 @@ fn rotation_is_never_finished() {
     let warning = "web-02 is not locked out";
     assert!(alive.stderr.contains(warning), "{alive:?}");
     let mistyped = Run::of(shells[0].run("sidecar join-token --finish --without db-1"));
-    mistyped.fails(
-        1,
-        &["\"db-1\" is not a known host", "nearest name is db-01"],
-    );
+    mistyped.fails(1, &["\"db-1\" is not a known host", "did you mean db-01?"]);
     shells[0].remedy("doctor", OLD_KEY);
     shells[0].types("sidecar join-token --finish --without db-01");
     shells[1].expect_gone("doctor", OLD_KEY);

@@ -177,7 +177,7 @@ fn service_does_not_start_and_an_agent_is_run_by_hand() {
     let report = system.types("sidecar doctor; sidecar config");
     assert_contains(
         &report,
-        &["applies only to the service sidecar, not to the running agent"],
+        &["applies only to sidecar.service, not to the running agent"],
     );
     assert!(!report.contains("is not usable"), "{report}");
 

@@ -306,9 +306,7 @@ fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
                 "{name} has moved to {}, and its old data is in {source}",
                 home.host
             ))
-            .fix(format!(
-                "save what you still need from that volume, and then use --force"
-            )),
+            .fix("save what you still need from that volume, and then use --force"),
         Some(home) => problem
             .because(format!(
                 "sidecar routes {name} to {} ({}), so {cause}",

@@ -58,7 +58,7 @@ fn missing_write_access_is_reported() {
 fn missing_control_group_is_reported() {
     is_reported(
         "env SIDECAR_CGROUP=/proc",
-        ["/proc is not a control group", "set SIDECAR_CGROUP"],
+        ["/proc is not a cgroup v2 directory", "set SIDECAR_CGROUP"],
     );
 }
 

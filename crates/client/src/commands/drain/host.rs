@@ -189,7 +189,10 @@ mod tests {
 
     #[tokio::test]
     async fn older_agent_and_another_hosts_name_are_refused() {
-        for (host, expected) in [("", "has an older version"), ("web-02", "not of web-02")] {
+        for (host, expected) in [
+            ("", "has an older version"),
+            ("web-02", "must go to web-02"),
+        ] {
             let failure = drained(Script::default(), host, &mut Output::kept()).await;
             let text = failure.unwrap_err().to_string();
             assert!(text.contains(expected), "{text}");

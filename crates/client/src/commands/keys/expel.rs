@@ -140,7 +140,7 @@ mod tests {
         });
         assert_eq!(warning_of_earlier(&expelled, &hosts[..2]), None);
         let warning = warning_of_earlier(&expelled, &hosts).unwrap();
-        assert!(warning.contains("of n3: on n2, end"), "{warning}");
+        assert!(warning.contains("of n3 open: on n2, kill"), "{warning}");
     }
 
     #[test]
