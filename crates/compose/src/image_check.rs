@@ -90,10 +90,13 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
             let mut check = redirected_by_image(name, &variable, old, &new);
             if is_migrated {
                 let what = format!(
-                    "{name} now uses the files in {new} instead of {old}, because its new image \
-                     changes {variable}"
+                    "the new image of {name} changes {variable}, so {name} will use the existing \
+                     files in {new} instead of those in {old}"
                 );
-                check.problem = Problem::warning("data", what);
+                check.problem = Problem::warning("data", what).fix(
+                    "no action is needed if you migrated the data; otherwise deploy the previous \
+                     image again, whose files are kept",
+                );
             }
             return Some(check);
         }

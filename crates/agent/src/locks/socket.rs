@@ -35,14 +35,14 @@ pub(super) async fn serve(
         let Err(error) = accept(&directory, &requests_tx, &callers, &mut reporter).await;
         let problem = Problem::warning(
             "compose",
-            "Compose jobs cannot request locks from this agent",
+            "migrations and other Compose jobs cannot start, because the agent cannot open its lock socket",
         )
         .because(format!(
             "{}: {error}",
             directory.join(SOCKET_NAME).display()
         ))
         .fix(
-            "make the state directory writable for the agent's user, or set SIDECAR_STATE_DIR to \
+            "make the agent's user the owner of that directory, or set SIDECAR_STATE_DIR to \
          another directory and restart the agent",
         );
         reporter.set([problem]);

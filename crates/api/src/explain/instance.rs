@@ -44,12 +44,15 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         }
         steps.push(Finding::ok(
             "route",
-            "it still gets connections as long as no instance passes its healthcheck",
+            "under its Compose service name, it still gets connections while no instance is healthy",
         ));
         steps.extend(instance.claims().map(|claim| {
             Problem::failed(
                 "route",
-                format!("{} routes only to healthy instances", claim.service_port),
+                format!(
+                    "service port {} routes only to healthy instances",
+                    claim.service_port
+                ),
             )
             .into()
         }));

@@ -68,10 +68,14 @@ impl<T: DeserializeOwned> Document<T> {
     /// Deserialises the document as another type, such as one that keeps all keys.
     pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Error> {
         host::json::decode(&self.text).map_err(|error| {
-            let problem =
-                Problem::failed("agent", format!("unexpected response from {}", self.url))
-                    .because(error)
-                    .fix("check that the agent runs the same version of sidecar as this command");
+            let problem = Problem::failed(
+                "agent",
+                format!("unexpected response from {}", self.url),
+            )
+            .because(error)
+            .fix(
+                "check that this address is a sidecar agent with the same version as this command",
+            );
             problem.into()
         })
     }
@@ -196,9 +200,9 @@ impl Agent {
             (404 | 409, Some(reason)) => {
                 Problem::failed("agent", place.to_string()).because(reason)
             }
-            (404 | 409, None) => self
-                .unexpected(path, "no such path")
-                .fix("check that the agent runs the same version of sidecar as this command"),
+            (404 | 409, None) => self.unexpected(path, "no such path").fix(
+                "check that this address is a sidecar agent with the same version as this command",
+            ),
             (401 | 403 | 421, reason) => {
                 let what = format!("the agent at {place} rejects the request");
                 let reason = reason.unwrap_or_else(|| format!("status {status}"));
@@ -238,7 +242,9 @@ impl Agent {
     /// Returns an error with the address, the cause and a remedy.
     fn unreachable(&self, error: &HttpError) -> Error {
         let refused = match self.place.chosen_by {
-            None => "start the agent, or select another one with --addr HOST[:PORT]",
+            None => {
+                "start the agent (`sudo systemctl start sidecar`), or select another one with --addr HOST[:PORT]"
+            }
             Some(_) => {
                 "check that the agent is running on that host, and that \
                  SIDECAR_HTTP_BIND allows remote connections"
@@ -357,7 +363,7 @@ mod tests {
         assert_eq!(
             failure.to_string(),
             "cannot reach the agent at 127.0.0.1:1: connection refused; start the \
-             agent, or select another one with --addr HOST[:PORT]"
+             agent (`sudo systemctl start sidecar`), or select another one with --addr HOST[:PORT]"
         );
     }
 

@@ -97,7 +97,7 @@ async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> R
         outcome = task => outcome,
         interrupted = tokio::signal::ctrl_c() => match interrupted {
             Ok(()) => Ok(Exit::Ok),
-            Err(error) => Err(Error::msg(format!("cannot listen for signals: {error}"))),
+            Err(error) => Err(Error::msg(format!("cannot install signal handlers: {error}"))),
         }
     }
 }

@@ -86,7 +86,9 @@ impl Member {
             awaited.find(|part| !["proxy", readiness::CHANGES].contains(&part.as_str()))
         {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
-            let problem = problem.because(format!("it is waiting for: {part}"));
+            let problem = problem
+                .because(format!("it is waiting for: {part}"))
+                .fix("try again in a few seconds; if the problem remains, run");
             return Err(Error::new(Exit::No, problem.run("sidecar doctor")));
         }
         let services = self.agent.services().await?;

@@ -56,7 +56,7 @@ pub struct Options {
 
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let mut stops = Stops::listen()
-        .map_err(|error| Error::msg(format!("cannot listen for signals: {error}")))?;
+        .map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))?;
     let member = match GuestSettings::are_given() {
         true => None,
         false => Member::find().await?,

@@ -195,7 +195,7 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
                         "{path} on {} differs from the one on {}",
                         host.destination, other.destination
                     ),
-                )
+                ).fix("if the hosts should share one version, copy it into your checkout and deploy again")
             }));
         }
     }

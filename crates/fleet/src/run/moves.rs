@@ -149,10 +149,9 @@ pub(super) fn roll_back(
                 to_recreate.extend(without_container);
             }
             Err(reason) => sentences.push(format!(
-                "the move of {services} to {new} {reason}; to continue on {new}, fix the cause \
-                 and run the command again; to return to the earlier data on {old}, list \
-                 {services} under {old} in sidecar.yaml and use --force instead of --move-data, \
-                 which keeps both copies",
+                "the move of {services} to {new} {reason}; both copies are kept (to go back to the \
+                 one on {old}, list {services} under {old} in sidecar.yaml and use --force instead \
+                 of --move-data)",
                 services = planned.services.join(", "),
                 old = hosts.facts[planned.from].destination,
                 new = hosts.facts[planned.to].destination,
@@ -199,7 +198,7 @@ fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     }
     let (services, began) = (&planned.services, Instant::now());
     let failed =
-        |Error { problem, .. }| format!("could not be rolled back ({}: {problem})", problem.part);
+        |Error { problem, .. }| format!("was not fully rolled back ({}: {problem})", problem.part);
     if !hosts.sessions[planned.to]
         .ask::<bool>(&Request::AbortMove(services.clone()))
         .map_err(failed)?

@@ -128,7 +128,7 @@ impl Departures {
                 WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
             ) {
                 return Err(Error::msg(format!(
-                    "{name} was restarted, but is not healthy yet"
+                    "{name} was restarted, but is not healthy yet, so check `docker logs {name}` first"
                 )));
             }
         }

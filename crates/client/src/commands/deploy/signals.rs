@@ -26,7 +26,7 @@ pub(super) async fn interruptible(
     interruption: &Interruption,
 ) -> Result<Exit, Error> {
     let listen = |kind| {
-        signal(kind).map_err(|error| Error::msg(format!("cannot listen for signals: {error}")))
+        signal(kind).map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))
     };
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;

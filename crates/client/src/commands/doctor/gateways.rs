@@ -74,7 +74,7 @@ fn warning(client: &ClientContainer, config: &Config) -> Problem {
     );
     // With the kernel as the data plane, a container connects to other hosts by itself.
     let (option, effect) = match config.proxy {
-        Kind::Kernel => ("", "also gives it access to other networks"),
+        Kind::Kernel => ("", "also gives it internet access"),
         _ => (
             "-o com.docker.network.bridge.enable_ip_masquerade=false ",
             "has no NAT, so it gives no internet access",

@@ -145,7 +145,8 @@ impl PlaneStatus {
             )
             .about(address)
             .because(reason)
-            .fix("restart both agents with the join line that this command prints on a cluster member")
+            .fix("unless one of the two hosts was expelled, set SIDECAR_JOIN on both to the line that \
+                 this command prints on a working host, and restart their agents")
             .run("sidecar join-token")
         });
         let stand_ins = self.stand_ins.failure.iter().map(|reason| {
