@@ -5,6 +5,7 @@ use problem::{Error, Problem};
 
 /// What `docker` and Compose say, in lower case, to a user who may not open the engine's socket.
 const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
+const DAEMON_DOWN: &str = "Cannot connect to the Docker daemon";
 /// After these words, Compose quotes a line of an env file, which may have a secret.
 const QUOTATIONS: [&str; 3] = [
     " in variable name",
@@ -45,6 +46,9 @@ pub(crate) fn program_error(what: &str, cause: &str) -> Error {
     if cause.to_lowercase().contains(SOCKET_DENIED) {
         let problem = problem.because("this user has no permission to use Docker's socket");
         return Error::from(problem.fix("run the command again with sudo"));
+    }
+    if cause.contains(DAEMON_DOWN) {
+        return Error::from(problem.because(cause).fix("start Docker on the host"));
     }
     let quotation = QUOTATIONS
         .iter()

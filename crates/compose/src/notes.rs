@@ -238,7 +238,7 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
         }
         Drawback::NewAddress(callee) => format!("{callee} may get a new IP address"),
         Drawback::NoLink(callee) => {
-            format!("it would reach only the local {callee}, not those on other hosts")
+            format!("it would connect to the local {callee} directly instead of through sidecar")
         }
         Drawback::Detour(callee) => {
             format!(

@@ -113,7 +113,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/guides/databases.md",
-        "sidecar exec db pg_dump -U postgres -d postgres > backup.sql",
+        "sidecar exec db pg_dump -U postgres -d postgres > ~/backup.sql",
         "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
     ),
     (

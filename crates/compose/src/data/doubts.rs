@@ -104,7 +104,8 @@ fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let what = format!("{name} starts without data in {}", mount.title());
     let problem = Problem::warning(DATA_PART, what);
     Some(problem.because(cause).fix(format!(
-        "if {name} has existing data, stop {name} and copy the data to {}",
+        "ignore this for a new service or a staging copy; if {name} should have its earlier data, \
+         stop it and copy the data to {}",
         plan.cluster.hostname
     )))
 }

@@ -54,7 +54,7 @@ pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Op
         ),
     );
     Some(problem.fix(format!(
-        "add `name: {other}` to {}, or `name: {project}` to start a second project",
+        "if it is the same project, add `name: {other}` to {}; otherwise add `name: {project}`",
         settings.title
     )))
 }
@@ -213,14 +213,14 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
     let problem = Problem::warning(
         "hosts",
         format!(
-            "{project} also runs on {}, which still gets traffic but is not updated by this deploy",
+            "{project} also runs on {}, which is not updated by this deploy and may still get traffic",
             some_of(&names)
         ),
     );
     (!names.is_empty()).then(|| {
         problem.fix(
             "to remove the services from a host, list it as `HOST: []` in sidecar.yaml for one \
-             run",
+             run without --skip",
         )
     })
 }

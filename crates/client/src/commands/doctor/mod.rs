@@ -69,11 +69,13 @@ pub(super) async fn run(
         (place, _) => Some(place?),
     };
     let mut findings = look(place, config, Some(flags)).await?;
-    let is_unreachable = |finding: &&mut Finding| finding.what.starts_with(UNREACHABLE);
-    if let Some(finding) = findings.iter_mut().find(is_unreachable)
+    let is_unreachable = |finding: &Finding| finding.what.starts_with(UNREACHABLE);
+    if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {
-        *finding = problem.into();
+        // The other findings stay, because this machine may be about to become a host.
+        findings.remove(index);
+        findings.insert(0, problem.into());
     }
     let failed = count(&findings, Mark::Failed);
     let warnings = count(&findings, Mark::Warning);
