@@ -105,7 +105,9 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
     );
 
     let manual = Page::read("docs/guides/databases.md");
-    let backup = &manual.part("## Backing up a database")[0].text;
+    // The laptop has the real home directory.
+    let commands = |heading| manual.part(heading)[0].text.replace("~/", "../");
+    let backup = commands("## Backing up a database");
     shop.types(&format!("exec </dev/null; {backup}"));
     lab.cable(1, false);
     for agent in [&agents[0], &agents[2]] {
@@ -117,7 +119,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         "sidecar.yaml",
         "hosts: {one: [], web-02: [], three: [web, db]}",
     );
-    shop.types(&manual.part("## Restoring a database")[0].text);
+    shop.types(&commands("## Restoring a database"));
     assert_eq!(
         sql(&three, "web", "db", "select number from orders").unwrap(),
         stored
