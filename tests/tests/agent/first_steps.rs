@@ -94,7 +94,7 @@ fn taken_ports_and_typos_are_logged_with_their_remedy() {
     lab.write("static-solo.json", "[ { \"Service\": 7 } ]");
     await_lines(
         &agent,
-        &["static-solo.json … line 1 … expected … correct it"],
+        &["static-solo.json … line 1 … expected … correct the file"],
     );
 }
 

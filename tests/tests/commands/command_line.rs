@@ -198,7 +198,7 @@ fn errors_have_exit_code_and_one_line() {
         ("undrain web", 3, refused),
         ("members --addr a/b", 2, "--addr=\"a/b\""),
         ("members --ca /no/such/file --tls", 2, "/no/such/file"),
-        ("members --addr 127.0.0.1:7070", 1, "runs the same version"),
+        ("members --addr 127.0.0.1:7070", 1, "with the same version"),
         ("members --addr https://127.0.0.1:7070", 3, "https://"),
     ] {
         run(host, line).fails(code, &[message]);

@@ -50,7 +50,10 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
     front.types("sidecar compose && docker compose up -d");
     for line in ["status", "explain api", "doctor"] {
         wait(line, || {
-            contains(run(lab.host(0), line).stdout, "instances on back lack")
+            contains(
+                run(lab.host(0), line).stdout,
+                "on back were deployed without --http",
+            )
         });
     }
     shows("explain api", &["`--http api` to your deploy on back"]);

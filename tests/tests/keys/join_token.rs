@@ -181,7 +181,7 @@ fn key_rotates_while_a_host_is_away() {
     eventually("the change is logged", SETTLED, || {
         contains(&agents[1].log(), &["gossip keys changed"])
     });
-    join_token(&lab, lab.host(0), "--finish").assert_refused(&["three is away"]);
+    join_token(&lab, lab.host(0), "--finish").assert_refused(&["three is offline"]);
 
     // It returns with the old line and the old key.
     agents[2].restart();

@@ -38,7 +38,7 @@ fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
     });
 
     run(host, "drain --host").fails(1, &["a is not drained", "instance of db;", "--force"]);
-    run(host, "drain --host b").fails(1, &["not of b", "sidecar drain --host --addr"]);
+    run(host, "drain --host b").fails(1, &["must go to b", "sidecar drain --host --addr"]);
     agents[1]
         .expect_instances("db", &[("a", Status::Alive)])
         .unwrap();
