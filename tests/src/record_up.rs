@@ -19,6 +19,8 @@ name: shop
 files: [compose.yaml]
 env_files: [production.env]
 profiles: [tools]
+environment: [RELEASE, UNSET]
+include: [assets]
 exclude: [notes]
 x-front: &front [web, admin]
 hosts:
@@ -91,25 +93,37 @@ fn record(result: &Path) -> io::Result<()> {
     checkout.write("compose.yaml", &compose_file());
     checkout.write("start", "exec /bin/busybox httpd -f -h /www\n");
     checkout.types(&format!(
-        "cp sidecar.yaml {result}; echo TAG=1 >production.env; echo production.env >.gitignore; touch notes; ln -s start run
+        "cp sidecar.yaml {result}; echo TAG=1 >production.env; printf '%s\\n' production.env assets >.gitignore
+        touch notes; mkdir assets; echo logo >assets/logo; ln -s start run
         git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm first
-        sidecar up --watch 0s; sidecar ps; sidecar logs db
+        RELEASE=one sidecar up --watch 0s; sidecar ps; sidecar logs db
         sidecar exec db /bin/busybox sh -c 'echo order >/data/rows' </dev/null
         cp {directory}/state-one/deploys.json {result}/state"
     ));
+    hosts[0].types(&format!(
+        "docker volume inspect --format '{{{{json .Labels}}}}' $(docker volume ls -qf name=sidecar-choice) >{result}/up-choice-labels.json"
+    ));
+
+    // A failed move leaves a copy of the data on the new host.
+    let moved = SETTINGS
+        .replace("[db]", "[]")
+        .replace("admin]", "admin, db]");
+    let broken = compose_file().replace(
+        "db: { <<: *box,",
+        "db: { <<: *box, command: /bin/busybox false,",
+    );
+    checkout.write("sidecar.yaml", &moved);
+    checkout.write("compose.yaml", &broken);
+    checkout.types("! RELEASE=one sidecar up --move-data");
     // After a rollback, the host still has both versions of the mounted file.
-    checkout.types("echo 'exit 3' >start; ! sidecar up");
+    checkout.types("git checkout .; echo 'exit 3' >start; ! RELEASE=one sidecar up");
     hosts[0].types(&format!(
         "cd ../sidecar-projects/shop; cp -r start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore"
     ));
-    checkout.write(
-        "sidecar.yaml",
-        &SETTINGS
-            .replace("[db]", "[]")
-            .replace("admin]", "admin, db]"),
-    );
+    checkout.write("sidecar.yaml", &moved);
     checkout.types(&format!(
-        "git checkout start; sidecar up --move-data --watch 0s; cd ../sessions; cat $(ls -rt) >{result}/sessions"
+        "git checkout start; RELEASE=one sidecar up --move-data --watch 0s; sidecar down --volumes --yes
+        cd ../sessions; cat $(ls -rt) >{result}/sessions"
     ));
     Ok(())
 }

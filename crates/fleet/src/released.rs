@@ -4,6 +4,7 @@ use std::{collections::HashSet, fs, process::Command};
 
 use compose::files::{Directory, Event};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use documents::deploys::ServiceStatus;
 use host::{
     json,
     released::{self, assert_messages_survive},
@@ -12,7 +13,7 @@ use problem::Error;
 use serde_json::Value;
 
 use crate::{
-    messages::{Description, Extent, HostReport, Opening, Request, Work},
+    messages::{Description, Extent, HostReport, Opening, Request, Teardown, Work},
     project::Settings,
     transport::{
         Frame,
@@ -30,6 +31,11 @@ fn every_key_of_sidecar_yaml_keeps_its_meaning() {
         assert_eq!(settings.env_files, ["production.env"]);
         assert_eq!(settings.profiles, ["tools"]);
         assert_eq!(settings.exclude, ["notes"]);
+        // Version 0.6.0 lacks these keys.
+        if release != "ee514dc2" {
+            assert_eq!(settings.environment, ["RELEASE", "UNSET"]);
+            assert_eq!(settings.include, ["assets"]);
+        }
         let hosts = [
             ("one".into(), vec!["web".into(), "admin".into()]),
             ("root@two".into(), vec!["db".into()]),
@@ -95,15 +101,23 @@ fn frame(line: &str) -> Frame {
 fn assert_answer_survives(request: &Request, answer: String) {
     let assert_survives = match request {
         Request::Describe => assert_messages_survive::<Description>,
-        Request::Lock => assert_messages_survive::<bool>,
+        Request::Lock | Request::FindProbe(..) | Request::AbortMove(_) => {
+            assert_messages_survive::<bool>
+        }
         // The second answer is empty.
         Request::Offer(_) => assert_messages_survive::<Option<Vec<String>>>,
         Request::Check(_) => assert_messages_survive::<HostReport>,
         Request::Prepare => assert_messages_survive::<Work>,
         Request::Measure(_) => assert_messages_survive::<Extent>,
-        Request::Invite | Request::Send(_) | Request::Receive(_) => {
-            assert_messages_survive::<String>
-        }
+        Request::Invite
+        | Request::Send(_)
+        | Request::Receive(_)
+        | Request::CreateProbe(_)
+        | Request::LastLines(_) => assert_messages_survive::<String>,
+        Request::RevertMove(_) => assert_messages_survive::<Vec<String>>,
+        Request::PlanTeardown { .. } => assert_messages_survive::<Teardown>,
+        Request::Identify(_) => assert_messages_survive::<Vec<Option<String>>>,
+        Request::Compare => assert_messages_survive::<Vec<ServiceStatus>>,
         _ => assert_messages_survive::<()>,
     };
     assert_survives([answer]);

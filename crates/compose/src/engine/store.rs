@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn choices_of_released_versions_are_read_and_written() {
-        for (release, text) in host::released::files("choice-labels.json") {
+        let names = ["choice-labels.json", "up-choice-labels.json"];
+        for (release, text) in names.into_iter().flat_map(host::released::files) {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let volume = serde_json::from_value(json!({ "Labels": labels })).unwrap();
             let stored = StoredChoice::of_volume(&volume).unwrap();
