@@ -38,7 +38,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "README.md",
-        "sudo apt-get install ~/sidecar_0.7.0_amd64.deb",
+        "sudo apt-get install ~/sidecar_0.8.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
@@ -68,7 +68,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/start/install.md",
-        "sudo apt-get install ./sidecar_0.7.0_amd64.deb",
+        "sudo apt-get install ./sidecar_0.8.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
