@@ -1,13 +1,19 @@
-# Two containers on one host: the agent, and a HAProxy that a companion drives by what the agent tells it. Either can be
-# replaced without the other.
+# Two containers on one host: the agent, and HAProxy with the companion that configures it. HAProxy keeps serving while the
+# agent's container is replaced. It serves only containers that publish their ports.
 #
 #   SIDECAR_JOIN=… docker compose --file docker/compose.haproxy.yaml up --detach
+#
+# A stopped agent is expected back. To take the host out of its cluster, send the agent SIGTERM first:
+#
+#   docker kill --signal SIGTERM sidecar && docker wait sidecar
+#   docker compose --file docker/compose.haproxy.yaml down
 services:
   sidecar:
     image: sidecar
     container_name: sidecar
     network_mode: host
     restart: unless-stopped
+    stop_signal: SIGUSR1 # keeps this host's services in all routes while the container is replaced
     read_only: true
     cap_drop: [ALL]
     environment:
@@ -31,5 +37,6 @@ services:
       - NET_BIND_SERVICE # for service ports below 1024
       - SETUID # HAProxy runs as a user of its own
       - SETGID
+      - KILL # stops HAProxy's old workers after a reload
 volumes:
   state:

@@ -15,7 +15,6 @@ use catalog::Timestamp;
 use host::files::{file_stamp::FileStamp, user_file};
 use problem::{Problem, Reporter};
 use routes::{Routes, View};
-use rustix::process::{Pid, WaitOptions, waitpid};
 use tokio::{task::block_in_place, time::Instant};
 use tracing::{debug, info};
 
@@ -48,8 +47,6 @@ pub(super) struct ClassicMode {
     template: Option<FileStamp>,
     omissions: Reporter,
     has_keepalive_times: bool,
-    /// Previous processes that finish their connections. PID 1 of a container has to reap them.
-    former: Vec<Pid>,
     hold_down_end: Option<Instant>,
 }
 
@@ -61,8 +58,6 @@ impl ClassicMode {
         view: &View,
         scope: Scope,
     ) -> Result<(), HaproxyError> {
-        let runs = |pid: &Pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None));
-        self.former.retain(runs);
         haproxy.status.is_running = haproxy.process.is_running();
         let template = haproxy.process.config.template_file.as_deref();
         let template = template.and_then(FileStamp::of);
@@ -140,7 +135,7 @@ impl ClassicMode {
         if !content.ends_with('\n') {
             content.push('\n');
         }
-        let (file, running) = (ConfigFile::new(&config.config_file), process.pids());
+        let file = ConfigFile::new(&config.config_file);
         let collect = haproxy.counters.collect(routes);
         if let Err(error) = install(process, &file, &content, collect).await {
             file.restore();
@@ -148,7 +143,6 @@ impl ClassicMode {
         }
         file.confirm();
         self.applied = Some(timeless);
-        self.former.extend(running);
         self.hold_down_end = Some(Instant::now() + config.hold_down);
         haproxy.status.is_running = process.is_running();
         haproxy.status.count_reload(is_same);

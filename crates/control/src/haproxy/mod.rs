@@ -1,6 +1,6 @@
 //! HAProxy data plane: a HAProxy on this host serves every ServicePort, and this module controls it.
 //!
-//! `plane`, `reconciliation`, `process`, `capacity`, `socket`, `command` and `error` serve both modes, which differ in how a
+//! `plane`, `reconciliation`, `process`, `signals`, `capacity`, `socket`, `command` and `error` serve both modes, which differ in how a
 //! change reaches HAProxy:
 //! - `config_mode`: a configuration file rendered from a template (Go's template language, Go Sidecar's
 //!   functions), verified, installed and applied by a reload;
@@ -27,6 +27,7 @@ pub(crate) mod process;
 mod reconciliation;
 pub(crate) mod runtime;
 mod settings;
+pub(crate) mod signals;
 mod socket;
 mod stat;
 mod syslog;

@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use problem::Reporter;
 use routes::View;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -13,7 +14,7 @@ use super::{
     process::Process,
     reconciliation::{Haproxy, Scope},
     runtime::{RuntimeMode, needed_by_containers},
-    syslog,
+    signals, syslog,
 };
 use host::backoff::Backoff;
 use proxy::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule, Served};
@@ -30,6 +31,7 @@ pub struct HaproxyPlane {
     mode: Mode,
     view: Option<Arc<View>>,
     syslog_due: Instant,
+    _missing_capability: Reporter,
     _tasks: JoinSet<()>,
 }
 
@@ -64,6 +66,8 @@ impl HaproxyPlane {
             mode: name,
             ..HaproxyStatus::default()
         };
+        let mut missing_capability = Reporter::default();
+        missing_capability.set(signals::missing_capability(config));
         let counters = Arc::new(HaproxyCounters::new(config));
         Self {
             haproxy: Haproxy {
@@ -77,6 +81,7 @@ impl HaproxyPlane {
             mode,
             view: None,
             syslog_due: Instant::now(),
+            _missing_capability: missing_capability,
             _tasks: tasks,
         }
     }
@@ -132,7 +137,7 @@ impl Plane for HaproxyPlane {
 
     async fn end(self, leaving: bool) {
         if let Mode::Runtime(mut mode) = self.mode {
-            mode.end(&self.haproxy.process, leaving);
+            mode.end(&self.haproxy.process, leaving).await;
         }
     }
 

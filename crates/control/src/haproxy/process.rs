@@ -1,4 +1,4 @@
-//! HAProxy's processes in both modes: discovery by the pid file, verification, start, hand-over and end.
+//! HAProxy's processes in both modes: discovery by the pid file, verification, start and hand-over.
 //!
 //! HAProxy is a daemon that outlives the agent. A pid file outlives its process, and process IDs are reused. A process
 //! therefore counts as HAProxy, and may receive signals, only if its command line has the agent's files. Only Linux
@@ -7,9 +7,9 @@
 use std::{fs, path::Path, sync::Arc};
 
 use host::programs::reaper::ProcessReaper;
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use rustix::process::Pid;
 
-use super::{HaproxyConfig, HaproxyMode, error::HaproxyError};
+use super::{HaproxyConfig, HaproxyMode, error::HaproxyError, signals::UnreachableWorkers};
 
 /// Configuration file of runtime mode, in its directory.
 pub(crate) const RUNTIME_FILE: &str = "current/haproxy.cfg";
@@ -41,7 +41,15 @@ impl Process {
     /// Returns the processes of the pid file that run. In runtime mode that is the master.
     pub(crate) fn pids(&self) -> Vec<Pid> {
         let mut pids = read_pids(&self.config.pid_file);
-        pids.retain(|pid| self.is_ours(*pid));
+        pids.retain(|pid| {
+            let arguments = arguments(*pid);
+            let (is_ours, has_exited) = (self.is_ours(*pid, &arguments), arguments.is_empty());
+            if is_ours || has_exited {
+                // PID 1 of a container inherits every HAProxy and has to reap it. A daemon leads a group with its workers.
+                self.orphans.watch(*pid);
+            }
+            is_ours
+        });
         pids
     }
 
@@ -51,14 +59,10 @@ impl Process {
         (cfg!(target_os = "linux") && is_known).then(|| !self.pids().is_empty())
     }
 
-    fn is_ours(&self, pid: Pid) -> bool {
-        let (config, arguments) = (&self.config, arguments(pid));
-        if arguments.is_empty() {
-            // It has ended. PID 1 of a container inherits every HAProxy and has to reap it.
-            let _ = waitpid(Some(pid), WaitOptions::NOHANG);
-        }
+    fn is_ours(&self, pid: Pid, arguments: &[String]) -> bool {
+        let config = &self.config;
         if config.mode == HaproxyMode::Runtime {
-            return option(&arguments, "-C") == Some(&config.dir);
+            return option(arguments, "-C") == Some(&config.dir);
         }
         let mut paths = arguments.iter().map(Path::new);
         paths.any(|path| path == config.config_file || path == config.pid_file)
@@ -93,10 +97,13 @@ impl Process {
             line.push("-sf".to_owned());
             line.extend(running.iter().map(ToString::to_string));
         }
+        let replaced = UnreachableWorkers::of(&running);
         match config.mode {
-            HaproxyMode::Classic => self.run(&line).await,
-            HaproxyMode::Runtime => self.run_with_log(&line).await,
+            HaproxyMode::Classic => self.run(&line).await?,
+            HaproxyMode::Runtime => self.run_with_log(&line).await?,
         }
+        replaced.finish();
+        Ok(())
     }
 
     fn command_line(&self, action: &str, file: &Path) -> Vec<String> {
@@ -106,18 +113,6 @@ impl Process {
         }
         line.extend(["-f".to_owned(), file.display().to_string()]);
         line
-    }
-}
-
-/// Makes a HAProxy close its ports and exit after its last connection.
-pub(crate) fn finish(pid: Pid) {
-    match kill_process(pid, Signal::USR1) {
-        Ok(()) => {
-            tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one");
-        }
-        Err(error) => {
-            tracing::warn!(%pid, %error, "cannot stop HAProxy; run kill -USR1 {pid} as root");
-        }
     }
 }
 

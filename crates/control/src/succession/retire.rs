@@ -21,6 +21,7 @@ use crate::haproxy::{
     HaproxyConfig,
     process::{self, Process, RUNTIME_FILE, option},
     runtime::{LOCK_FILE, probe},
+    signals,
 };
 
 /// Timeout for HAProxy to close its ports, and the pause between two probes.
@@ -59,7 +60,7 @@ pub(super) fn retire(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
     }
     for (pid, port) in leftovers {
         tracing::info!(%pid, "ending the HAProxy of an earlier agent with other settings");
-        process::finish(pid);
+        signals::finish(pid);
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         while probe(SocketAddr::new(bind, port)).is_err() && Instant::now() < deadline {
             std::thread::sleep(RELEASE_PAUSE);

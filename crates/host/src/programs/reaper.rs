@@ -1,9 +1,9 @@
-//! Reaper for the orphaned children of killed commands.
+//! Reaper for the orphans of commands: the children of killed ones, and daemons such as HAProxy.
 //!
 //! As the first process of a container the agent inherits all processes with a dead parent, and only
 //! it can reap them. Otherwise each command that is killed together with its children would leave
-//! zombies for ever. Only process groups of the agent's own checks are reaped, and only after their
-//! leader has been waited for. If another process inherits the orphans there is nothing to do, which
+//! zombies for ever. Only process groups that the agent's own commands have created are reaped, and only
+//! after the command has been waited for. If another process inherits the orphans there is nothing to do, which
 //! one system call per command detects.
 
 use std::sync::{Arc, Mutex};
@@ -21,12 +21,15 @@ const GROUPS_MAX: usize = 1024;
 pub struct ProcessReaper(Arc<Mutex<Vec<Pid>>>);
 
 impl ProcessReaper {
-    /// Watches a group after its leader has ended: this process may inherit the rest of the group.
+    /// Watches a group whose processes this one may inherit. No other code may wait for any of them.
     pub fn watch(&self, group: Pid) {
         if reap_group(group) {
             return;
         }
         let mut groups = crate::lock(&self.0);
+        if groups.contains(&group) {
+            return;
+        }
         if groups.len() == GROUPS_MAX {
             groups.remove(0);
             tracing::debug!("health check commands leave too many processes behind");

@@ -9,6 +9,7 @@ use super::{layout::Layout, state};
 use crate::haproxy::{
     error::HaproxyError,
     process::Process,
+    signals::UnreachableWorkers,
     socket::{AdminSession, send_to_master},
 };
 
@@ -45,8 +46,11 @@ impl Process {
     ) -> Result<(), HaproxyError> {
         // The master executes its program again, and has neither a pid file nor a command line for a moment.
         let master = self.master();
+        let replaced = UnreachableWorkers::of(master.as_slice());
         self.reload().await?;
-        self.wait_for_worker(layout, master, Some(old)).await
+        self.wait_for_worker(layout, master, Some(old)).await?;
+        replaced.finish();
+        Ok(())
     }
 
     /// Checks that this version can add servers at run time.

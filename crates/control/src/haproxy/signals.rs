@@ -1,0 +1,138 @@
+//! The graceful stop of HAProxy's processes.
+//!
+//! HAProxy starts as root, and its workers change to a user of their own. Without the capability `KILL`, root cannot signal
+//! them, so the workers that a reload has replaced would accept connections for ever, with their old routes. Any process may
+//! signal those of its own user. So a thread of this process takes that user, and sends the signal in HAProxy's place.
+
+use std::io;
+
+use problem::Problem;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::HaproxyConfig;
+
+/// Makes a HAProxy close its ports and exit after its last connection.
+pub(crate) fn finish(pid: Pid) {
+    let workers = UnreachableWorkers::of(&[pid]);
+    match kill_process(pid, Signal::USR1) {
+        Err(error) if !workers.0.iter().any(|worker| worker.pid == pid) => {
+            warn_of_failure(pid, &error.into());
+        }
+        _ => {
+            tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one");
+        }
+    }
+    workers.finish();
+}
+
+fn warn_of_failure(pid: Pid, error: &io::Error) {
+    tracing::warn!(%pid, %error, "cannot stop HAProxy; run kill -USR1 {pid} as root");
+}
+
+/// Returns a warning if a HAProxy that this process starts cannot signal its workers.
+pub(super) fn missing_capability(config: &HaproxyConfig) -> Option<Problem> {
+    let changes_user = config.reload_command.is_none() && !["", "root"].contains(&&*config.user);
+    (changes_user && system::is_root_without_kill()).then(|| {
+        Problem::warning("haproxy", "HAProxy cannot stop its own workers")
+            .because("it lacks the capability KILL, so sidecar stops the old ones after each reload")
+            .fix("add KILL to cap_add of this container, or CAP_KILL to CapabilityBoundingSet of this service")
+    })
+}
+
+/// The running workers that HAProxy itself cannot signal. Usually there are none.
+#[derive(Debug)]
+pub(super) struct UnreachableWorkers(Vec<Worker>);
+
+#[derive(Debug)]
+#[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+struct Worker {
+    pid: Pid,
+    user: u32,
+}
+
+impl UnreachableWorkers {
+    /// Finds them among the processes of a pid file and their children.
+    pub(super) fn of(pids: &[Pid]) -> Self {
+        Self(match system::is_root_without_kill() {
+            true => system::workers(pids),
+            false => Vec::new(),
+        })
+    }
+
+    /// Makes them close their ports and exit after their last connection.
+    pub(super) fn finish(self) {
+        for worker in self.0 {
+            if let Err(error) = system::finish_as_its_user(&worker) {
+                warn_of_failure(worker.pid, &error);
+            }
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod system {
+    use std::{fs, io, thread};
+
+    use rustix::{
+        io::Errno,
+        process::{Pid, Signal, Uid, geteuid, kill_process},
+        thread::{CapabilitySet, capabilities, set_thread_res_uid},
+    };
+
+    use super::Worker;
+
+    pub(super) fn is_root_without_kill() -> bool {
+        geteuid().is_root()
+            && capabilities(None).is_ok_and(|sets| !sets.effective.contains(CapabilitySet::KILL))
+    }
+
+    /// Returns those of the processes and their children that do not belong to root.
+    pub(super) fn workers(pids: &[Pid]) -> Vec<Worker> {
+        let worker = |number: u32| {
+            let status = fs::read_to_string(format!("/proc/{number}/status")).ok()?;
+            let first_number = |name: &str| {
+                let values = status.lines().find_map(|line| line.strip_prefix(name))?;
+                values.split_whitespace().next()?.parse::<u32>().ok()
+            };
+            let (parent, user) = (first_number("PPid:")?, first_number("Uid:")?);
+            let pid = Pid::from_raw(number.cast_signed())?;
+            let is_child =
+                Pid::from_raw(parent.cast_signed()).is_some_and(|pid| pids.contains(&pid));
+            ((is_child || pids.contains(&pid)) && user != 0).then_some(Worker { pid, user })
+        };
+        net::port_owner::processes().filter_map(worker).collect()
+    }
+
+    pub(super) fn finish_as_its_user(worker: &Worker) -> io::Result<()> {
+        let (pid, user) = (worker.pid, Uid::from_raw(worker.user));
+        // In the kernel, each thread has its own user. The real one suffices, and grants no access to files.
+        let sender = thread::Builder::new().spawn(move || {
+            set_thread_res_uid(user, None, None)?;
+            kill_process(pid, Signal::USR1)
+        })?;
+        match sender.join() {
+            // It has exited in the meantime.
+            Ok(Ok(()) | Err(Errno::SRCH)) => Ok(()),
+            Ok(Err(error)) => Err(error.into()),
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
+    }
+}
+
+/// Other systems have no capabilities.
+#[cfg(not(target_os = "linux"))]
+mod system {
+    use super::{Pid, Worker, io};
+
+    pub(super) fn is_root_without_kill() -> bool {
+        false
+    }
+
+    pub(super) fn workers(_: &[Pid]) -> Vec<Worker> {
+        Vec::new()
+    }
+
+    pub(super) fn finish_as_its_user(_: &Worker) -> io::Result<()> {
+        Ok(())
+    }
+}
