@@ -1,4 +1,4 @@
-# Beside compose.yaml: the kernel leads the connections of this host's programs and containers directly to instances.
+# Beside compose.yaml: the kernel connects this host's programs and containers directly to instances.
 #
 #   SIDECAR_JOIN=… docker compose --file docker/compose.yaml --file docker/compose.kernel.yaml up --detach
 services:
@@ -20,5 +20,6 @@ services:
     volumes:
       # The container's own view has no other control groups. With version 1 on the host, use /sys/fs/cgroup/unified.
       - ${CONTROL_GROUPS:-/sys/fs/cgroup}:/cgroup:ro
-      # The programs stay there while the container is replaced.
+      # The agent pins its BPF programs here. They outlive a crash and `docker restart --signal SIGUSR1`. `docker stop` removes
+      # them, and so do `down` and a recreation: clients then fail until the next agent is ready.
       - /sys/fs/bpf:/sys/fs/bpf

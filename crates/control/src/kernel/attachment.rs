@@ -164,6 +164,38 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Returns a warning if an earlier agent seems to have left programs that this process cannot see, as in a container without
+/// the host's BPF file system.
+pub fn hidden_programs(gossip_port: u16) -> Option<Problem> {
+    if has_type(Path::new(BPF_FILE_SYSTEM), BPF_FILE_SYSTEM_TYPE)
+        || !masquerade::exists(gossip_port)
+    {
+        return None;
+    }
+    let (directory, table) = (
+        base_directory(gossip_port).ok()?,
+        masquerade::name(gossip_port),
+    );
+    let problem = Problem::warning(
+        "kernel",
+        "the BPF programs of an earlier agent may still send clients to outdated instances",
+    );
+    let cause = format!(
+        "an agent with SIDECAR_PROXY=kernel exited without removing its nftables table, and this one has no access to \
+         {BPF_FILE_SYSTEM}"
+    );
+    let command = format!(
+        "sudo rm -rf {} && sudo nft delete table inet {table}",
+        directory.display()
+    );
+    Some(
+        problem
+            .because(cause)
+            .fix("remove both on the host")
+            .run(command),
+    )
+}
+
 /// Whether this process could detach BPF programs. The BPF file system is read-only for many services.
 pub fn can_detach() -> bool {
     access(BPF_FILE_SYSTEM, Access::WRITE_OK) != Err(Errno::ROFS)

@@ -4,6 +4,9 @@
 //! of packets that leave its networks; this small table does so for the endpoints on other hosts where nothing else
 //! does. It has no effect on the connections of the host itself and on those that it forwards for other hosts, and is not
 //! made where the host forwards no packets.
+//!
+//! The table comes and goes with the BPF programs, even without endpoints. An agent that cannot see the BPF file system learns
+//! of leftover programs by it.
 
 use std::{
     fs,
@@ -16,7 +19,8 @@ use net::linux::nft::{
     batch::Batch,
     expressions::{META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
     kept_table::KeptTable,
-    table::{Elements, Ruleset, location, remove_table},
+    socket::Nft,
+    table::{Ruleset, location, remove_table, rules},
 };
 use proxy::nft::table_names::table_name;
 
@@ -52,10 +56,7 @@ impl Masquerade {
             return;
         }
         let elements = endpoints.map(|endpoint| (location(endpoint), Vec::new()));
-        let elements: Elements = elements.collect();
-        let updated = self
-            .table
-            .update((!elements.is_empty()).then_some(elements));
+        let updated = self.table.update(Some(elements.collect()));
         if let Err(error) = updated.and_then(|()| self.table.restore()) {
             debug!(%error, "cannot translate the source of connections from other networks");
         }
@@ -80,8 +81,14 @@ fn fill(ruleset: &Ruleset, batch: &mut Batch) {
     }
 }
 
-fn name(gossip_port: u16) -> String {
+pub(super) fn name(gossip_port: u16) -> String {
     format!("{}_sources", table_name(gossip_port))
+}
+
+/// Whether the table exists. Without the privilege to read it, it does not.
+pub(super) fn exists(gossip_port: u16) -> bool {
+    let rules = Nft::open().and_then(|mut nft| rules(&mut nft, &name(gossip_port)));
+    rules.is_ok_and(|rules| !rules.is_empty())
 }
 
 /// Removes the table.

@@ -42,7 +42,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 #[cfg(target_os = "linux")]
 pub use self::{
-    attachment::{can_detach, check_requirements, detach, try_detach},
+    attachment::{can_detach, check_requirements, detach, hidden_programs, try_detach},
     driver::KernelPlane,
 };
 pub use proxy::plane::status::kernel::{

@@ -146,6 +146,7 @@ impl Succession {
         #[cfg(target_os = "linux")]
         if self.kind != Kind::Kernel || !crate::kernel::can_detach() {
             crate::kernel::try_detach(self.gossip_port)?;
+            crate::kernel::hidden_programs(self.gossip_port).map_or(Ok(()), Err)?;
         }
         Ok(())
     }
