@@ -10,6 +10,7 @@ mod api;
 mod mirror;
 pub mod settings;
 mod source;
+mod unpublished;
 
 use std::{
     net::Ipv4Addr,
@@ -28,6 +29,7 @@ use net::{
     http_server,
     resolver::Resolver,
 };
+use problem::Reporter;
 use proxy::plane::Planes;
 use routes::{RouteDeriver, View};
 use tokio::{
@@ -42,6 +44,7 @@ use self::{
     mirror::{ApplyOutcome, StateMirror},
     settings::Settings,
     source::StateClient,
+    unpublished::UnpublishedPort,
 };
 
 /// Timeout for open requests during shutdown.
@@ -160,7 +163,9 @@ async fn publish_views(
     views_tx: watch::Sender<Arc<View>>,
 ) {
     let mut deriver = RouteDeriver::of_host_at(Ipv4Addr::UNSPECIFIED.into());
+    let mut unpublished = Reporter::default();
     while changes_rx.recv().await.is_some() {
+        unpublished.set(api.mirror().unpublished().map(UnpublishedPort::problem));
         if let Some(snapshot) = api.mirror().snapshot() {
             views_tx.send_replace(Arc::new(View {
                 routes: deriver.derive(&snapshot, &LocalHost::default()),

@@ -10,12 +10,16 @@ use host::text::counted;
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 
+use super::unpublished::UnpublishedPort;
+
 /// A decoded state document.
 #[derive(Debug)]
 pub(super) struct StateDocument {
     text: String,
     last_changed: Timestamp,
     snapshot: Snapshot,
+    /// The ports that the snapshot lacks.
+    unpublished: BTreeSet<UnpublishedPort>,
     /// Number of records that could not be decoded.
     pub(super) unreadable: usize,
 }
@@ -80,13 +84,16 @@ impl StateDocument {
         if let (0, Some(Err(error))) = (readable, records.first()) {
             anyhow::bail!("its {} cannot be read: {error}", counted(count, "record"));
         }
+        let mut unpublished = BTreeSet::new();
         for record in records.into_iter().flatten() {
+            unpublished.extend(UnpublishedPort::of(&record));
             add(&mut state, record, now);
         }
         Ok(Self {
             text: text.to_owned(),
             last_changed,
             snapshot: state.snapshot().clone(),
+            unpublished,
             unreadable: count - readable,
         })
     }
@@ -188,6 +195,12 @@ impl StateMirror {
         snapshot.version = self.accepted_count;
         snapshot.changes = self.accepted_count;
         Some(snapshot)
+    }
+
+    /// Returns the ports of subscribed services that HAProxy cannot reach.
+    pub(super) fn unpublished(&self) -> impl Iterator<Item = &UnpublishedPort> {
+        let ports = self.current.iter().flat_map(|current| &current.unpublished);
+        ports.filter(|port| self.subscribed.is_empty() || self.subscribed.contains(&port.service))
     }
 
     /// Returns the current state as received, if there is one.
@@ -300,6 +313,31 @@ mod tests {
         let document = StateDocument::read(&text, Instant::now()).unwrap();
         let route = &Routes::of(&document.snapshot).by_port[&9000];
         assert_eq!((route.endpoints.len(), route.needs_builtin()), (1, false));
+    }
+
+    #[test]
+    fn unpublished_ports_of_running_subscribed_services_are_reported() {
+        let reported = |text: &str, subscribed: &[&str]| {
+            let mut mirror = StateMirror::new(subscribed.iter().map(ToString::to_string));
+            mirror.apply_fetched(StateDocument::read(text, Instant::now()).unwrap(), 0);
+            Vec::from_iter(mirror.unpublished().map(|port| port.problem().to_string()))
+        };
+        let published = state(1, &["web"]);
+        let text = published.replace("\"Ports\"", "\"PrivatePorts\"");
+        let [problem] = &reported(&text, &[])[..] else {
+            panic!("one port is unpublished");
+        };
+        assert!(
+            problem.contains("web at h on service port 9000"),
+            "{problem}"
+        );
+        assert!(problem.ends_with("-p 8080"), "{problem}");
+        assert_eq!(reported(&text, &["other"]), [""; 0]);
+        let stopped = text.replace("\"Status\":0", "\"Status\":1");
+        let named = text.replace("\"ServicePort\":9000", "\"ServicePort\":0");
+        for text in [published, stopped, named] {
+            assert_eq!(reported(&text, &[]), [""; 0], "{text}");
+        }
     }
 
     #[test]

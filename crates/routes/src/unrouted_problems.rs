@@ -14,6 +14,21 @@ pub fn only_backups(service: &str) -> Problem {
               Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
+/// Adds cause and remedy to the problem of a proxy that has no tunnels. `container_port` is `None` for a port that is published
+/// at a loopback address.
+pub fn needs_published_port(problem: Problem, container_port: Option<u16>) -> Problem {
+    match container_port {
+        Some(port) => problem
+            .because(format!("port {port} of its container is not published"))
+            .fix(format!(
+                "publish the port by starting the container with -p {port}"
+            )),
+        None => problem
+            .because("its port is published only at a loopback address")
+            .fix("publish the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT"),
+    }
+}
+
 impl Exclusion {
     /// Returns the exclusion as a problem. Unless data is at risk, it is a warning: every host has it, and only the
     /// instance's own can end it.

@@ -7,7 +7,7 @@ use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
 use routes::Intake;
 
-use super::{DOCTOR, World, local_ports};
+use super::{DOCTOR, LISTED_MAX, World, local_ports};
 use crate::schema::{Endpoint, Mode, PlaneKind, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
@@ -26,7 +26,9 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             let absent = Problem::warning("proxy", "this host has no data plane")
                 .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
                 .fix("to serve it on this host, restart the agent with");
-            vec![absent.run("SIDECAR_PROXY=builtin").into()]
+            let mut steps = vec![absent.run("SIDECAR_PROXY=builtin").into()];
+            steps.extend(unpublished(route, world));
+            steps
         }
         (Some(listener), _) if listener.listening => {
             let way = match listener.intake {
@@ -67,6 +69,25 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
         steps.extend(kernel_fault(world));
     }
     steps
+}
+
+/// Reports the ports that a companion cannot reach. The agent does not know whether one serves this host.
+fn unpublished(route: &Route, world: &World) -> Vec<Finding> {
+    let instances = world.instances.iter();
+    let serving =
+        instances.filter(|instance| instance.name == route.service && instance.is_alive());
+    let ports = serving.flat_map(|instance| instance.claims().map(move |port| (instance, port)));
+    let private = ports.filter(|(_, port)| {
+        route.mode != Mode::Udp && port.service_port == route.service_port && port.private.is_some()
+    });
+    let problems = private.take(LISTED_MAX).map(|(instance, port)| {
+        let (service, hostname) = (&instance.name, &instance.hostname);
+        let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
+        let is_loopback = port.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let container_port = (!is_loopback).then_some(port.port);
+        routes::needs_published_port(Problem::warning("proxy", what), container_port).into()
+    });
+    problems.collect()
 }
 
 fn needs_builtin(route: &Route) -> bool {

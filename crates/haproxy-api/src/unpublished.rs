@@ -1,0 +1,39 @@
+//! Service ports of containers that publish no port. Only an agent's built-in proxy reaches those.
+
+use catalog::{Protocol, Service};
+use problem::Problem;
+
+/// A service port that HAProxy cannot route to the instances of one host.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct UnpublishedPort {
+    pub(super) service: String,
+    hostname: String,
+    service_port: u16,
+    /// `None` if the port is published, but only at a loopback address.
+    container_port: Option<u16>,
+}
+
+impl UnpublishedPort {
+    /// Returns those of an instance that should get traffic.
+    pub(super) fn of(record: &Service) -> impl Iterator<Item = Self> {
+        let ports = record.port_list().iter().filter(|port| {
+            let is_served = port.service_port != 0 && port.protocol() == Some(Protocol::Tcp);
+            record.is_alive() && is_served && port.is_private()
+        });
+        ports.map(|port| Self {
+            service: record.name.clone(),
+            hostname: record.hostname.clone(),
+            service_port: port.service_port,
+            container_port: (!port.is_tunnel_to_loopback()).then_some(port.port),
+        })
+    }
+
+    pub(super) fn problem(&self) -> Problem {
+        let (service, hostname, service_port) = (&self.service, &self.hostname, self.service_port);
+        let what = format!(
+            "HAProxy does not serve {service} at {hostname} on service port {service_port}"
+        );
+        let problem = Problem::warning("route", what).about(service);
+        routes::needs_published_port(problem, self.container_port)
+    }
+}
