@@ -1,8 +1,8 @@
-# Three hosts on one machine, also on a Mac: containers with an agent each, and a sample service beside it.
+# Three hosts on one machine, also on a Mac: each is a container with an agent, which announces a sample service.
 #
 #   docker compose --file docker/compose.playground.yaml up
 #
-# The page is at http://localhost:7777, the service at http://localhost:9500. Make an instance ill, and see it go:
+# The page is at http://localhost:7777, the service at http://localhost:9500. Fail an instance's check, and watch it leave the routes:
 #
 #   curl -X POST 'http://localhost:8082/health?status=500'
 x-agent: &agent
@@ -19,24 +19,27 @@ services:
   host1:
     <<: *agent
     hostname: host1
-    ports: ["7777:7777", "9500:9500", "8081:8080"]
+    ports: ["7777:7777", "9500:9500"]
+    links: ["hello1:hello"] # the name in playground.json
   host2:
     <<: *agent
     hostname: host2
-    ports: ["7778:7777", "9501:9500", "8082:8080"]
+    ports: ["7778:7777", "9501:9500"]
+    links: ["hello2:hello"]
   host3:
     <<: *agent
     hostname: host3
-    ports: ["7779:7777", "9502:9500", "8083:8080"]
+    ports: ["7779:7777", "9502:9500"]
+    links: ["hello3:hello"]
   hello1:
     image: sidecar
     command: [sample-service, --listen, "0.0.0.0:8080", --name, hello from host1]
-    network_mode: service:host1
+    ports: ["8081:8080"]
   hello2:
     image: sidecar
     command: [sample-service, --listen, "0.0.0.0:8080", --name, hello from host2]
-    network_mode: service:host2
+    ports: ["8082:8080"]
   hello3:
     image: sidecar
     command: [sample-service, --listen, "0.0.0.0:8080", --name, hello from host3]
-    network_mode: service:host3
+    ports: ["8083:8080"]

@@ -414,6 +414,16 @@ impl Engine {
         kill_process(pid, signal).unwrap_or_else(|error| panic!("signal to dockerd: {error}"));
     }
 
+    /// Runs a shell script with the mounts and the network of dockerd, as the operator of its host does.
+    ///
+    /// # Panics
+    /// When it fails.
+    pub fn shell(&self, script: &str) {
+        let daemon = self.daemon().expect("dockerd runs").to_string();
+        let enter = ["nsenter", "--target", &daemon, "--mount", "--net"];
+        tools::run(&[&enter[..], &["sh", "-ec", script]].concat());
+    }
+
     /// PID of the dockerd among the descendants of the first process.
     fn daemon(&self) -> Option<Pid> {
         let mut parents = BTreeMap::new();
