@@ -1,5 +1,5 @@
 # A small shop that knows nothing of sidecar. It runs on one host with `docker compose up -d`, and on several as
-# docs/start/tutorial.md shows. This places an order, which passes api, redis and worker on its way to db:
+# docs/start/compose-tutorial.md shows. This places an order, which passes api, redis and worker on its way to db:
 #
 #   curl http://localhost:8080/cgi-bin/order
 #

@@ -355,7 +355,7 @@ impl<'lab> Cluster<'lab> {
             HOSTS[host]
         ));
         if away > SUSPICION_TIMEOUT {
-            // "Hosts that die meanwhile are not awaited" (`docs/without-compose/drains.md`), so this one may have had old routes.
+            // "Hosts that die meanwhile are not awaited" (`docs/discovery/drains.md`), so this one may have had old routes.
             lock(&self.journal).span(stopped, now(), Condition::Interrupted(host));
         }
     }

@@ -12,7 +12,7 @@ use super::{
     schedule::Event,
 };
 
-/// The longest "short outage" of `docs/without-compose/failover.md`.
+/// The longest "short outage" of `docs/discovery/failover.md`.
 const OUTAGE_MAX: Duration = Duration::from_secs(8);
 
 impl Cluster<'_> {

@@ -1,4 +1,4 @@
-//! The commands of `docs/start/tutorial.md`, typed from the page and compared with the output that it shows.
+//! The commands of `docs/start/compose-tutorial.md`, typed from the page and compared with the output that it shows.
 
 use blackbox::{Block, Laptop, Page, eventually, project, require};
 
@@ -23,7 +23,7 @@ fn commands_print_what_the_tutorial_shows() {
         directory.types(&format!("cp -r {}/examples/shop/. .", project().display()));
     }
 
-    let page = Page::read("docs/start/tutorial.md");
+    let page = Page::read("docs/start/compose-tutorial.md");
     let after_loss = page.part("## 5. Lose a host")[0].line;
     for block in page.blocks() {
         if block.line == after_loss {

@@ -1,4 +1,4 @@
-//! The files of `examples/schedulers`, used unchanged as in `docs/without-compose/drains.md`. The lab's web server replaces the
+//! The files of `examples/schedulers`, used unchanged as in `docs/discovery/drains.md`. The lab's web server replaces the
 //! nginx image. For the files for Mesos see `mesos.rs`, for the unit `package.rs`.
 
 use std::{fs, path::Path, time::Duration};

@@ -62,7 +62,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "compose/up/shop.rs::one_command_leads_to_an_order",
     ),
     (
-        "docs/start/tutorial.md",
+        "docs/start/compose-tutorial.md",
         "cp -r examples/shop ~ && cd ~/shop",
         "the test copies the shop",
     ),
@@ -167,12 +167,12 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "documentation/mod.rs::reboot_and_retirement_work_as_shown",
     ),
     (
-        "docs/without-compose/drains.md",
+        "docs/discovery/drains.md",
         "deploy.sh nginx:1.28",
         "deploys/schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
     ),
     (
-        "docs/without-compose/drains.md",
+        "docs/discovery/drains.md",
         "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
         "deploys/schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
     ),
@@ -312,7 +312,7 @@ fn docker_pages_work_as_shown() {
     let printed = reader.types(0, "sidecar join-token", 0);
     printed.expect("the line is printed");
     for page in [
-        "docs/without-compose/labels.md",
+        "docs/discovery/labels.md",
         "docs/reference/docker.md",
         "docs/guides/production.md",
     ] {
@@ -364,7 +364,7 @@ fn operation_pages_work_as_shown() {
     await_output(&reader, 0, list, " Alive ", 2);
     for page in [
         "docs/reference/commands.md",
-        "docs/without-compose/drains.md",
+        "docs/discovery/drains.md",
         "docs/guides/troubleshooting.md",
         "docs/guides/monitoring.md",
         "docs/reference/api.md",
@@ -446,7 +446,7 @@ fn dns_page_works_as_shown() {
     agent(&mut reader, 1, &[service], "");
     // The page queries the host's resolver before it describes its configuration.
     reader.puts(0, "/etc/resolv.conf", "nameserver 192.168.168.168\n");
-    follow(&mut reader, "docs/without-compose/dns.md");
+    follow(&mut reader, "docs/discovery/dns.md");
 }
 
 #[test]

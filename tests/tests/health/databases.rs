@@ -6,7 +6,7 @@ use crate::fixtures::{check::*, plane::*};
 
 /// Returns the command below a heading.
 fn recipe(heading: &str) -> String {
-    let manual = Page::read("docs/without-compose/failover.md").text;
+    let manual = Page::read("docs/discovery/failover.md").text;
     let part = manual.split_once(heading).unwrap().1;
     let block = part.split_once("```text\n").unwrap().1;
     block.split_once("```").unwrap().0.to_owned()

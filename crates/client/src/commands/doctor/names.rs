@@ -122,7 +122,7 @@ async fn remedied(
     let others = other_servers(&lookup.servers, agent);
     if !is_usable(server) || others.is_empty() {
         return problem.fix(
-            "give containers a name server that forwards the zone (docs/without-compose/dns.md)",
+            "give containers a name server that forwards the zone (docs/discovery/dns.md)",
         );
     }
     let servers = [agent].into_iter().chain(others).take(SERVERS_MAX);
