@@ -12,6 +12,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use host::files::user_file;
 use net::{
+    client_cert,
     pem::{self, PemError},
     trusted_certs::{self, ValidNames},
 };
@@ -57,9 +58,8 @@ fn config(directory: Option<&Path>) -> Result<ClientConfig, String> {
         (None, None) => Ok(builder.with_no_client_auth()),
         (None, Some(_)) => Err(missing(&cert)),
         (Some(_), None) => Err(missing(&key)),
-        (Some(chain), Some(key)) => builder
-            .with_client_auth_cert(chain, key)
-            .map_err(|error| format!("{}: {error}", cert.display())),
+        (Some(chain), Some(private)) => client_cert::authenticate(builder, chain, private)
+            .map_err(|error| format!("{} with {}: {error}", cert.display(), key.display())),
     }
 }
 

@@ -5,6 +5,7 @@ pub mod api_beacon;
 pub mod api_entrance;
 pub mod bind_address;
 mod certificate;
+pub mod client_cert;
 pub mod connections;
 pub mod connector;
 pub mod container_sockets;

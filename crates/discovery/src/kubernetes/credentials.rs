@@ -10,6 +10,7 @@ use rustls::{
 use zeroize::Zeroizing;
 
 use net::{
+    client_cert,
     connector::Address,
     trusted_certs::{self, ValidNames},
 };
@@ -60,9 +61,8 @@ pub(super) fn tls(
     let config = config.map_err(|error| format!("certificate authority: {error}"))?;
     let config = match identity {
         None => config.with_no_client_auth(),
-        Some((chain, key)) => config
-            .with_client_auth_cert(chain, key)
-            .map_err(|error| format!("client-certificate: {error}"))?,
+        Some((chain, key)) => client_cert::authenticate(config, chain, key)
+            .map_err(|error| format!("client-certificate with client-key: {error}"))?,
     };
     Ok(Tls {
         config: Arc::new(config),

@@ -133,6 +133,30 @@ users:
 }
 
 #[tokio::test]
+async fn client_certificate_of_version_1_is_used_with_its_own_key() {
+    let certificate = include_bytes!("../../../../net/tests/vectors/tls/v1.der");
+    let own_key = include_bytes!("../../../../net/tests/vectors/tls/v1.key.der");
+    let directory = tempfile::tempdir().unwrap();
+    let data = |label, der| BASE64.encode(pem(label, der).as_bytes());
+    let cluster = json!({
+        "server": "https://127.0.0.1:16443",
+        "certificate-authority-data": data("CERTIFICATE", ROOT),
+    });
+    let with_key = |key| {
+        let user = json!({
+            "client-certificate-data": data("CERTIFICATE", certificate),
+            "client-key-data": data("PRIVATE KEY", key),
+        });
+        write(directory.path(), &cluster, &user)
+    };
+    let tls = read(&with_key(own_key)).await.unwrap().tls.unwrap();
+    assert!(tls.config.client_auth_cert_resolver.has_certs());
+    let error = read(&with_key(KEY)).await.err().unwrap();
+    let expected = "client-certificate with client-key: the private key does not match";
+    assert!(error.contains(expected), "{error}");
+}
+
+#[tokio::test]
 async fn exec_plugin_runs_again_after_a_rejected_token() {
     // Records its input, and prints its first argument at the first run, later the second one.
     let script = r#"
