@@ -144,9 +144,12 @@ impl Supervisor {
             return Some(problem);
         }
         let (docker, file) = (&self.settings.docker, self.settings.static_file.display());
-        problem.what =
-            "there is no Docker daemon and no static file, so this host announces no services"
-                .to_owned();
+        // A daemon may run behind the missing socket of a socket proxy.
+        let missing = match docker.is_default() {
+            true => "there is no Docker daemon and no static file".to_owned(),
+            false => format!("{} and there is no static file", problem.what),
+        };
+        problem.what = format!("{missing}, so this host announces no services");
         let problem = problem.because(format!(
             "{docker} and {file} do not exist; the agent uses both as soon as they appear"
         ));

@@ -1,6 +1,11 @@
 //! The problem of an engine that this process cannot use, with the remedy for its user, socket and container.
 
-use std::{env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path};
+use std::{
+    env, fs,
+    io::ErrorKind,
+    os::unix::fs::{FileTypeExt as _, MetadataExt},
+    path::Path,
+};
 
 use problem::{Problem, shell_word};
 
@@ -8,6 +13,7 @@ use crate::{endpoint::EngineEndpoint, error::EngineError, old_mount::own_contain
 
 /// Paths of the socket that the service `docker` opens.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+const CHECK: &str = "check that Docker is running and DOCKER_URL is correct";
 /// Permission of a file's group to read and write.
 const GROUP_ACCESS: u32 = 0o060;
 
@@ -20,7 +26,12 @@ impl EngineError {
             (Self::Connect(error), EngineEndpoint::Unix(socket)) => {
                 return match error.kind() {
                     ErrorKind::PermissionDenied => denied(problem, socket),
-                    kind => absent(problem, socket, kind),
+                    _ => absent(
+                        problem,
+                        socket,
+                        SocketPath::of(socket),
+                        own_container().is_some(),
+                    ),
                 };
             }
             (Self::OldMount, _) => {
@@ -29,9 +40,8 @@ impl EngineError {
                 let command = own_container().map(|id| format!("docker restart {id}"));
                 return problem.fix(remedy).run(command.unwrap_or_default());
             }
-            (Self::Connect(_) | Self::CommandLine(_), _) => {
-                "check that Docker is running and DOCKER_URL is correct"
-            }
+            (Self::Connect(_), _) => return problem.fix(start_listener(endpoint)),
+            (Self::CommandLine(_), _) => CHECK,
             (Self::Resolve(_), _) => "check the host in DOCKER_URL",
             (Self::Tls(_), _) => {
                 "check that ca.pem, cert.pem and key.pem in DOCKER_CERT_PATH belong to this Docker \
@@ -54,26 +64,63 @@ impl EngineError {
     }
 }
 
-/// Adds the remedy for a socket that is missing, or at which no engine listens.
-fn absent(problem: Problem, socket: &Path, kind: ErrorKind) -> Problem {
-    let is_default = DEFAULT_SOCKETS.map(Path::new).contains(&socket);
-    let [default, _] = DEFAULT_SOCKETS;
-    let check = "check that Docker is running and DOCKER_URL is correct";
-    if kind == ErrorKind::NotFound && own_container().is_some() {
-        let mount = format!("-v {default}:{}", socket.display());
-        problem.fix(format!(
-            "{check}, and start the agent's container with {mount}"
-        ))
-    } else if is_default {
-        let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
-                      static file, or SIDECAR_DISCOVERY= for no services)";
-        problem.fix(remedy).run("sudo systemctl start docker")
-    } else if Path::new(default).exists() {
-        let problem = problem.fix(format!("{check}; there is a socket at the default path"));
-        problem.run(format!("DOCKER_URL=unix://{default}"))
-    } else {
-        problem.fix(check)
+impl EngineEndpoint {
+    /// Whether this is the socket that the service `docker` opens. Any other endpoint may be that of a socket proxy.
+    pub fn is_default(&self) -> bool {
+        matches!(self, Self::Unix(socket) if DEFAULT_SOCKETS.map(Path::new).contains(&&**socket))
     }
+}
+
+/// What is at the path of a socket that accepts no connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SocketPath {
+    /// A socket without a listener.
+    Closed,
+    /// Another file, such as a mount of `/dev/null`, or the directory that Docker creates for a missing source of a mount.
+    OtherFile,
+    Missing,
+    MissingDirectory,
+}
+
+impl SocketPath {
+    fn of(socket: &Path) -> Self {
+        match fs::metadata(socket) {
+            Ok(file) if file.file_type().is_socket() => Self::Closed,
+            Ok(_) => Self::OtherFile,
+            Err(_) if socket.parent().is_some_and(Path::exists) => Self::Missing,
+            Err(_) => Self::MissingDirectory,
+        }
+    }
+}
+
+/// Adds the remedy for a socket at which no engine listens. It never leads from a chosen socket to the default one: that
+/// would bypass a socket proxy, and give the agent full control of the host.
+fn absent(problem: Problem, socket: &Path, found: SocketPath, is_in_container: bool) -> Problem {
+    let (endpoint, path) = (EngineEndpoint::Unix(socket.to_owned()), socket.display());
+    let [default, _] = DEFAULT_SOCKETS;
+    match (found, endpoint.is_default()) {
+        (SocketPath::OtherFile, _) => problem
+            .because(format!("{path} is not a socket"))
+            .fix("set DOCKER_URL to the socket of the Docker daemon or of its socket proxy"),
+        (SocketPath::Missing | SocketPath::MissingDirectory, true) if is_in_container => problem
+            .fix(format!(
+                "{CHECK}, and start the agent's container with -v {default}:{path}"
+            )),
+        (_, true) => {
+            let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
+                          static file, or SIDECAR_DISCOVERY= for no services)";
+            problem.fix(remedy).run("sudo systemctl start docker")
+        }
+        (SocketPath::MissingDirectory, false) if is_in_container => problem.fix(format!(
+            "{CHECK}, and mount the directory of {path} into the agent's container"
+        )),
+        (_, false) => problem.fix(start_listener(&endpoint)),
+    }
+}
+
+/// Returns the remedy for a chosen endpoint without a listener.
+fn start_listener(endpoint: &EngineEndpoint) -> String {
+    format!("{CHECK}; if {endpoint} belongs to a socket proxy, start that proxy")
 }
 
 /// Adds the remedy for a socket that the user of this process may not use.
@@ -128,4 +175,69 @@ fn own_unit() -> Option<String> {
         .rsplit('/')
         .find(|unit| unit.ends_with(".service"))
         .map(shell_word)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn remedy_names_a_stopped_socket_proxy_and_does_not_bypass_it() {
+        let socket = Path::new("/run/engine/docker.sock");
+        for is_in_container in [false, true] {
+            for found in [
+                SocketPath::Closed,
+                SocketPath::Missing,
+                SocketPath::MissingDirectory,
+            ] {
+                let Problem {
+                    remedy, command, ..
+                } = absent(Problem::default(), socket, found, is_in_container);
+                assert!(remedy.contains("/run/engine/docker.sock"), "{remedy}");
+                assert!(
+                    !remedy.contains("/var/run") && command.is_empty(),
+                    "{remedy}: {command}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn default_socket_needs_docker_or_a_mount() {
+        let socket = Path::new("/run/docker.sock");
+        let problem = |is_in_container| {
+            absent(
+                Problem::default(),
+                socket,
+                SocketPath::Missing,
+                is_in_container,
+            )
+        };
+        assert_eq!(problem(false).command, "sudo systemctl start docker");
+        assert!(
+            problem(true)
+                .remedy
+                .ends_with("-v /var/run/docker.sock:/run/docker.sock")
+        );
+    }
+
+    #[test]
+    fn only_a_socket_counts_as_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name| directory.path().join(name);
+        drop(UnixListener::bind(at("closed")).unwrap());
+        for (path, expected) in [
+            (at("closed"), SocketPath::Closed),
+            (at("none"), SocketPath::Missing),
+            (at("none/none"), SocketPath::MissingDirectory),
+            (at(""), SocketPath::OtherFile),
+        ] {
+            assert_eq!(SocketPath::of(&path), expected, "{}", path.display());
+        }
+        let refused = EngineError::Connect(ErrorKind::ConnectionRefused.into());
+        let problem = refused.problem(&EngineEndpoint::Unix("/dev/null".into()));
+        assert_eq!(problem.cause, "/dev/null is not a socket");
+    }
 }

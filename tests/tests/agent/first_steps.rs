@@ -186,7 +186,7 @@ fn second_agent_on_a_host_logs_its_conflicts() {
     let second = lab.program(0, "second", &["sh", "-c", script, &program]);
     let lines = [
         "have the same name … set a different SIDECAR_NODE_NAME",
-        "no Docker daemon and no static file … check that Docker is running",
+        "unreachable at unix:///no/docker.sock and there is no static file … check that Docker is running",
     ];
     eventually("the log has the lines", SETTLED, || {
         has_lines(&second.log(), &lines)

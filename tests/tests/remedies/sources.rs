@@ -336,6 +336,48 @@ fn agent_without_access_to_the_docker_socket() {
     shell.expect_gone("doctor", "Permission denied");
 }
 
+/// The socket proxy is the HAProxy of `docker/compose.filter.yaml`.
+#[test]
+fn stopped_socket_proxy_is_named_and_not_bypassed() {
+    let lab = Lab::new(&["dock"]);
+    let engine = Engine::start(&lab, lab.host(0), PAGE);
+    engine.run("web", WEB);
+    let socket = lab.dir().join("filter.sock").display().to_string();
+    let url = format!("unix://{socket}");
+    let filter =
+        fs::read_to_string(project().join("docker/engine-filter.cfg")).expect("it is shipped");
+    let filter = filter.replace("/run/engine/docker.sock", &socket).replace(
+        "/var/run/docker.sock",
+        &engine.socket().display().to_string(),
+    );
+    lab.write("filter.cfg", &filter);
+    // As in the agent's container, the default path has /dev/null.
+    let masked = format!(
+        "#!/bin/sh\nexec unshare --mount sh -c 'mount -t tmpfs run /run && ln -s /dev/null /run/docker.sock && exec \"$0\"' '{}'\n",
+        sidecar().display()
+    );
+    let agent = engine
+        .agent(&lab, 0)
+        .program(&lab.script("masked", &masked));
+    let agent = agent.env("DOCKER_URL", &url).start();
+    let shell = Shell::new(&lab, 0);
+    // The socket is missing at first, and has no listener after the kill.
+    for cause in ["filter.sock", "Connection refused"] {
+        let advice = shell.advice("doctor", cause);
+        assert!(
+            advice.ends_with(&format!(
+                "{url} belongs to a socket proxy, start that proxy"
+            )),
+            "{advice}"
+        );
+        let mut proxy = lab.program(0, "filter", &["haproxy", "-db", "-f", "filter.cfg"]);
+        shell.expect_gone("doctor", "Docker is unreachable");
+        shell.retries("sidecar wait web --timeout 5s");
+        proxy.kill();
+    }
+    assert_eq!(agent.mentions("/var/run/docker.sock"), 0, "{}", agent.log());
+}
+
 /// `kubectl` passes the manifest to the test, which grants it in the lab's API server.
 #[test]
 fn namespace_that_kubernetes_does_not_grant() {
