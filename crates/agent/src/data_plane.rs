@@ -234,20 +234,23 @@ impl Agent {
     fn bind(&self, wanted: IpAddr, plane: &str) -> IpAddr {
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
-        let (bind, problem) = if is_seed && !bind_address::is_present(wanted) {
-            let problem = bind_address::not_added(
-                wanted,
-                "a seed has this address, so it belongs to another host",
-            );
-            let remedy =
-                "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
-            (
-                bind_address::loopback(wanted),
-                Some(problem.fix(remedy).run("")),
-            )
-        } else {
-            bind_address::for_plane(wanted, plane)
-        };
+        let (bind, problem) =
+            if self.config.accepts_loopback() && !bind_address::is_available(wanted) {
+                bind_address::for_plane(bind_address::loopback(wanted), plane)
+            } else if is_seed && !bind_address::is_present(wanted) {
+                let problem = bind_address::not_added(
+                    wanted,
+                    "a seed has this address, so it belongs to another host",
+                );
+                let remedy =
+                    "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
+                (
+                    bind_address::loopback(wanted),
+                    Some(problem.fix(remedy).run("")),
+                )
+            } else {
+                bind_address::for_plane(wanted, plane)
+            };
         self.publish_bind(bind);
         self.spawn(bind_address::maintain(bind, problem));
         bind

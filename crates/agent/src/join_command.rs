@@ -190,7 +190,7 @@ impl JoinCommands {
             _ => return Ok(Decision::Keep),
         };
         let token = JoinToken { seeds, ..token };
-        let (config, stop) = (config_with(flags, &token)?, Stop::Leave);
+        let (config, stop) = (config_with(agent, flags, &token)?, Stop::Leave);
         Ok(Decision::Take(
             token,
             Box::new(NewLine { config, stop }),
@@ -248,7 +248,7 @@ impl JoinCommands {
         token: JoinToken,
         may_leave: bool,
     ) -> Result<Decision, Problem> {
-        let config = config_with(flags, &token)?;
+        let config = config_with(agent, flags, &token)?;
         let candidate = self.candidate(agent, &token, &config).await?;
         let hosts = LineHosts::resolve(agent, &token, &config, &self.gossip).await;
         let has_its_keys = candidate.cluster == StoredCluster::Same && !candidate.is_expelled();
@@ -435,8 +435,9 @@ impl LineHosts {
 }
 
 /// Returns the configuration with which the agent starts once it has stored this line.
-fn config_with(flags: &AgentFlags, token: &JoinToken) -> Result<Config, Problem> {
-    let config = flags.resolve_with_line(Purpose::Agent, &|_| Ok(Some(token.clone())));
+fn config_with(agent: &Agent, flags: &AgentFlags, token: &JoinToken) -> Result<Config, Problem> {
+    let directories = &agent.config.user_directories;
+    let config = flags.resolve_with_line(Purpose::Agent, directories, &|_| Ok(Some(token.clone())));
     config.map_err(|errors| {
         let errors = Vec::from_iter(errors.iter().map(ToString::to_string));
         Problem::failed(PART, "the agent's settings conflict with the join line")

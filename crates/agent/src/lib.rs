@@ -44,7 +44,7 @@ use std::{
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster::{status::ClusterStatus, writer::WriterCommand};
-use config::{AgentFlags, Config, advertise::AddressSelector};
+use config::{AgentFlags, Config, Purpose, advertise::AddressSelector};
 use discovery::{Sources, docker::jobs::Jobs};
 use futures_util::future::LocalBoxFuture;
 use health::Checks;
@@ -147,8 +147,14 @@ async fn run_member(
     flags: &AgentFlags,
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Config>> {
-    let renamed = host_name::renamed(config.node_name.clone(), || flags.resolve().ok());
     startup_log::log_settings(&config, version);
+    // This lock is taken first and released last, so an agent never finds its directories locked by its predecessor.
+    #[cfg(target_os = "linux")]
+    let _instance_lock = instance_lock::lock(config.gossip_bind)?;
+    let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
+    let directories = config.user_directories.clone();
+    let resolve = || flags.resolve_in(Purpose::Agent, &directories).ok();
+    let renamed = host_name::renamed(config.node_name.clone(), resolve);
     raise_descriptor_limit();
     let mut reporter = Reporter::default();
     let warnings = config.warnings.iter();
@@ -157,8 +163,6 @@ async fn run_member(
     let resolver = Resolver::default();
     let mut selector = AddressSelector::new(&config, resolver.clone());
     let advertised = selector.choose(None).await;
-    #[cfg(target_os = "linux")]
-    let _instance_lock = instance_lock::lock(config.gossip_bind)?;
     let agent = Agent {
         advertise_tx: watch::channel(advertised.ip).0,
         host_tx: watch::Sender::new(address::local_host(&config, advertised.ip)),

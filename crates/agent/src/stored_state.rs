@@ -1,5 +1,7 @@
 //! The state directory, and the files that the previous agent has left in it.
 
+use std::fs::File;
+
 use catalog::DepartedHost;
 use cluster::{
     data_homes::homes_file::{self, StoredHomes},
@@ -11,10 +13,11 @@ use cluster::{
         claims_file::{self, StoredClaims},
     },
 };
-use config::{ValueOrigin, variables::STATE_DIR};
+use config::{AgentFlags, Config, Purpose, ValueOrigin, variables::STATE_DIR};
 use discovery::containers_file;
 use host::{files::state_file::StateDirectory, task::blocking};
 use keys::{key_file::GossipKeys, store::command_proof};
+use tracing::info;
 
 use super::Agent;
 
@@ -26,6 +29,26 @@ pub(super) struct StoredState {
     pub(super) drains: Option<Kept>,
     pub(super) local_claims: StoredClaims,
     pub(super) homes: StoredHomes,
+}
+
+/// Locks the directories of an agent without root until the files are dropped. Returns the configuration without those that
+/// cannot be locked, and without the join line in them.
+pub(super) fn lock_user_directories(
+    mut config: Config,
+    flags: &AgentFlags,
+) -> anyhow::Result<(Config, Vec<File>)> {
+    let (locked, locks) = config.user_directories.lock();
+    if locked != config.user_directories {
+        let resolved = flags.resolve_in(Purpose::Agent, &locked);
+        config = resolved.map_err(|errors| config::unusable(&errors))?;
+    }
+    if let Some(path) = &locked.state {
+        info!(
+            "this agent runs without root, and keeps its state in {}",
+            path.display()
+        );
+    }
+    Ok((config, locks))
 }
 
 impl Agent {

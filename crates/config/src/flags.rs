@@ -7,7 +7,7 @@ use host::text::invisible::is_invisible;
 use keys::store::join_line_file;
 
 use super::{
-    Config, ConfigError, Flags, PREFIX, Purpose,
+    Config, ConfigError, Flags, PREFIX, Purpose, UserDirectories,
     row::Argument,
     stored_line::ReadLine,
     variables::{COMMAND_ADDRESS, VARIABLES, is_setting},
@@ -88,13 +88,31 @@ impl AgentFlags {
 
     /// Like [`Self::resolve`], with the requirements of a purpose.
     pub fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
-        self.resolve_with_line(purpose, &join_line_file::read)
+        let environment = environment();
+        let plain = Config::resolve_for(
+            Purpose::Keyless,
+            &self.settings.0,
+            &environment,
+            &hostname(),
+        );
+        let directories = plain.map(|config| UserDirectories::find(&config, &environment));
+        self.resolve_in(purpose, &directories.unwrap_or_default())
+    }
+
+    /// The same with the directories of a running agent, which keeps those of its start.
+    pub fn resolve_in(
+        &self,
+        purpose: Purpose,
+        directories: &UserDirectories,
+    ) -> Result<Config, Vec<ConfigError>> {
+        self.resolve_with_line(purpose, directories, &join_line_file::read)
     }
 
     /// The same with another stored join line than the one on disk.
     pub fn resolve_with_line(
         &self,
         purpose: Purpose,
+        directories: &UserDirectories,
         read_line: ReadLine<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
         let mut config = Config::resolve_with_line(
@@ -102,6 +120,7 @@ impl AgentFlags {
             &self.settings.0,
             &environment(),
             &hostname(),
+            directories,
             read_line,
         )?;
         // An absolute path is clear in the log without the working directory of this process.

@@ -2,8 +2,8 @@
 //!
 //! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a row. Rules between settings
 //! are in `security`, `planes` and `sources`. `service` has the settings of the systemd service, for commands.
-//! `stored_line` adds the join line in the state directory. `advertise` and `checks` derive what the agent uses and commands
-//! predict.
+//! `user_directories` has the defaults of an agent without root, and `stored_line` adds the join line in the state directory.
+//! `advertise` and `checks` derive what the agent uses and commands predict.
 //!
 //! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and the expected
 //! format, before any file or socket is opened.
@@ -21,6 +21,7 @@ mod security;
 pub mod service;
 mod sources;
 pub mod stored_line;
+pub mod user_directories;
 pub mod variables;
 
 use std::{
@@ -56,6 +57,7 @@ pub use self::{
     reader::Reader,
     security::{ApiConfig, GossipSecurity},
     sources::Discovery,
+    user_directories::UserDirectories,
 };
 
 /// Prefix of the variables of this program.
@@ -158,6 +160,8 @@ pub struct Config {
     pub has_misnamed_key: bool,
     /// Whether `sidecar join` or `invite` has stored a join line, even if a key in the settings takes precedence.
     pub has_stored_line: bool,
+    /// Directories that replace the defaults for a user other than root.
+    pub user_directories: UserDirectories,
 }
 
 /// One setting as it was given.
@@ -184,6 +188,8 @@ pub enum ValueOrigin {
     Service(String),
     /// The file with the stored join line, by its path.
     StoredLine(String),
+    /// The default for a user other than root; see [`user_directories`].
+    UserDirectory,
 }
 
 /// An invalid setting.
@@ -334,6 +340,7 @@ impl Config {
                 .iter()
                 .any(|(name, value)| service::is_key_for_unknown_name(name, value)),
             has_stored_line: false,
+            user_directories: UserDirectories::default(),
         };
         if purpose == Purpose::Agent && config.gossip_security.is_private {
             reader.require_key();

@@ -7,7 +7,7 @@ use problem::{Finding, shell_word};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Config, ConfigError, HIDDEN, Setting, ValueOrigin, variables::find};
+use super::{Config, ConfigError, HIDDEN, Setting, ValueOrigin, user_directories, variables::find};
 
 /// Width of the title and of the closing line, in characters.
 const WIDTH: usize = 50;
@@ -21,7 +21,12 @@ impl Config {
     /// Returns the settings that differ from their defaults.
     pub(super) fn changed(&self) -> impl Iterator<Item = &Setting> {
         let settings = self.settings.iter();
-        settings.filter(|setting| setting.origin != ValueOrigin::Default && !setting.is_default())
+        settings.filter(|setting| {
+            !matches!(
+                setting.origin,
+                ValueOrigin::Default | ValueOrigin::UserDirectory
+            ) && !setting.is_default()
+        })
     }
 
     /// Returns the settings that differ from their defaults, as shell assignments. Secrets are hidden.
@@ -77,6 +82,7 @@ impl Setting {
 fn origin(setting: &Setting) -> String {
     match &setting.origin {
         ValueOrigin::Default => "default".to_owned(),
+        ValueOrigin::UserDirectory => user_directories::ORIGIN.to_owned(),
         ValueOrigin::Variable(name) if *name == setting.name => "environment".to_owned(),
         ValueOrigin::Variable(name) => format!("environment, {name}"),
         ValueOrigin::Flag(flag) => format!("--{flag}"),

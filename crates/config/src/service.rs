@@ -10,7 +10,7 @@ use keys::token::{self, JoinToken};
 use problem::{Problem, shell_word};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN, Purpose, ValueOrigin,
+    Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, ValueOrigin,
     environment_file::{Content, Entry, is_name, parse},
     flags::normalised,
     stored_line::ReadLine,
@@ -192,6 +192,7 @@ impl ServiceSettings {
             &Flags::new(),
             &variables,
             hostname,
+            &UserDirectories::default(),
             read_line,
         );
         for error in outcome.as_mut().err().into_iter().flatten() {

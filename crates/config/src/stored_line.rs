@@ -4,26 +4,33 @@ use std::{collections::BTreeMap, io, path::Path};
 
 use keys::{key_file::GossipKeys, store::join_line_file::LINE_FILE, token::JoinToken};
 
-use super::{Config, ConfigError, Flags, HIDDEN, Purpose, ValueOrigin, variables::JOIN};
+use super::{
+    Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, ValueOrigin, variables::JOIN,
+};
 
 /// Returns the line in a state directory, as [`keys::store::join_line_file::read`] does.
 pub type ReadLine<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
 
 impl Config {
-    /// Like [`Self::resolve_for`], with the stored line.
+    /// Like [`Self::resolve_for`], with the user's directories and the stored line.
     pub fn resolve_with_line(
         purpose: Purpose,
         flags: &Flags,
         environment: &BTreeMap<String, String>,
         hostname: &str,
+        directories: &UserDirectories,
         read_line: ReadLine<'_>,
     ) -> Result<Self, Vec<ConfigError>> {
-        let resolve = |environment| Self::resolve_for(purpose, flags, environment, hostname);
+        let resolve_for = |purpose, environment: &BTreeMap<String, String>| {
+            let config = Self::resolve_for(purpose, flags, environment, hostname);
+            config.map(|config| config.with_directories(directories))
+        };
+        let resolve = |environment| resolve_for(purpose, environment);
         let Ok(Self {
             state_dir: Some(directory),
             gossip_security,
             ..
-        }) = Self::resolve_for(Purpose::Keyless, flags, environment, hostname)
+        }) = resolve_for(Purpose::Keyless, environment)
         else {
             return resolve(environment);
         };
@@ -34,7 +41,7 @@ impl Config {
             Ok(Some(token)) if !has_key => {
                 let mut environment = environment.clone();
                 environment.insert(JOIN.name().to_owned(), token.encode().to_string());
-                let mut config = Self::resolve_for(purpose, flags, &environment, hostname)?;
+                let mut config = resolve_for(purpose, &environment)?;
                 config.credit_stored_line(&file);
                 config
             }
@@ -103,6 +110,7 @@ mod tests {
             &Flags::new(),
             &variables.collect(),
             "h1",
+            &UserDirectories::default(),
             read_line,
         )
     }

@@ -109,7 +109,8 @@ table! {
         .help("Enable /debug/pprof/profile, the CPU profile of agent and proxy, for local clients and clients with a \
                token");
     STATE_DIR: Option<PathBuf> = row("SIDECAR_STATE_DIR", "/var/lib/sidecar", absolute_path)
-        .help("Directory for persistent state (drains, members, history and gossip keys); none if empty");
+        .help("Directory for persistent state (drains, members, history and gossip keys); none if empty. Without \
+               root, the default is ~/.local/state/sidecar/agent-PORT if /var/lib/sidecar is unusable");
     BIND_IP: IpAddr = row("SIDECAR_BIND_IP", "192.168.168.168", service_ip)
         .fallbacks(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
         .companion("HAPROXY_API_HAPROXY_BINDIP")
@@ -168,7 +169,8 @@ table! {
     HAPROXY_HOLD_DOWN: Duration = row("SIDECAR_HAPROXY_HOLD_DOWN", "1s", duration)
         .help("Classic: minimum time between reloads; the first change is applied at once");
     HAPROXY_DIR: PathBuf = row("SIDECAR_HAPROXY_DIR", "/run/sidecar", path)
-        .help("Runtime: directory for HAProxy's configuration and sockets");
+        .help("Runtime: directory for HAProxy's configuration and sockets. Without root, the default is \
+               $XDG_RUNTIME_DIR/sidecar/haproxy-PORT if /run/sidecar is unwritable");
     HAPROXY_PORTS: Vec<RangeInclusive<u16>> = row("SIDECAR_HAPROXY_PORTS", "10000-10999",
         |text| one(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
         .help("Runtime: ports that HAProxy listens on from its start, as ranges separated by commas");

@@ -136,6 +136,11 @@ pub fn is_present(wanted: IpAddr) -> bool {
     is_always_assigned(wanted) || is_assigned(wanted)
 }
 
+/// Whether this host has the address, or this process could add it.
+pub fn is_available(wanted: IpAddr) -> bool {
+    is_present(wanted) || may_add().is_ok()
+}
+
 /// The command that adds the address, for a privileged user.
 fn command_to_add(wanted: IpAddr) -> String {
     let (family, prefix_bits) = if wanted.is_ipv4() {

@@ -7,3 +7,4 @@ mod first_run;
 mod first_steps;
 mod logs;
 mod settings;
+mod without_root;

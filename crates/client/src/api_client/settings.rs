@@ -8,7 +8,9 @@ use std::{
 
 use api::schema::{self, Setting};
 use config::{
-    Config, ConfigError, Flags, HIDDEN, Purpose, environment, print, variables::is_setting,
+    AgentFlags, Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, environment, print,
+    user_directories,
+    variables::{BIND_PORT, HAPROXY_DIR, STATE_DIR, is_setting},
 };
 use host::programs::command::SECRETS;
 use keys::key_file::GossipKeys;
@@ -73,6 +75,20 @@ impl Settings {
         Some(&settings.find(|setting| setting.name == name)?.value)
     }
 
+    /// Returns the directories that the agent has in place of the defaults.
+    pub(crate) fn user_directories(&self) -> UserDirectories {
+        let path = |name: &str| {
+            let mut settings = self.0.settings.iter();
+            let setting = settings.find(|setting| setting.name == name)?;
+            (setting.source == user_directories::ORIGIN).then(|| PathBuf::from(&setting.value))
+        };
+        UserDirectories {
+            state: path(STATE_DIR.name()),
+            haproxy: path(HAPROXY_DIR.name()),
+            warnings: Vec::new(),
+        }
+    }
+
     fn absolute(&self, path: &Path) -> PathBuf {
         Path::new(self.0.directory.as_deref().unwrap_or_default()).join(path)
     }
@@ -98,10 +114,16 @@ pub(crate) struct Comparison {
     differing: Vec<Setting>,
 }
 
-impl Comparison {
-    /// Compares `config` with the running agent; `None` if no agent responds, or an older one that does not publish
-    /// its settings.
-    pub(crate) async fn of(config: &Config) -> Option<Self> {
+/// The running agent of this host, with its settings.
+#[derive(Debug)]
+pub(crate) struct LocalAgent {
+    address: String,
+    settings: Settings,
+}
+
+impl LocalAgent {
+    /// Returns `None` if no agent responds, or an older one that does not publish its settings.
+    pub(crate) async fn find() -> Option<Self> {
         let agents = api_beacon::published();
         let mut variables = environment();
         variables.remove("SIDECAR_ADDR");
@@ -111,13 +133,38 @@ impl Comparison {
         }
         let place = Connection::default().place(&variables, &agents).ok()?;
         let agent = Agent::at(place).ok()?;
-        let settings = Settings::of(&agent).await?;
         Some(Self {
-            agent: agent.place.to_string(),
-            differing: settings.differing(config).into_iter().cloned().collect(),
+            settings: Settings::of(&agent).await?,
+            address: agent.place.to_string(),
         })
     }
 
+    /// Returns the configuration of this process. Its default directories are those of the agent, which may have another
+    /// user, unless it is meant for a second agent at another gossip port.
+    pub(crate) fn resolve(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
+        let config = flags.resolve_in(Purpose::Agent, &self.settings.user_directories());
+        let port = self.settings.value(BIND_PORT.name());
+        let port = port.and_then(|port| port.parse().ok());
+        match config {
+            Ok(config) if port == Some(config.gossip_bind.port()) => Ok(config),
+            _ => flags.resolve(),
+        }
+    }
+
+    pub(crate) fn compare(&self, config: &Config) -> Comparison {
+        Comparison {
+            agent: self.address.clone(),
+            differing: self
+                .settings
+                .differing(config)
+                .into_iter()
+                .cloned()
+                .collect(),
+        }
+    }
+}
+
+impl Comparison {
     /// Returns one line per difference, below a title.
     pub(crate) fn lines(&self) -> Vec<String> {
         let verdict = match self.differing.as_slice() {

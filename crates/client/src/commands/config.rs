@@ -9,7 +9,7 @@ use host::text::counted;
 use problem::{Finding, Mark};
 
 use crate::{
-    api_client::settings::Comparison,
+    api_client::settings::{Comparison, LocalAgent},
     packaged::Packaged,
     terminal::{finding, output::Output},
 };
@@ -31,17 +31,18 @@ pub async fn print_config(
     // A user who may not read the file gets the settings of the shell, and a finding that says so.
     let service = packaged.filter(|service| service.replaces_shell() && service.settings.is_ok());
     let has_failed = findings.iter().any(|finding| finding.state == Mark::Failed);
+    let agent = LocalAgent::find().await;
     let outcome = match &service {
         // An ignored join line is no invalid value, but the agent would not join its cluster.
         Some(service) if has_failed => service.resolve().and(Err(Vec::new())),
         Some(service) => service.resolve(),
-        None => flags.resolve(),
+        None => agent
+            .as_ref()
+            .map_or_else(|| flags.resolve(), |agent| agent.resolve(flags)),
     };
     let outcome = outcome.and_then(reachable);
-    let running = match &outcome {
-        Ok(config) => Comparison::of(config).await,
-        Err(_) => None,
-    };
+    let running = agent.zip(outcome.as_ref().ok());
+    let running = running.map(|(agent, config)| agent.compare(config));
     let failure = match (&outcome, &service) {
         (Ok(_), _) => None,
         (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!("{UNUSABLE}:{}", lines(&findings))),

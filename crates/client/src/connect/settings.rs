@@ -1,12 +1,11 @@
 //! The settings of a guest. It shares a few variables with the agent, and has defaults of its own for them.
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File},
     path::PathBuf,
 };
 
-use config::{Config, Flags, Purpose, environment, unusable};
+use config::{Config, Flags, Purpose, environment, unusable, user_directories};
 use keys::{
     guest_line::GuestLine,
     token::{JoinToken, VARIABLE},
@@ -71,8 +70,9 @@ impl GuestSettings {
         let mut variables = all.clone();
         variables.retain(|name, value| SHARED.contains(&name.as_str()) && !value.is_empty());
         let level = if has_program { "warn" } else { "info" };
+        let state_home = user_directories::state_home(&all).unwrap_or_default();
         for (name, default) in [
-            (STATE_DIR, user_directory(&all).unwrap_or_default()),
+            (STATE_DIR, state_home.display().to_string()),
             (HTTP_BIND, "127.0.0.1:7777".to_owned()),
             (LEVEL, level.to_owned()),
         ] {
@@ -101,15 +101,6 @@ impl GuestSettings {
             port: seed.port,
         });
         seeds.collect()
-    }
-}
-
-/// Returns the user's directory for the state of this program, by the XDG specification.
-fn user_directory(environment: &BTreeMap<String, String>) -> Option<String> {
-    let absolute = |name: &str| environment.get(name).filter(|path| path.starts_with('/'));
-    match absolute("XDG_STATE_HOME") {
-        Some(base) => Some(format!("{base}/sidecar")),
-        None => Some(format!("{}/.local/state/sidecar", absolute("HOME")?)),
     }
 }
 

@@ -3,6 +3,7 @@
 pub mod draft;
 pub mod file_stamp;
 pub mod file_watcher;
+pub mod private_directory;
 pub mod secret_file;
 pub mod state_file;
 pub mod user_file;

@@ -4,7 +4,7 @@ use std::{
     fmt,
     fs::{self, DirBuilder, File},
     io::{self, Read as _, Write as _},
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown, lchown},
     path::{Path, PathBuf},
 };
 
@@ -41,14 +41,15 @@ impl Proof {
         if let Ok(keys) = fs::metadata(directory.join(state_files::KEYS_FILE))
             && create_directory(directory)
         {
-            chown(&proofs, Some(keys.uid()), None)?;
+            lchown(&proofs, Some(keys.uid()), None)?;
         }
         let owner = fs::metadata(&proofs)?.uid();
         let file = proofs.join(&text);
         let mut created = File::create_new(&file)?;
         let proof = Self { file, text };
-        // With a strict umask, an agent that is not root could not read the file of root.
-        chown(&proof.file, Some(owner), None)?;
+        // With a strict umask, an agent that is not root could not read the file of root. Its user
+        // could make the path lead to another file.
+        fchown(&created, Some(owner), None)?;
         created.write_all(content)?;
         Ok(proof)
     }

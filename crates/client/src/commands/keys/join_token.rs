@@ -6,15 +6,20 @@
 //! The key may also come from the agent's key file or from the variables of this process. Other users cannot read a key
 //! that this command stores. It stores none if an agent runs whose API does not answer. `--without` refuses an unknown name.
 
-use std::path::Path;
+use std::{
+    fs, io,
+    os::unix::fs::{MetadataExt as _, lchown},
+    path::Path,
+};
 
 use api::schema::{HostKind, HostProblem};
 use clap::Args;
 use config::{
-    AgentFlags, Config, Purpose, Seed,
+    AgentFlags, Config, Purpose, Seed, UserDirectories,
     advertise::{advertise_address, other_addresses},
     service::RESTART,
 };
+use host::files::private_directory;
 use keys::{
     join::key_probe::{Receiver, is_accepted},
     key_document::{KeyDocument, Protection, StoredKeys},
@@ -110,7 +115,12 @@ async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<
     } else {
         service_with_key(flags, running.is_some()).await?
     };
-    let own = flags.resolve_for(Purpose::Keyless);
+    let own = match flags.resolve_for(Purpose::Keyless) {
+        Ok(own) if !own.user_directories.may_hold_keys() => {
+            flags.resolve_in(Purpose::Keyless, &UserDirectories::default())
+        }
+        own => own,
+    };
     if let Some(config) = written {
         return token_without_agent(&config).await;
     }
@@ -317,7 +327,11 @@ impl KeyAgent {
                 "the running agent has no key yet: restart it with this line, or paste the line into `sidecar join`",
             );
         }
-        stored_or_new(directory, self.hosts.len() > 1)
+        let keys = stored_or_new(directory, self.hosts.len() > 1)?;
+        if self.settings.user_directories().state.is_some() {
+            give_keys_to_owner(directory).map_err(|error| trouble(directory, &error))?;
+        }
+        Ok(keys)
     }
 
     fn with_key(&self, keys: &KeyDocument) -> JoinToken {
@@ -330,7 +344,14 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
     let keys = &config.gossip_security.keys;
     let keys = match configured(keys, config.state_dir.as_deref()).await? {
         Some(keys) => keys,
-        None => stored_or_new(state_directory(config)?, false)?,
+        None => {
+            if let Some(path) = &config.user_directories.state {
+                private_directory::create(path).map_err(|error| {
+                    Error::msg(format!("cannot use {}: {error}", path.display()))
+                })?;
+            }
+            stored_or_new(state_directory(config)?, false)?
+        }
     };
     let address = advertise_address(config).map_err(|error| {
         Error::msg(format!(
@@ -401,10 +422,14 @@ fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> 
     Ok(keys)
 }
 
+/// Lets the agent of a user read the keys that this command has stored under `sudo`.
+fn give_keys_to_owner(directory: &Path) -> io::Result<()> {
+    let owner = fs::metadata(directory)?.uid();
+    lchown(directory.join(state_files::KEYS_FILE), Some(owner), None)
+}
+
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use config::testing::config;
     use keys::store::{KeyStore, startup::HostSettings};
     use serde_json::json;

@@ -1,0 +1,339 @@
+//! The directories of an agent without root, in place of `/var/lib/sidecar` and `/run/sidecar`.
+//!
+//! They follow the XDG Base Directory Specification, and are named after the gossip port, which no two agents of a host share.
+//! A lock keeps apart those that share a home directory from different hosts or network namespaces.
+//!
+//! They only replace a default that is of no use to the agent. If they are unusable too, the agent starts with the default.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
+
+use control::{haproxy::HaproxyMode, kinds::Kind};
+use host::files::private_directory::{self, DirectoryError};
+use keys::store::{join_line_file::LINE_FILE, state_files::KEYS_FILE};
+use problem::shell_word;
+
+use super::{
+    Config, ConfigError, ValueOrigin,
+    variables::{BIND_IP, HAPROXY_DIR, STATE_DIR},
+};
+
+/// Origin of such a directory, as `sidecar config` and the API show it.
+pub const ORIGIN: &str = "default without root";
+
+/// The directories that replace the defaults. Those that are `None` replace nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UserDirectories {
+    /// For `SIDECAR_STATE_DIR`.
+    pub state: Option<PathBuf>,
+    /// For `SIDECAR_HAPROXY_DIR`.
+    pub haproxy: Option<PathBuf>,
+    /// One for each directory that was rejected.
+    pub warnings: Vec<String>,
+}
+
+/// The paths that may replace each default, best first.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Candidates {
+    state: Vec<PathBuf>,
+    haproxy: Vec<PathBuf>,
+}
+
+/// What this process can read in a state directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReadableState {
+    /// There is no state, or it is that of another user's agent, whose secrets are unreadable.
+    Nothing,
+    /// The state of an agent without a join line.
+    WithoutKeys,
+    /// A join line or gossip keys.
+    Keys,
+}
+
+impl UserDirectories {
+    /// Returns the directories of an agent that this process would start with `config`. Changes nothing.
+    pub(super) fn find(config: &Config, environment: &BTreeMap<String, String>) -> Self {
+        let is_root = rustix::process::geteuid().is_root();
+        let Candidates {
+            mut state,
+            mut haproxy,
+        } = Candidates::of(config, environment, is_root);
+        let default = Path::new(STATE_DIR.variable.default);
+        state.retain(|own| {
+            private_directory::is_unwritable(default)
+                && ReadableState::of(default).yields_to(ReadableState::of(own))
+        });
+        haproxy.retain(|_| private_directory::is_unwritable(&config.haproxy.dir));
+        let mut found = Self::default();
+        found.state = found.first_usable(STATE_DIR.name(), state);
+        found.haproxy = found.first_usable(HAPROXY_DIR.name(), haproxy);
+        found
+    }
+
+    /// A user without a writable home directory gets no warning, as that is usual for services and containers.
+    fn first_usable(&mut self, variable: &str, candidates: Vec<PathBuf>) -> Option<PathBuf> {
+        candidates.into_iter().find(|path| {
+            let existing = private_directory::exists(path);
+            if let Err(error) = &existing {
+                self.warnings.push(rejection(variable, path, error));
+            }
+            existing.is_ok() && private_directory::has_usable_parent(path)
+        })
+    }
+
+    /// Creates the directories, and locks them until the files are dropped. Returns them without those for which that
+    /// fails.
+    pub fn lock(&self) -> (Self, Vec<File>) {
+        let (mut locked, mut locks) = (self.clone(), Vec::new());
+        for (variable, directory) in [
+            (STATE_DIR.name(), &mut locked.state),
+            (HAPROXY_DIR.name(), &mut locked.haproxy),
+        ] {
+            let Some(path) = directory else { continue };
+            match private_directory::lock(path) {
+                Ok(lock) => locks.push(lock),
+                Err(error) => {
+                    locked.warnings.push(rejection(variable, path, &error));
+                    *directory = None;
+                }
+            }
+        }
+        (locked, locks)
+    }
+
+    /// Returns whether a command may keep gossip keys in the user's directory while no agent runs. Where the default exists,
+    /// the user probably means the agent of root, and a new key would create a second cluster.
+    pub fn may_hold_keys(&self) -> bool {
+        let has_keys = |path: &PathBuf| ReadableState::of(path) == ReadableState::Keys;
+        self.state.as_ref().is_some_and(has_keys) || !Path::new(STATE_DIR.variable.default).exists()
+    }
+}
+
+impl Candidates {
+    fn of(config: &Config, environment: &BTreeMap<String, String>, is_root: bool) -> Self {
+        let mut candidates = Self::default();
+        // `sudo` may keep the variables of its caller.
+        if is_root {
+            return candidates;
+        }
+        let (port, state_home) = (config.gossip_bind.port(), state_home(environment));
+        if config.is_unset(STATE_DIR.name()) {
+            let name = format!("agent-{port}");
+            candidates
+                .state
+                .extend(state_home.iter().map(|base| base.join(&name)));
+        }
+        let uses_haproxy_dir =
+            config.proxy == Kind::Haproxy && config.haproxy.mode == HaproxyMode::Runtime;
+        if uses_haproxy_dir && config.is_unset(HAPROXY_DIR.name()) {
+            // Only the sessions of systemd have a runtime directory.
+            let runtime = base(environment, "XDG_RUNTIME_DIR").map(|base| base.join("sidecar"));
+            let (bases, name) = (runtime.iter().chain(&state_home), format!("haproxy-{port}"));
+            candidates
+                .haproxy
+                .extend(bases.map(|base| base.join(&name)));
+        }
+        candidates
+    }
+}
+
+impl ReadableState {
+    fn of(directory: &Path) -> Self {
+        let is_readable = |path: &PathBuf| File::open(path).is_ok();
+        if [LINE_FILE, KEYS_FILE]
+            .iter()
+            .any(|name| is_readable(&directory.join(name)))
+        {
+            return Self::Keys;
+        }
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        let mut files = Vec::from_iter(entries.map(|entry| entry.path()));
+        files.retain(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "json")
+        });
+        if !files.is_empty() && files.iter().all(is_readable) {
+            return Self::WithoutKeys;
+        }
+        Self::Nothing
+    }
+
+    /// Returns whether an unwritable default with this state is replaced by a directory with the state `own`.
+    fn yields_to(self, own: Self) -> bool {
+        match self {
+            Self::Nothing => true,
+            // One start of an agent by root must not take the user's agent out of its cluster.
+            Self::WithoutKeys => own == Self::Keys,
+            Self::Keys => false,
+        }
+    }
+}
+
+impl Config {
+    /// Replaces the defaults by these directories. A variable takes precedence.
+    pub(super) fn with_directories(mut self, directories: &UserDirectories) -> Self {
+        if let Some(path) = self.replace_default(STATE_DIR.name(), directories.state.as_deref()) {
+            self.state_dir = Some(path);
+        }
+        let haproxy = directories.haproxy.as_deref();
+        if let Some(path) = self.replace_default(HAPROXY_DIR.name(), haproxy) {
+            self.haproxy.dir = path;
+        }
+        self.warnings.extend_from_slice(&directories.warnings);
+        self.user_directories = directories.clone();
+        self
+    }
+
+    fn replace_default(&mut self, name: &str, path: Option<&Path>) -> Option<PathBuf> {
+        let path = path.filter(|_| self.is_unset(name))?;
+        let setting = self
+            .settings
+            .iter_mut()
+            .find(|setting| setting.name == name)?;
+        (setting.value, setting.origin) = (path.display().to_string(), ValueOrigin::UserDirectory);
+        Some(path.to_owned())
+    }
+
+    fn is_unset(&self, name: &str) -> bool {
+        self.setting(name)
+            .is_some_and(|setting| setting.origin == ValueOrigin::Default)
+    }
+
+    /// Returns whether 127.0.0.1 is a full substitute for a bind address that the agent cannot add. The agent of a user
+    /// serves the programs of that user. One that is set up for the whole host also has to serve its containers.
+    pub fn accepts_loopback(&self) -> bool {
+        self.user_directories.state.is_some() && self.is_unset(BIND_IP.name())
+    }
+}
+
+/// Returns the directory below which this program keeps the state of a user.
+pub fn state_home(environment: &BTreeMap<String, String>) -> Option<PathBuf> {
+    let in_home = || Some(base(environment, "HOME")?.join(".local/state"));
+    Some(
+        base(environment, "XDG_STATE_HOME")
+            .or_else(in_home)?
+            .join("sidecar"),
+    )
+}
+
+/// The specification ignores relative paths. Commands get the path as a setting, so it has to be valid as one.
+fn base(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
+    let path = environment.get(name)?;
+    let is_valid = path.starts_with('/') && ConfigError::of_odd_character(name, path).is_none();
+    is_valid.then(|| path.into())
+}
+
+fn rejection(variable: &str, path: &Path, error: &DirectoryError) -> String {
+    let path = path.to_string_lossy();
+    let remedy = match error {
+        DirectoryError::Mode(_) => format!("run `chmod 700 {}`", shell_word(&path)),
+        _ => format!("set {variable} to another directory"),
+    };
+    format!("{path} is not used as {variable}: {error}; {remedy}, and restart the agent")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{config, environment};
+
+    const HOME: (&str, &str) = ("HOME", "/home/ana");
+    const HAPROXY: (&str, &str) = ("SIDECAR_PROXY", "haproxy");
+
+    fn candidates(variables: &[(&str, &str)]) -> Vec<String> {
+        let found = Candidates::of(&config(variables), &environment(variables), false);
+        let paths = found.state.iter().chain(&found.haproxy);
+        paths.map(|path| path.display().to_string()).collect()
+    }
+
+    #[test]
+    fn directories_follow_the_xdg_variables_and_the_gossip_port() {
+        let in_home = ["/home/ana/.local/state/sidecar/agent-7946"];
+        assert_eq!(candidates(&[HOME]), in_home);
+        assert_eq!(candidates(&[HOME, ("XDG_STATE_HOME", "relative")]), in_home);
+        let all = [
+            HOME,
+            HAPROXY,
+            ("XDG_STATE_HOME", "/state"),
+            ("XDG_RUNTIME_DIR", "/run/user/1000"),
+            ("SIDECAR_BIND_PORT", "7950"),
+        ];
+        let expected = [
+            "/state/sidecar/agent-7950",
+            "/run/user/1000/sidecar/haproxy-7950",
+            "/state/sidecar/haproxy-7950",
+        ];
+        assert_eq!(candidates(&all), expected);
+    }
+
+    #[test]
+    fn root_and_set_variables_get_no_user_directory() {
+        let variables = [HOME, HAPROXY];
+        let of_root = Candidates::of(&config(&variables), &environment(&variables), true);
+        assert_eq!(of_root, Candidates::default());
+        let no_state = ("SIDECAR_STATE_DIR", "");
+        for variables in [
+            &[HAPROXY][..],
+            &[("HOME", "")],
+            &[("HOME", "/home/\u{fffd}")],
+            &[HOME, ("SIDECAR_STATE_DIR", "/var/lib/sidecar")],
+            &[
+                HOME,
+                no_state,
+                HAPROXY,
+                ("SIDECAR_HAPROXY_DIR", "/run/sidecar"),
+            ],
+            &[HOME, no_state, HAPROXY, ("SIDECAR_HAPROXY_MODE", "classic")],
+        ] {
+            assert_eq!(candidates(variables), [""; 0], "{variables:?}");
+        }
+    }
+
+    #[test]
+    fn default_with_readable_state_stays_in_use() {
+        use ReadableState::{Keys, Nothing, WithoutKeys};
+        for (default, own, yields) in [
+            (Nothing, Nothing, true),
+            (WithoutKeys, Nothing, false),
+            (WithoutKeys, WithoutKeys, false),
+            (WithoutKeys, Keys, true),
+            (Keys, Keys, false),
+        ] {
+            assert_eq!(default.yields_to(own), yields, "{default:?} {own:?}");
+        }
+    }
+
+    #[test]
+    fn user_directory_replaces_only_a_default() {
+        let directories = UserDirectories {
+            state: Some("/own/state".into()),
+            haproxy: Some("/own/haproxy".into()),
+            warnings: Vec::new(),
+        };
+        let set = config(&[("SIDECAR_HAPROXY_DIR", "/set")]).with_directories(&directories);
+        assert_eq!(set.state_dir, directories.state);
+        assert_eq!(set.haproxy.dir, Path::new("/set"));
+        let printed = "  * SIDECAR_STATE_DIR: /own/state (default without root)";
+        assert!(set.lines().contains(&printed.to_owned()));
+        assert_eq!(set.chosen(), "SIDECAR_HAPROXY_DIR=/set");
+    }
+
+    #[test]
+    fn loopback_is_accepted_only_for_a_users_agent_without_a_bind_address() {
+        let directories = UserDirectories {
+            state: Some("/own/state".into()),
+            ..UserDirectories::default()
+        };
+        assert!(
+            config(&[])
+                .with_directories(&directories)
+                .accepts_loopback()
+        );
+        assert!(!config(&[]).accepts_loopback());
+        let chosen = config(&[("SIDECAR_BIND_IP", "192.168.168.168")]);
+        assert!(!chosen.with_directories(&directories).accepts_loopback());
+    }
+}
