@@ -317,7 +317,7 @@ async fn early_response_reaches_a_client_that_is_still_sending() {
 #[tokio::test]
 async fn chunks_are_streamed_with_trailers_and_no_extensions() {
     let (rig, mut peer) = Rig::scripted(quick()).await;
-    let request = "POST / HTTP/1.1\r\nHost: web\r\nTE: trailers\r\nTrailer: x-sum\r\n\
+    let request = "POST / HTTP/1.1\r\nHost: web\r\nTrailer: x-sum\r\n\
                    Transfer-Encoding: chunked\r\n\r\n3;ext=\"a\"\r\nabc\r\n";
     let (mut client, mut endpoint) = (rig.send(request).await, peer.connection().await);
     let begun = read_until(&mut endpoint, "\r\n\r\n3\r\nabc\r\n").await;

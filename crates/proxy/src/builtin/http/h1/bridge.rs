@@ -131,9 +131,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
         BodyEncoding::Plain
     } else {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
-        BodyEncoding::Chunks {
-            with_trailers: true,
-        }
+        BodyEncoding::Chunks
     };
     let may_have_body = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
     if is_empty && !is_measured && may_have_body {

@@ -17,8 +17,8 @@ const TRAILER_FIELDS_MAX: usize = 100;
 /// Encoding in which a body is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyEncoding {
-    /// In chunks, with trailers if the receiver accepts them.
-    Chunks { with_trailers: bool },
+    /// In chunks, with the trailers. Every reader of chunks has to parse them, even if it has not sent `TE: trailers`.
+    Chunks,
     /// Unframed, for a receiver that determines the end by other means.
     Plain,
 }
@@ -208,15 +208,12 @@ impl ChunkedDecoder {
             Ok(httparse::Status::Complete((length, fields))) if length == trailers.len() => fields,
             _ => return Err(ChunkError::Trailers),
         };
-        let BodyEncoding::Chunks { with_trailers } = form else {
+        if form == BodyEncoding::Plain {
             self.trailers = trailers;
             return Ok(());
-        };
+        }
         out.extend_from_slice(b"0\r\n");
-        for field in fields
-            .iter()
-            .filter(|field| with_trailers && is_allowed_trailer(field.name))
-        {
+        for field in fields.iter().filter(|field| is_allowed_trailer(field.name)) {
             super::head::write_field(out, field.name, field.value);
         }
         out.extend_from_slice(b"\r\n");

@@ -328,11 +328,7 @@ impl ClientConnection<'_> {
         let Some((request, mut out, record, started)) = read else {
             return Ok(None);
         };
-        // The endpoint's support for trailers need not be known: it may ignore them.
-        let form = BodyEncoding::Chunks {
-            with_trailers: true,
-        };
-        let mut body = BodyRelay::new(request.framing, form);
+        let mut body = BodyRelay::new(request.framing, BodyEncoding::Chunks);
         let advanced = body.advance(&mut self.read_buffer, &mut out);
         let body_error = advanced.err().map(|_| ProxyError::ClientBroken);
         Ok(Some(PendingRequest {

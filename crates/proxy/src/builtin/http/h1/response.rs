@@ -143,8 +143,7 @@ pub(super) fn read(
         let form = if is_measured || !request.is_1_1 {
             BodyEncoding::Plain
         } else {
-            let with_trailers = request.takes_trailers;
-            BodyEncoding::Chunks { with_trailers }
+            BodyEncoding::Chunks
         };
         let response = Response {
             status: head.status,

@@ -127,10 +127,7 @@ impl<'a> Relay<'a> {
                 assert!(out.is_empty(), "a refused request is not forwarded");
                 break;
             }
-            let form = BodyEncoding::Chunks {
-                with_trailers: true,
-            };
-            let body = BodyRelay::new(request.framing, form);
+            let body = BodyRelay::new(request.framing, BodyEncoding::Chunks);
             self.body(&head, Kind::Request, body, out).await?;
             if !request.keeps_alive {
                 break;

@@ -11,10 +11,6 @@ use super::{
     read, request,
 };
 
-const ALL: BodyEncoding = BodyEncoding::Chunks {
-    with_trailers: true,
-};
-
 fn pass(text: &[u8], form: BodyEncoding) -> Result<(String, usize, bool), ChunkError> {
     let (mut chunks, mut out) = (ChunkedDecoder::default(), Vec::new());
     let used = chunks.advance(text, form, &mut out)?;
@@ -39,14 +35,18 @@ fn chunks_are_forwarded_in_canonical_form() {
         ),
     ] {
         let expected = (passed.to_owned(), text.len(), true);
-        assert_eq!(pass(text.as_bytes(), ALL).unwrap(), expected, "{text:?}");
+        assert_eq!(
+            pass(text.as_bytes(), BodyEncoding::Chunks).unwrap(),
+            expected,
+            "{text:?}"
+        );
         let more = format!("{text}GET / HTTP/1.1\r\n");
-        assert_eq!(pass(more.as_bytes(), ALL).unwrap(), expected, "{text:?}");
+        assert_eq!(
+            pass(more.as_bytes(), BodyEncoding::Chunks).unwrap(),
+            expected,
+            "{text:?}"
+        );
     }
-    let form = BodyEncoding::Chunks {
-        with_trailers: false,
-    };
-    assert_eq!(pass(b"0\r\nX-Sum: 7\r\n\r\n", form).unwrap().0, "0\r\n\r\n");
     let chunks = b"3\r\nabc\r\n2\r\nde\r\n0\r\nX: 7\r\n\r\n";
     assert_eq!(pass(chunks, BodyEncoding::Plain).unwrap().0, "abcde");
 }
@@ -83,7 +83,11 @@ fn ambiguous_chunks_are_rejected() {
         (&format!("0\r\nx: {long}\r\n\r\n"), Trailers),
         (&format!("0\r\n{}\r\n", "x: 1\r\n".repeat(101)), Trailers),
     ] {
-        assert_eq!(pass(text.as_bytes(), ALL), Err(error), "{text:.100}");
+        assert_eq!(
+            pass(text.as_bytes(), BodyEncoding::Chunks),
+            Err(error),
+            "{text:.100}"
+        );
     }
 }
 
@@ -175,13 +179,13 @@ proptest! {
         text.extend_from_slice(format!("0\r\nx-{trailer}\r\n\r\nmore").as_bytes());
         cuts.sort_unstable();
         let (mut whole, mut expected) = (ChunkedDecoder::default(), Vec::new());
-        let used = whole.advance(&text, ALL, &mut expected).unwrap();
+        let used = whole.advance(&text, BodyEncoding::Chunks, &mut expected).unwrap();
         prop_assert_eq!(used, text.len() - 4);
         prop_assert_eq!(whole.data_bytes as usize, data.concat().len());
         let (mut chunks, mut out, mut at) = (ChunkedDecoder::default(), Vec::new(), 0);
         for end in cuts.into_iter().chain([text.len()]) {
             let end = end.min(text.len()).max(at);
-            at += chunks.advance(&text[at..end], ALL, &mut out).unwrap();
+            at += chunks.advance(&text[at..end], BodyEncoding::Chunks, &mut out).unwrap();
         }
         prop_assert!(chunks.is_over());
         prop_assert_eq!(at, used);
@@ -198,7 +202,7 @@ proptest! {
         let text = [prefix.as_bytes(), &bytes].concat();
         let _ = read(&text);
         let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, false, &mut Vec::new());
-        let _ = ChunkedDecoder::default().advance(&text, ALL, &mut Vec::new());
+        let _ = ChunkedDecoder::default().advance(&text, BodyEncoding::Chunks, &mut Vec::new());
         let _ = may_contain_end(&text, text.len() / 2);
     }
 }
