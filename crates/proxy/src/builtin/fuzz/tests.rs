@@ -44,6 +44,8 @@ fn message(lines: &'static [&'static str]) -> impl Strategy<Value = String> {
         "Connection: upgrade\r\nUpgrade: websocket",
         "TE: trailers",
         "X: a\nY: b",
+        "X: a\r\n Content-Length: 3",
+        "Content-Length:\r\n\t3",
     ];
     let field = prop_oneof![
         3 => select(FIELDS).prop_map(str::to_owned),

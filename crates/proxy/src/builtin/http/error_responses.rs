@@ -15,7 +15,7 @@ use super::{
 const RETRY_AFTER: &str = "1";
 
 /// Reason why there is no response from an endpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProxyError {
     /// The head of the request is no valid HTTP.
     Malformed(HeadError),
@@ -31,8 +31,10 @@ pub(super) enum ProxyError {
     NoEndpoint,
     /// The service has endpoints, but none of the `tried` ones accepted a connection.
     Unreachable { tried: usize },
-    /// The endpoint closed the connection, or sent invalid HTTP.
+    /// The endpoint closed the connection.
     ConnectionTerminated,
+    /// The endpoint sent invalid HTTP, with this fault.
+    MalformedResponse(Box<str>),
     /// The head of the endpoint's response exceeds a limit. The endpoint is all right.
     ResponseTooLarge,
     /// The endpoint did not respond in time.
@@ -42,15 +44,12 @@ pub(super) enum ProxyError {
 }
 
 impl ProxyError {
-    /// Reason why the head of a response is not relayed.
-    pub(super) fn of_response(error: HeadError) -> Self {
-        match error {
-            HeadError::TooLarge | HeadError::LineTooLong => Self::ResponseTooLarge,
-            _ => Self::ConnectionTerminated,
-        }
+    /// Error for a response with the status 101 that does not follow a complete request for an upgrade.
+    pub(super) fn unrequested_upgrade() -> Self {
+        Self::MalformedResponse("it switches to a protocol that was not requested".into())
     }
 
-    pub(super) fn status(self) -> StatusCode {
+    pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::Malformed(error) => error.status(),
             Self::HeadTimeout => StatusCode::REQUEST_TIMEOUT,
@@ -58,15 +57,16 @@ impl ProxyError {
             Self::Refused(Refusal::LastHop) => StatusCode::OK,
             Self::Refused(_) | Self::ClientBroken | Self::ClientGone => StatusCode::BAD_REQUEST,
             Self::NoEndpoint | Self::Unreachable { .. } => StatusCode::SERVICE_UNAVAILABLE,
-            Self::ConnectionTerminated | Self::ResponseTooLarge | Self::StreamReset(_) => {
-                StatusCode::BAD_GATEWAY
-            }
+            Self::ConnectionTerminated
+            | Self::MalformedResponse(_)
+            | Self::ResponseTooLarge
+            | Self::StreamReset(_) => StatusCode::BAD_GATEWAY,
             Self::ResponseTimeout => StatusCode::GATEWAY_TIMEOUT,
         }
     }
 
     /// Error types of RFC 9209.
-    fn kind(self) -> &'static str {
+    fn kind(&self) -> &'static str {
         match self {
             Self::Refused(Refusal::Connect | Refusal::Trace) => {
                 "sidecar; error=http_request_denied"
@@ -82,12 +82,13 @@ impl ProxyError {
             Self::ConnectionTerminated | Self::StreamReset(_) => {
                 "sidecar; error=connection_terminated"
             }
+            Self::MalformedResponse(_) => "sidecar; error=http_protocol_error",
             Self::ResponseTooLarge => "sidecar; error=http_response_header_section_size",
             Self::ResponseTimeout => "sidecar; error=http_response_timeout",
         }
     }
 
-    fn words(self, service: &str) -> String {
+    fn words(&self, service: &str) -> String {
         match self {
             Self::Malformed(error) => error.to_string(),
             Self::HeadTimeout => "the head of the request did not come in time".to_owned(),
@@ -101,6 +102,9 @@ impl ProxyError {
             Self::ConnectionTerminated => {
                 format!("the instance of {service} closed the connection before it answered")
             }
+            Self::MalformedResponse(fault) => {
+                format!("the instance of {service} sent a malformed response: {fault}")
+            }
             Self::ResponseTooLarge => {
                 let limit = HeadError::TooLarge;
                 format!("the instance of {service} sent a response that is not forwarded: {limit}")
@@ -111,12 +115,12 @@ impl ProxyError {
     }
 
     /// Body of the response.
-    pub(super) fn text(self, service: &str) -> String {
+    pub(super) fn text(&self, service: &str) -> String {
         format!("sidecar: {}\n", self.words(service))
     }
 
     /// Header fields of the response, except those for framing and connection.
-    pub(super) fn fields(self) -> impl Iterator<Item = (&'static str, &'static str)> {
+    pub(super) fn fields(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let may_be_otherwise = matches!(self, Self::NoEndpoint | Self::Unreachable { .. });
         let fields = [
             ("content-type", "text/plain; charset=utf-8"),
@@ -128,12 +132,12 @@ impl ProxyError {
 
     /// Returns whether the client caused the error. Its connection is then unusable: the rest of the request would be
     /// read as the next one, or the next request is as unreliable.
-    pub(super) fn is_client_error(self) -> bool {
+    pub(super) fn is_client_error(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::ClientBroken)
     }
 
     /// Head of the response over HTTP/2.
-    pub(super) fn response(self) -> Response<()> {
+    pub(super) fn response(&self) -> Response<()> {
         let mut response = Response::new(());
         *response.status_mut() = self.status();
         for (name, value) in self.fields() {
@@ -159,6 +163,7 @@ mod tests {
             (NoEndpoint, 503, "destination_not_found"),
             (Unreachable { tried: 2 }, 503, "destination_unavailable"),
             (ConnectionTerminated, 502, "connection_terminated"),
+            (MalformedResponse("".into()), 502, "http_protocol_error"),
             (ResponseTimeout, 504, "http_response_timeout"),
             (ResponseTooLarge, 502, "http_response_header_section_size"),
             (Refused(Refusal::NoHost), 400, "http_request_error"),

@@ -108,12 +108,12 @@ impl Exchange<'_> {
     pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
         let error = loop {
-            if let Some(refusal) = self.refusal {
+            if let Some(refusal) = self.refusal.take() {
                 break refusal;
             }
             let attempt = match self.attempts.next() {
                 Ok(attempt) => attempt,
-                Err(error) if boxed_cold(self.attempts.wait_for_instance(error)).await => continue,
+                Err(error) if boxed_cold(self.attempts.wait_for_instance(&error)).await => continue,
                 Err(error) => break error,
             };
             if !self.caller.may_proceed(attempt.port, attempt.shared) {

@@ -105,12 +105,8 @@ impl Attempt<'_> {
                 self.upstream().h1_pool.clear();
                 return AttemptError::Stale;
             }
-            AttemptError::Final(ProxyError::ResponseTooLarge) => {
-                self.port
-                    .log_large_response(self.selected.destination(), HeadError::TooLarge);
-            }
             AttemptError::Vanished => pool.record_host_failure(&self.selected, Instant::now()),
-            AttemptError::Lost | AttemptError::Final(ProxyError::ConnectionTerminated)
+            AttemptError::Lost | AttemptError::Final(ProxyError::MalformedResponse(_))
                 if is_fresh =>
             {
                 pool.record_failure(&self.selected, Instant::now());
@@ -248,7 +244,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Waits for an instance after this error of [`Self::next`], if the port expects one. Returns whether to go on.
-    pub(super) async fn wait_for_instance(&mut self, error: ProxyError) -> bool {
+    pub(super) async fn wait_for_instance(&mut self, error: &ProxyError) -> bool {
         let is_unsent = matches!(
             error,
             ProxyError::NoEndpoint | ProxyError::Unreachable { .. }
@@ -345,11 +341,25 @@ impl<'a> Attempts<'a> {
                 if matches!(
                     error,
                     ProxyError::ConnectionTerminated
+                        | ProxyError::MalformedResponse(_)
                         | ProxyError::ResponseTooLarge
                         | ProxyError::ResponseTimeout
                         | ProxyError::StreamReset(_)
                 ) {
                     upstream.requests.failed();
+                }
+                let (port, endpoint) = (self.port, upstream.destination);
+                match &error {
+                    ProxyError::MalformedResponse(fault) => {
+                        port.log_rejected_response(
+                            endpoint,
+                            format_args!("it is malformed: {fault}"),
+                        );
+                    }
+                    ProxyError::ResponseTooLarge => {
+                        port.log_rejected_response(endpoint, HeadError::TooLarge)
+                    }
+                    _ => {}
                 }
                 return Err(error);
             }

@@ -47,8 +47,8 @@ pub(super) struct ServedPort {
     is_sticky: AtomicBool,
     /// Whether this proxy no longer accepts clients for the port. Open connections then end with their next response.
     is_closed: AtomicBool,
-    /// Responses that were not relayed because of a limit, for the log.
-    large_responses: Mutex<RepeatedFailure>,
+    /// Responses that were malformed or exceeded a limit, for the log.
+    rejected_responses: Mutex<RepeatedFailure>,
 }
 
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ impl ServedPort {
             owner: Mutex::default(),
             is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
-            large_responses: Mutex::default(),
+            rejected_responses: Mutex::default(),
         }
     }
 
@@ -93,12 +93,12 @@ impl ServedPort {
         self.outlook_tx.send_replace(Outlook::None);
     }
 
-    /// Logs that a response of `endpoint` exceeds a limit.
-    pub(super) fn log_large_response(&self, endpoint: Destination, limit: impl Display) {
-        if lock(&self.large_responses).begins(Instant::now()) {
+    /// Logs that a response of `endpoint` is not relayed.
+    pub(super) fn log_rejected_response(&self, endpoint: Destination, reason: impl Display) {
+        if lock(&self.rejected_responses).begins(Instant::now()) {
             tracing::warn!(
                 service = self.service(), port = self.address.port(), %endpoint,
-                "a response is not forwarded: {limit}"
+                "a response is not forwarded: {reason}"
             );
         }
     }

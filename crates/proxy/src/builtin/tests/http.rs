@@ -243,11 +243,18 @@ async fn response_timeout_is_504_and_invalid_response_502() {
     drop(silent);
 
     let unrequested = format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}");
-    for invalid in ["SSH-2.0-x\r\n\r\n", &unrequested] {
+    for (invalid, fault) in [
+        ("SSH-2.0-x\r\n\r\n", "invalid HTTP version"),
+        (&unrequested, "it switches to a protocol"),
+        ("HTTP/1.1 200 OK\r\nX Y: 1\r\n\r\n", "the field \"X Y\""),
+        (&format!("{CHUNKED}x\r\n"), "the size of a chunk"),
+    ] {
         send(&mut client, GET).await;
         let mut endpoint = peer.request().await;
         send(&mut endpoint, invalid).await;
-        assert_status(&read_until(&mut client, "answered\n").await, 502);
+        let response = read_until(&mut client, &format!("malformed response: {fault}")).await;
+        assert_status(&response, 502);
+        assert_contains(&response, "error=http_protocol_error\r\n");
     }
 }
 

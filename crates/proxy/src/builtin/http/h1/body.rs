@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     buffer::{BUFFER_BYTES, ReadBuffer},
-    chunks::{BodyEncoding, ChunkError, ChunkedDecoder, parse_trailers},
+    chunks::{BodyEncoding, ChunkError, ChunkedDecoder, Sender, parse_trailers},
     head::Framing,
     socket::{Reader, Writer},
 };
@@ -35,11 +35,11 @@ enum Remaining {
 }
 
 impl BodyRelay {
-    pub(super) fn new(framing: Framing, form: BodyEncoding) -> Self {
+    pub(super) fn new(sender: Sender, framing: Framing, form: BodyEncoding) -> Self {
         let left = match framing {
             Framing::Empty => Remaining::Nothing,
             Framing::Length(length) => Remaining::Length(length),
-            Framing::Chunked => Remaining::Chunks(ChunkedDecoder::default()),
+            Framing::Chunked => Remaining::Chunks(ChunkedDecoder::new(sender)),
             Framing::UntilEnd => Remaining::UntilEnd,
         };
         Self {

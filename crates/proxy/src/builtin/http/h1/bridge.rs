@@ -27,7 +27,7 @@ use super::{
     },
     body::BodyRelay,
     buffer::WriteBuffer,
-    chunks::BodyEncoding,
+    chunks::{BodyEncoding, Sender},
     endpoint::H1Endpoint,
     endpoint_connection::H1Connection,
     head::{Framing, write_field},
@@ -76,12 +76,12 @@ pub(in super::super) async fn forward(
             exchange.await_head(attempt, client, &mut endpoint, &mut upload, Instant::now());
         let head = waiting.await.map_err(failed)?;
         if head.parts.status == StatusCode::SWITCHING_PROTOCOLS {
-            // Not requested by any client: HTTP/2 has no upgrade.
-            return Err(failed(ProxyError::ConnectionTerminated.into()));
+            // HTTP/2 has no upgrade.
+            return Err(failed(ProxyError::unrequested_upgrade().into()));
         }
         let mut body = ResponseBody {
             from: endpoint.from,
-            relay: BodyRelay::new(head.framing, BodyEncoding::Plain),
+            relay: BodyRelay::new(Sender::Endpoint, head.framing, BodyEncoding::Plain),
         };
         let relaying = client.send_response(head.parts, &mut body, &mut upload, exchange, attempt);
         let is_whole = relaying.await;

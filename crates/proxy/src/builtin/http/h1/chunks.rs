@@ -6,6 +6,7 @@
 
 use std::io::Write as _;
 
+use super::folding::unfold;
 use crate::builtin::http::header_fields::Field;
 
 /// Maximum total length of all chunk extensions of a body, and maximum length of its trailers, in bytes.
@@ -36,6 +37,13 @@ impl BodyEncoding {
     }
 }
 
+/// Sender of a body. Only an endpoint may fold its trailers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sender {
+    Client,
+    Endpoint,
+}
+
 /// Reason why the input is not a valid chunked body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ChunkError {
@@ -52,8 +60,9 @@ pub(super) enum ChunkError {
 }
 
 /// Parser state of a chunked body.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct ChunkedDecoder {
+    sender: Sender,
     state: ChunkState,
     extensions: usize,
     trailers: Vec<u8>,
@@ -61,10 +70,9 @@ pub(super) struct ChunkedDecoder {
     pub(super) data_bytes: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ChunkState {
     /// Before the first digit of a size.
-    #[default]
     Start,
     Size(u64),
     /// Blanks between a size and the rest of the line.
@@ -80,6 +88,16 @@ enum ChunkState {
 }
 
 impl ChunkedDecoder {
+    pub(super) fn new(sender: Sender) -> Self {
+        Self {
+            sender,
+            state: ChunkState::Start,
+            extensions: 0,
+            trailers: Vec::new(),
+            data_bytes: 0,
+        }
+    }
+
     pub(super) fn is_over(&self) -> bool {
         self.state == ChunkState::Over
     }
@@ -201,7 +219,10 @@ impl ChunkedDecoder {
 
     /// Handles the complete trailers, which follow the last chunk.
     fn end(&mut self, form: BodyEncoding, out: &mut Vec<u8>) -> Result<(), ChunkError> {
-        let trailers = std::mem::take(&mut self.trailers);
+        let mut trailers = std::mem::take(&mut self.trailers);
+        if self.sender == Sender::Endpoint {
+            unfold(&mut trailers).map_err(|_| ChunkError::Trailers)?;
+        }
         let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
         let fields = match httparse::parse_headers(&trailers, &mut room) {
             // An earlier end means that a line ends with something other than CR LF.

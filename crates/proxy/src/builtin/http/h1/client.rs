@@ -23,6 +23,7 @@ use super::{
     ClientConnection, End, NextStep, PendingRequest,
     body::BodyRelay,
     buffer::{BUFFER_BYTES, WriteBuffer},
+    chunks::Sender,
     endpoint::H1Endpoint,
     endpoint_connection::H1Connection,
     head::Framing,
@@ -213,7 +214,7 @@ impl<'a> ClientSide for H1Client<'a> {
             && !self.shared.ends_connections(self.port);
         let out = &mut request.out;
         out.clear();
-        response::write_error_head(out, self.head.is_1_1, error, message.len(), keeps_client);
+        response::write_error_head(out, self.head.is_1_1, &error, message.len(), keeps_client);
         let body = if self.head.is_head { "" } else { &message };
         out.extend_from_slice(body.as_bytes());
         self.to.write(out).await.ok()?;
@@ -252,15 +253,14 @@ impl H1Client<'_> {
         let mut at = exchange.record_head(attempt, head.status);
         // An upgrade needs a client that has asked for it, and whose request is complete.
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_whole()) {
-            return Err(ProxyError::ConnectionTerminated.into());
+            return Err(ProxyError::unrequested_upgrade().into());
         }
         for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
             response::add_field(endpoint.out, name, value);
         }
-        let mut body = BodyRelay::new(head.framing, head.form);
+        let mut body = BodyRelay::new(Sender::Endpoint, head.framing, head.form);
         if let Err(error) = body.advance(endpoint.from.buffer, endpoint.out) {
-            tracing::debug!(endpoint = %attempt.selected.destination(), %error, "malformed response body");
-            return Err(ProxyError::ConnectionTerminated.into());
+            return Err(ProxyError::MalformedResponse(error.to_string().into()).into());
         }
         if !body.is_over() || !progress.is_whole() {
             let mut download = Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out));

@@ -13,6 +13,7 @@ use super::{
         upload::Progress,
     },
     endpoint_connection::H1Connection,
+    response,
     socket::{self, Reader, Writer},
 };
 use crate::{
@@ -104,11 +105,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
                     }
                     return Poll::Ready(Ok(head));
                 }
-                Err(error) => {
-                    let endpoint = self.attempt.selected.destination();
-                    tracing::debug!(%endpoint, %error, "malformed response head");
-                    break ProxyError::of_response(error).into();
-                }
+                Err(error) => break response::rejection(self.from.buffer.bytes(), error).into(),
             }
             match ready!(self.from.poll_fill(cx, false)) {
                 Ok(1..) => {}

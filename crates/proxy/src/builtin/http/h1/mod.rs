@@ -4,7 +4,7 @@
 //! has no buffer. A small request and its response take two reads, two writes, and one allocation: each is read into
 //! a buffer of the thread, and its head is written anew into another, with the received part of the body.
 //!
-//! - [`request`], [`response`], [`head`], [`chunks`]: parsing and encoding; pure.
+//! - [`request`], [`response`], [`head`], [`folding`], [`chunks`]: parsing and encoding; pure.
 //! - [`client`], [`endpoint`]: the two sides of an exchange. [`bridge`]: translation for HTTP/2 clients.
 //! - [`body`]: bodies that do not arrive at once. [`socket`], [`buffer`]: reading and writing. [`endpoint_connection`]:
 //!   connections to endpoints.
@@ -21,6 +21,7 @@ mod chunks;
 mod client;
 mod endpoint;
 mod endpoint_connection;
+mod folding;
 #[cfg(any(test, feature = "fuzz"))]
 pub(in crate::builtin) mod fuzz;
 mod head;
@@ -42,7 +43,7 @@ use tokio::net::TcpStream;
 use self::{
     body::BodyRelay,
     buffer::{ReadBuffer, WriteBuffer},
-    chunks::BodyEncoding,
+    chunks::{BodyEncoding, Sender},
     request::Request,
     socket::{Reader, Writer},
 };
@@ -183,14 +184,14 @@ impl ClientConnection<'_> {
             ReadError::End(end) => return NextStep::End(end),
             ReadError::Rejected(error) => error,
         };
-        if let ProxyError::Malformed(error) = error {
+        if let ProxyError::Malformed(error) = &error {
             tracing::debug!(port = self.port.address.port(), client = %self.caller.address, %error,
                 "malformed request");
         }
         self.port.counts.count_generated_response(error.status());
         let text = error.text("");
         let mut out = WriteBuffer::new();
-        response::write_error_head(&mut out, true, error, text.len(), false);
+        response::write_error_head(&mut out, true, &error, text.len(), false);
         out.extend_from_slice(text.as_bytes());
         let (_, to) = self.split();
         NextStep::End(match to.write(&out).await {
@@ -328,7 +329,7 @@ impl ClientConnection<'_> {
         let Some((request, mut out, record, started)) = read else {
             return Ok(None);
         };
-        let mut body = BodyRelay::new(request.framing, BodyEncoding::Chunks);
+        let mut body = BodyRelay::new(Sender::Client, request.framing, BodyEncoding::Chunks);
         let advanced = body.advance(&mut self.read_buffer, &mut out);
         let body_error = advanced.err().map(|_| ProxyError::ClientBroken);
         Ok(Some(PendingRequest {

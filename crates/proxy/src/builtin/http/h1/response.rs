@@ -8,6 +8,7 @@ use super::{
         head_error::{HeadError, Parsed},
     },
     chunks::BodyEncoding,
+    folding::unfold,
     head::{Framing, HeadInfo, check_length, with_room, write_field, write_number},
     request::Request,
 };
@@ -21,6 +22,9 @@ use crate::builtin::{
 
 /// Keep-alive fields for clients; [`crate::builtin::Limits::idle_timeout`] is a little longer.
 const KEEP_ALIVE: &[u8] = b"connection: keep-alive\r\nkeep-alive: timeout=600\r\n";
+
+/// Maximum length of a field's name in an error, in bytes.
+const QUOTED_BYTES_MAX: usize = 64;
 
 /// Properties of a response that are needed while it is relayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,12 +77,84 @@ pub(super) fn parse_head<T>(
     is_head: bool,
     mut take: impl FnMut(ParsedHead<'_>) -> T,
 ) -> Parsed<T> {
+    match parse_unfolded(bytes, is_head, &mut take) {
+        // An indented line reads as an invalid name, so other heads need no search for one.
+        Err(HeadError::Malformed(httparse::Error::HeaderName)) => {
+            parse_unfolded(&unfolded(bytes)?, is_head, &mut take)
+        }
+        parsed => parsed,
+    }
+}
+
+fn parser() -> httparse::ParserConfig {
+    let mut parser = httparse::ParserConfig::default();
+    // A proxy has to remove the first (RFC 9112, 5.1), and may accept the second (section 4).
+    parser
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_multiple_spaces_in_response_status_delimiters(true);
+    parser
+}
+
+/// Position of the first field of a head. Empty lines may precede the status line.
+fn fields_start(head: &[u8]) -> usize {
+    let line = head.trim_ascii_start();
+    let end = line.iter().position(|byte| *byte == b'\n');
+    end.map_or(head.len(), |end| head.len() - line.len() + end + 1)
+}
+
+/// Copies a head, with each field on one line.
+#[cold]
+fn unfolded(head: &[u8]) -> Result<Vec<u8>, HeadError> {
+    let mut copy = head.to_vec();
+    unfold(&mut copy[fields_start(head)..])?;
+    Ok(copy)
+}
+
+/// Returns the error for the client after [`parse_head`] has rejected `head`. It quotes no value, which may be a secret.
+#[cold]
+pub(super) fn rejection(head: &[u8], error: HeadError) -> ProxyError {
+    let fault = match error {
+        HeadError::TooLarge | HeadError::LineTooLong => return ProxyError::ResponseTooLarge,
+        HeadError::Length => "the field Content-Length is not one number on one line".to_owned(),
+        HeadError::Coding => {
+            "the field Transfer-Encoding is not `chunked` alone on one line, or the version is HTTP/1.0".to_owned()
+        }
+        HeadError::Malformed(httparse::Error::HeaderName | httparse::Error::HeaderValue) => {
+            match invalid_field(head) {
+                Some(name) => format!("the field \"{name}\" has an invalid character"),
+                None => "a line of the head is not a field".to_owned(),
+            }
+        }
+        HeadError::Malformed(error) => error.to_string(),
+    };
+    ProxyError::MalformedResponse(fault.into())
+}
+
+/// Returns the name in the first line that is not a valid field, if it has one.
+fn invalid_field(head: &[u8]) -> Option<String> {
+    let joined = unfolded(head);
+    let head = joined.as_deref().unwrap_or(head);
+    let mut lines = head[fields_start(head)..].split_inclusive(|byte| *byte == b'\n');
+    let line = lines.find(|line| {
+        let alone = [b"HTTP/1.1 200\r\n", *line].concat();
+        let mut room = [httparse::EMPTY_HEADER];
+        let mut parsed = httparse::Response::new(&mut room);
+        parser().parse_response(&mut parsed, &alone).is_err()
+    })?;
+    let colon = line.iter().position(|byte| *byte == b':')?;
+    let name = &line[..colon.min(QUOTED_BYTES_MAX)];
+    Some(name.escape_ascii().to_string())
+}
+
+/// Like [`parse_head`], but rejects folded fields.
+fn parse_unfolded<T>(
+    bytes: &[u8],
+    is_head: bool,
+    take: &mut impl FnMut(ParsedHead<'_>) -> T,
+) -> Parsed<T> {
     with_room(|room, kinds| {
         let mut head = httparse::Response::new(&mut []);
-        let parsed = httparse::ParserConfig::default()
-            // To be removed by a proxy (RFC 9112, 5.1).
-            .allow_spaces_after_header_name_in_responses(true)
-            .parse_response_with_uninit_headers(&mut head, bytes, room)?;
+        let parsed = parser().parse_response_with_uninit_headers(&mut head, bytes, room)?;
         let length = match parsed {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
@@ -238,7 +314,7 @@ fn write_status_line(out: &mut Vec<u8>, is_1_1: bool, status: u16, reason: &str)
 pub(super) fn write_error_head(
     out: &mut Vec<u8>,
     is_1_1: bool,
-    error: ProxyError,
+    error: &ProxyError,
     length: usize,
     keeps_client: bool,
 ) {

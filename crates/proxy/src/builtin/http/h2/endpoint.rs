@@ -98,6 +98,10 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
                     client.respond.send_reset(reason);
                     ProxyError::StreamReset(reason).into()
                 }
+                // The crate `h2` does not tell which field it has rejected.
+                None if error.is_library() && error.is_reset() => {
+                    ProxyError::MalformedResponse(error.to_string().into()).into()
+                }
                 _ => AttemptError::Lost,
             }
         })

@@ -40,6 +40,18 @@ async fn upload_continues_beside_the_response_with_trailers() {
 }
 
 #[tokio::test]
+async fn folded_field_is_joined() {
+    let (rig, mut peer) = Rig::scripted(quick()).await;
+    let response = call(&mut client(&rig).await);
+    let head = "HTTP/1.1 204 No Content\r\nX: a\r\n b\r\n\r\n";
+    send(&mut accept_request(&mut peer).await, head).await;
+    assert_eq!(
+        succeed("a response", response).await.headers()["x"],
+        "a   b"
+    );
+}
+
+#[tokio::test]
 async fn closed_connection_resets_the_stream_unless_it_ends_the_body() {
     let (rig, mut peer) = Rig::scripted(quick()).await;
     let mut sender = client(&rig).await;

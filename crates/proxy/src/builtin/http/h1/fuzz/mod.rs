@@ -17,7 +17,7 @@ use self::reference::{Head, Kind};
 use super::{
     super::head_error::Parsed,
     body::BodyRelay,
-    chunks::BodyEncoding,
+    chunks::{BodyEncoding, Sender},
     endpoint_connection::H1Connection,
     head::Framing,
     request::{self, Request},
@@ -127,7 +127,7 @@ impl<'a> Relay<'a> {
                 assert!(out.is_empty(), "a refused request is not forwarded");
                 break;
             }
-            let body = BodyRelay::new(request.framing, BodyEncoding::Chunks);
+            let body = BodyRelay::new(Sender::Client, request.framing, BodyEncoding::Chunks);
             self.body(&head, Kind::Request, body, out).await?;
             if !request.keeps_alive {
                 break;
@@ -147,7 +147,8 @@ impl<'a> Relay<'a> {
                 ResponseMessage::Response(response) => response,
                 ResponseMessage::Interim(interim) if interim.is_empty() => continue,
                 ResponseMessage::Interim(interim) => {
-                    let body = BodyRelay::new(Framing::Empty, BodyEncoding::Plain);
+                    let body =
+                        BodyRelay::new(Sender::Endpoint, Framing::Empty, BodyEncoding::Plain);
                     self.body(&head, Kind::Bodiless, body, interim).await?;
                     continue;
                 }
@@ -161,7 +162,7 @@ impl<'a> Relay<'a> {
             let ends_with_connection =
                 Head::read(&out).is_some_and(|sent| sent.is_open_ended(kind));
             assert!(!(ends_with_connection && response.keeps_client));
-            let body = BodyRelay::new(response.framing, response.form);
+            let body = BodyRelay::new(Sender::Endpoint, response.framing, response.form);
             self.body(&head, kind, body, out).await?;
             let keep_alive = response.keep_alive.filter(|_| response.status != 101)?;
             assert!(head.allows_another() && !head.is_open_ended(kind));

@@ -39,10 +39,14 @@ impl<'a> Head<'a> {
             if !matches!(line, b"\n" | b"\r\n") {
                 lines.push(line);
             } else if let Some((first_line, fields)) = lines.split_first() {
+                // An indented line continues the value before it.
+                let fields = fields
+                    .iter()
+                    .filter(|line| !matches!(line, [b' ' | b'\t', ..]));
                 return Some(Self {
                     bytes: &text[..length],
                     first_line,
-                    fields: fields.iter().map(|line| field(line)).collect(),
+                    fields: fields.map(|line| field(line)).collect(),
                 });
             }
         }

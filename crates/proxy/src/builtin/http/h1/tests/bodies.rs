@@ -4,7 +4,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::{
     super::{
-        chunks::{BodyEncoding, ChunkError, ChunkedDecoder},
+        chunks::{BodyEncoding, ChunkError, ChunkedDecoder, Sender},
         head::may_contain_end,
         response,
     },
@@ -12,7 +12,7 @@ use super::{
 };
 
 fn pass(text: &[u8], form: BodyEncoding) -> Result<(String, usize, bool), ChunkError> {
-    let (mut chunks, mut out) = (ChunkedDecoder::default(), Vec::new());
+    let (mut chunks, mut out) = (ChunkedDecoder::new(Sender::Client), Vec::new());
     let used = chunks.advance(text, form, &mut out)?;
     Ok((String::from_utf8(out).unwrap(), used, chunks.is_over()))
 }
@@ -49,6 +49,15 @@ fn chunks_are_forwarded_in_canonical_form() {
     }
     let chunks = b"3\r\nabc\r\n2\r\nde\r\n0\r\nX: 7\r\n\r\n";
     assert_eq!(pass(chunks, BodyEncoding::Plain).unwrap().0, "abcde");
+}
+
+#[test]
+fn folded_trailers_of_an_endpoint_are_joined() {
+    let (mut chunks, mut out) = (ChunkedDecoder::new(Sender::Endpoint), Vec::new());
+    let text = b"0\r\nX: a\r\n b\r\n\r\n";
+    let used = chunks.advance(text, BodyEncoding::Chunks, &mut out);
+    assert_eq!(used, Ok(text.len()));
+    assert_eq!(out, b"0\r\nx: a   b\r\n\r\n");
 }
 
 #[test]
@@ -178,11 +187,11 @@ proptest! {
         }
         text.extend_from_slice(format!("0\r\nx-{trailer}\r\n\r\nmore").as_bytes());
         cuts.sort_unstable();
-        let (mut whole, mut expected) = (ChunkedDecoder::default(), Vec::new());
+        let (mut whole, mut expected) = (ChunkedDecoder::new(Sender::Client), Vec::new());
         let used = whole.advance(&text, BodyEncoding::Chunks, &mut expected).unwrap();
         prop_assert_eq!(used, text.len() - 4);
         prop_assert_eq!(whole.data_bytes as usize, data.concat().len());
-        let (mut chunks, mut out, mut at) = (ChunkedDecoder::default(), Vec::new(), 0);
+        let (mut chunks, mut out, mut at) = (ChunkedDecoder::new(Sender::Client), Vec::new(), 0);
         for end in cuts.into_iter().chain([text.len()]) {
             let end = end.min(text.len()).max(at);
             at += chunks.advance(&text[at..end], BodyEncoding::Chunks, &mut out).unwrap();
@@ -191,7 +200,7 @@ proptest! {
         prop_assert_eq!(at, used);
         prop_assert_eq!(&out, &expected);
         // The output is a body with the same data.
-        let (mut again, mut plain) = (ChunkedDecoder::default(), Vec::new());
+        let (mut again, mut plain) = (ChunkedDecoder::new(Sender::Client), Vec::new());
         prop_assert_eq!(again.advance(&out, BodyEncoding::Plain, &mut plain).unwrap(), out.len());
         prop_assert_eq!(plain, data.concat());
     }
@@ -202,7 +211,7 @@ proptest! {
         let text = [prefix.as_bytes(), &bytes].concat();
         let _ = read(&text);
         let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, false, &mut Vec::new());
-        let _ = ChunkedDecoder::default().advance(&text, BodyEncoding::Chunks, &mut Vec::new());
+        let _ = ChunkedDecoder::new(Sender::Client).advance(&text, BodyEncoding::Chunks, &mut Vec::new());
         let _ = may_contain_end(&text, text.len() / 2);
     }
 }

@@ -58,6 +58,7 @@ fn ambiguous_responses_are_rejected() {
         ("HTTP/1.0 200 OK", chunked, "invalid"),
         ("HTTP/1.1 200", length, "Length(3)"),
         ("HTTP/1.1 200 ", length, "Length(3)"),
+        ("HTTP/1.1  200  OK", length, "Length(3)"),
         ("HTTP/1.1 204 No Content", length, "Empty"),
         ("HTTP/1.1 204 No Content", chunked, "Empty"),
         ("HTTP/1.1 304 Not Modified", length, "Empty"),
@@ -88,7 +89,14 @@ fn ambiguous_responses_are_rejected() {
         ("Content-Length: -1\r\n", "invalid"),
         ("Content-Length: 1, 1\r\n", "invalid"),
         ("Content-Length : 1\r\n", "Length(1)"),
-        ("X: a\r\n b\r\n", "invalid"),
+        ("X: a\r\n b\r\n", "UntilEnd"),
+        ("X: a\r\n Content-Length: 3\r\n b\r\n", "UntilEnd"),
+        (&format!("X: a\r\n \r\n{length}"), "Length(3)"),
+        (" X: a\r\n", "invalid"),
+        ("Content-Length:\r\n 3\r\n", "invalid"),
+        ("Content-Length\r\n : 3\r\n", "invalid"),
+        ("Content-Length: 3\r\n \r\n", "invalid"),
+        ("Transfer-Encoding:\n\tchunked\r\n", "invalid"),
         (&"x: 1\r\n".repeat(1001), "invalid"),
         // This head does not end.
         (&format!("X: {}", "x".repeat(270_000)), "invalid"),
@@ -98,6 +106,46 @@ fn ambiguous_responses_are_rejected() {
     let (head, _) = request("HEAD / HTTP/1.1", "");
     assert_eq!(verdict(&ok(length), &head), "Empty");
     assert_eq!(verdict(&ok(""), &head), "Empty");
+}
+
+#[test]
+fn folded_fields_are_joined_and_the_body_is_left_alone() {
+    let head = "\r\nHTTP/1.1 200 OK\r\nA: 1;\r\n 2;\n\t3\r\nB:\r\n 4\r\n\r\n";
+    let text = format!("{head} Content-Length: 1\r\n 2");
+    let mut out = Vec::new();
+    for end in 0..=text.len() {
+        let read = response::read(&text.as_bytes()[..end], &get(), false, &mut out);
+        let length = read.unwrap().map(|(length, _)| length);
+        assert_eq!(length, (end >= head.len()).then_some(head.len()), "{end}");
+    }
+    let out = String::from_utf8(out).unwrap();
+    assert!(out.contains("\r\na: 1;   2; \t3\r\nb: 4\r\n"), "{out}");
+}
+
+#[test]
+fn rejection_names_the_field_but_not_its_value() {
+    let long = format!("{} x: secret", "n".repeat(100));
+    for (fields, fault) in [
+        ("A: 1\r\n 2\r\nB: secret\0", "the field \"B\" has"),
+        ("A : 1\r\nB: secret\r\n \x01", "the field \"B\" has"),
+        ("A\x1b B: secret", "the field \"A\\x1b B\" has"),
+        (&long, &format!("the field \"{}\" has", "n".repeat(64))),
+        ("secret", "a line of the head is not a field"),
+        ("Content-Length:\r\n 1", "the field Content-Length is"),
+        (
+            "Transfer-Encoding: secret",
+            "the field Transfer-Encoding is",
+        ),
+    ] {
+        let head = format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n").into_bytes();
+        let error = response::read(&head, &get(), false, &mut Vec::new()).unwrap_err();
+        let text = response::rejection(&head, error).text("web");
+        let expected = format!("web sent a malformed response: {fault}");
+        assert!(
+            text.contains(&expected) && !text.contains("secret"),
+            "{text}"
+        );
+    }
 }
 
 #[test]

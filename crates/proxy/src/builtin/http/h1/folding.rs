@@ -1,0 +1,34 @@
+//! Fields of a response that continue on indented lines, as nginx sends a value with line breaks in its configuration. A
+//! proxy has to join the lines or reject the response (RFC 9112, 5.2). Pure.
+
+use crate::builtin::http::{head_error::HeadError, header_fields::Field};
+
+/// Replaces the line breaks within fields by spaces, so that all lengths stay. `section` begins with the first field,
+/// and may be incomplete. Bytes after its empty line are left alone.
+///
+/// # Errors
+/// When a field that frames the body is folded: the sender may have meant another end of the body.
+pub(super) fn unfold(section: &mut [u8]) -> Result<(), HeadError> {
+    let (mut start, mut is_continued) = (0, false);
+    while let Some(length) = section[start..].iter().position(|byte| *byte == b'\n') {
+        let next = start + length + 1;
+        let line = &section[start..start + length];
+        let line = line.strip_suffix(b"\r").unwrap_or(line);
+        if line.is_empty() {
+            break;
+        }
+        let is_folded = matches!(section.get(next), Some(b' ' | b'\t'));
+        if is_folded {
+            let name = line.split(|byte| *byte == b':').next().unwrap_or(line);
+            match Field::of(name.trim_ascii()) {
+                Field::ContentLength if !is_continued => return Err(HeadError::Length),
+                Field::TransferEncoding if !is_continued => return Err(HeadError::Coding),
+                _ => {}
+            }
+            let end = start + line.len();
+            section[end..next].fill(b' ');
+        }
+        (start, is_continued) = (next, is_folded);
+    }
+    Ok(())
+}
